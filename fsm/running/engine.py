@@ -101,7 +101,9 @@ class SnapshotEngine:
         are over left in threads: what still runs then is named in a warning. Rollouts that stay
         paused are not released: nobody renews any more, so their holds end with their leases."""
         async with self._lock.take("close"):
-            await self._leave()
+            if self._held is not None:
+                await self._held.leave()
+                self._held = None
             await self._leftovers.end()
             await self._opening.close()
 
@@ -109,7 +111,8 @@ class SnapshotEngine:
         """One attempt now; `Skipped(ATTEMPT_IN_PROGRESS)` while another one runs (S8).
 
         then: "stay_paused" keeps everyone paused after the snapshot is published, renewing their
-        leases, until `let_go` or the end of the process (S11).
+        leases, until `let_go` or the end of the process (S11). A save that raises keeps nobody
+        paused.
         """
         if then not in ("resume", "stay_paused"):
             raise ValueError(f"then must be 'resume' or 'stay_paused', not {then!r}")
@@ -241,9 +244,16 @@ class SnapshotEngine:
         return None
 
     async def _observed(self, operation: Coroutine[Any, Any, OutcomeT]) -> OutcomeT:
-        async with self.observer.watching():
-            outcome = await operation
-        self.observer.ended(outcome)
+        """S11, R8: a caller that gets no outcome does not know that it has to call `let_go`."""
+        held_before = self._held
+        try:
+            async with self.observer.watching():
+                outcome = await operation
+            self.observer.ended(outcome)
+        except (Exception, asyncio.CancelledError):
+            if self._held is not held_before:
+                await self.let_go()
+            raise
         return outcome
 
     # -- save ----------------------------------------------------------------------------------
@@ -263,13 +273,7 @@ class SnapshotEngine:
             await self._go(drive, STAYING)
         if drive.machine.state == STAYING:
             self._held = Held(drive)
-            if drive.cancelled:  # the caller is gone: nobody would let them go
-                await self.let_go()
-        try:
-            return await self._outcome(drive, saving)
-        except asyncio.CancelledError:  # while old snapshots are pruned: as above
-            await self.let_go()
-            raise
+        return await self._outcome(drive, saving)
 
     def _table(self, then: Then) -> Table:
         if then == "stay_paused":  # whatever `release_at` says: nobody is released before
@@ -340,14 +344,9 @@ class SnapshotEngine:
         token = restoring.token(drive.left_s("restore_timeout_s"))
         self._held = Held(drive)
         if drive.cancelled:
-            await self._leave()
             raise asyncio.CancelledError
         self._handed_over = True
-        try:
-            await self._opening.close()
-        except asyncio.CancelledError:  # nobody gets the token: keep nobody held for it
-            await self._leave()
-            raise
+        await self._opening.close()
         return token
 
     async def _go_on(self, token: RestoreToken) -> Restored:
@@ -384,8 +383,3 @@ class SnapshotEngine:
         except BaseException:
             self._drive = None
             raise
-
-    async def _leave(self) -> None:
-        if self._held is not None:
-            await self._held.leave()
-            self._held = None

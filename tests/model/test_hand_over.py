@@ -310,6 +310,16 @@ async def test_a_hand_over_that_is_cancelled_keeps_nobody_held() -> None:
     assert items(servers) == LIVED_ON
 
 
+async def test_a_hand_over_that_raises_keeps_nobody_held(monkeypatch):
+    servers, _ = await saved()
+    monkeypatch.setattr(servers.driver.observer, "ended", lambda _: 1 / 0)
+    with pytest.raises(ZeroDivisionError):
+        await servers.driver.restore(until="gym_restored")
+    await asyncio.sleep(2 * CONFIG.lease_s)
+    assert servers.held() == []
+    assert items(servers) == LIVED_ON
+
+
 async def test_a_start_from_nothing_can_be_split_too() -> None:
     servers = Servers()
     token = await servers.driver.restore(until="gym_restored", if_none="start")

@@ -7,6 +7,7 @@ from collections.abc import Mapping
 
 import pytest
 
+from quiesce import Engine
 from quiesce.fsm.ports.outcome import Aborted, InvariantError, Saved, Skipped, SkipReason
 from quiesce.participants.testing.memory import Fault
 from tests.model.test_engine import CONFIG, World
@@ -16,6 +17,10 @@ LONG_S = 100 * CONFIG.lease_s
 
 def held(world: World) -> list[bool]:
     return [participant.is_held for participant in world.everyone]
+
+
+def broken(*_):
+    raise LookupError("a bug of the trainer")
 
 
 async def staying() -> tuple[World, Saved]:
@@ -108,6 +113,36 @@ async def test_a_caller_that_is_cancelled_keeps_nobody_paused() -> None:
     with pytest.raises(asyncio.CancelledError):
         await save
     world.assert_all_run()
+
+
+async def test_a_caller_that_is_cancelled_while_pruning_keeps_nobody_paused(monkeypatch):
+    world = World()
+    monkeypatch.setattr(world.store, "prune", lambda *_: asyncio.sleep(LONG_S))
+    with pytest.raises(TimeoutError):
+        await asyncio.wait_for(world.engine.save(then="stay_paused"), 1)
+    assert len(world.snapshots()) == 1
+    world.assert_all_run()
+
+
+@pytest.mark.parametrize("culprit", ["kept_anchors", "listener"])
+async def test_a_save_that_raises_after_publish_keeps_nobody_paused(culprit):
+    world = World()
+    kept_anchors = broken if culprit == "kept_anchors" else None
+    engine = Engine(CONFIG, world.store, world.everyone, kept_anchors=kept_anchors)
+    if culprit == "listener":
+        engine.listen(broken)
+    with pytest.raises(LookupError):
+        await engine.save(then="stay_paused")
+    assert len(world.snapshots()) == 1
+    world.assert_all_run()
+
+
+async def test_a_later_save_that_raises_does_not_end_the_pause(monkeypatch):
+    world, _ = await staying()
+    monkeypatch.setattr(world.engine.observer, "ended", broken)
+    with pytest.raises(LookupError):
+        await world.engine.save()
+    assert held(world) == [True] * 3
 
 
 async def test_closing_leaves_the_end_of_the_holds_to_their_leases() -> None:
