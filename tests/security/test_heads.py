@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 from collections.abc import Callable
 from typing import Any
 
@@ -150,6 +151,53 @@ def test_a_connection_that_asks_nothing_is_closed(parser: str) -> None:
         assert not connection.closed
         await asyncio.sleep(2)
         assert (connection.status, connection.closed) == (None, True)
+
+    virtual_time.run(main())
+
+
+@pytest.mark.tries("a caller that falls silent")
+@BOTH
+def test_a_connection_is_closed_wherever_its_caller_falls_silent(parser, tried):
+    """uvicorn stops its own timer at any byte, also at one that begins no request."""
+    sized = b"POST / HTTP/1.1\r\nHost: x\r\nContent-Length: 1\r\n\r\n"
+    pieces = [b"\r\n", REQUEST, POST, b"1\r\nx\r\n", b"0\r\n\r\n", sized, b"x"]
+
+    async def main():
+        for said in itertools.product(pieces, repeat=3):
+            connection = connected(parser, refusal)
+            for piece in said:
+                connection.say(piece)
+                await asyncio.sleep(1)
+            await asyncio.sleep(limits.IDLE_TIMEOUT_S)
+            assert connection.closed, said
+            tried()
+
+    virtual_time.run(main())
+
+
+def test_empty_lines_keep_no_connection_open():
+    async def main():
+        connection = connected("httptools")
+        for _ in range(limits.IDLE_TIMEOUT_S + 1):
+            connection.say(b"\r\n")
+            await asyncio.sleep(1)
+        assert connection.closed
+
+    virtual_time.run(main())
+
+
+@BOTH
+def test_each_head_has_its_own_time(parser):
+    """Also one that begins in the piece in which the one before it ends."""
+
+    async def main():
+        connection = connected(parser, refusal)
+        connection.say(REQUEST)
+        for _ in range(3):
+            await asyncio.sleep(limits.HEAD_TIMEOUT_S - 1)
+            connection.say(b"\r\n" + REQUEST)
+        await asyncio.sleep(1)
+        assert connection.sent.count(b"HTTP/1.1 401") == 3
 
     virtual_time.run(main())
 

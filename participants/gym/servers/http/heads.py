@@ -57,6 +57,7 @@ class _Limited(asyncio.Protocol):
     cycle: Any  # the newest request that has a whole head
     scope: Any
     headers: Any
+    connections: Any  # of the server; a web socket takes this one's place there
 
     def __init_subclass__(cls) -> None:
         """Fails with a release of uvicorn that does not call what is overridden."""
@@ -69,6 +70,7 @@ class _Limited(asyncio.Protocol):
         self._part: Literal["head", "body"] | None = None  # that has begun to arrive
         self._held_back = 0  # bytes that the parser keeps until it has more
         self._timer: asyncio.TimerHandle | None = None
+        self._timed: object = None  # what the timer was set for
         super().__init__(*args, **named)
 
     @property
@@ -90,42 +92,39 @@ class _Limited(asyncio.Protocol):
 
     def connection_made(self, transport: Any) -> None:
         super().connection_made(transport)
-        self._wait(limits.IDLE_TIMEOUT_S)
+        self._set_timer()  # for the first request
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._stop_waiting()
         super().connection_lost(exc)
 
     def data_received(self, data: bytes) -> None:
-        before = self._part
         self._held_back += len(data)
         super().data_received(data)
-        if self._held_back or self._part or self._timer is not None:  # seldom
-            self._limit(begins=self._part != before)
-
-    def _limit(self, *, begins: bool) -> None:
-        if self.transport.is_closing():
-            self._stop_waiting()
-        elif self._held_back > limits.HEAD_BYTES:
+        if self._held_back > limits.HEAD_BYTES and not self.transport.is_closing():
             self._refuse(_TOO_LARGE)
-        elif self._part == "head":
-            if begins:
-                self._wait(limits.HEAD_TIMEOUT_S)
-        elif self._part == "body" and self._is_answered():
-            # The caller may send the rest, since many listen only then, but not for ever.
-            if self._timer is None:
-                self._wait(limits.HEAD_TIMEOUT_S)
-        else:
+        self._set_timer()  # uvicorn stops its own at any byte
+
+    def _set_timer(self) -> None:
+        """Each part of each request has its time once: more bytes of it buy no more."""
+        timeout_s = self._timeout_s()
+        timed = self.cycle, self._part, timeout_s
+        if timed != self._timed:
             self._stop_waiting()
+            self._timed = timed
+            if timeout_s is not None:
+                self._timer = asyncio.get_running_loop().call_later(timeout_s, self._give_up)
 
-    def _is_answered(self) -> bool:
-        """Not if the head was for a web socket: that begins no cycle."""
-        cycle = self.cycle
-        return cycle is not None and cycle.scope is self.scope and cycle.response_complete
-
-    def _wait(self, timeout_s: float) -> None:
-        self._stop_waiting()
-        self._timer = asyncio.get_running_loop().call_later(timeout_s, self._give_up)
+    def _timeout_s(self) -> float | None:
+        """How long the caller may take for what is due. None: nothing is."""
+        if self.transport.is_closing() or self not in self.connections:
+            return None
+        if self._part == "head":
+            return limits.HEAD_TIMEOUT_S
+        if self.cycle is not None and not self.cycle.response_complete:
+            return None  # the app's turn; uvicorn sets its own timer after the answer
+        # Who is answered early may send the rest of its body, since many listen only then.
+        return limits.HEAD_TIMEOUT_S if self._part == "body" else limits.IDLE_TIMEOUT_S
 
     def _stop_waiting(self) -> None:
         if self._timer is not None:
@@ -159,8 +158,10 @@ class H11Heads(_Limited, H11Protocol):
     def send_400_response(self, msg: str) -> None:
         if len(self.conn.trailing_data[0]) > limits.HEAD_BYTES:
             self._refuse(_TOO_LARGE)
-        else:
+        elif self.conn.our_state in (h11.IDLE, h11.SEND_RESPONSE):
             super().send_400_response(msg)
+        else:  # it has its answer, and h11 raises at a second one
+            self.transport.close()
 
 
 PROTOCOL: type[asyncio.Protocol] = H11Heads
