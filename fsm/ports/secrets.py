@@ -15,7 +15,8 @@ _kept: dict[str, str] = {}
 def redacted_url(url: str) -> str:
     """Without its query, user and password. Also of a URL whose password has unquoted characters,
     and of one that became a path, with a single slash."""
-    return re.sub(r"(?s):(/+).*@", r":\1***@", url).partition("?")[0]
+    login, at, rest = url.rpartition("@")
+    return (re.sub(r"(?s)(:/+).*", r"\1***", login) + at + rest).partition("?")[0]
 
 
 def redacted(text: str) -> str:

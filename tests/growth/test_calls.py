@@ -6,8 +6,10 @@ from typing import Any
 
 import pytest
 
-from quiesce.participants.gym.protocol.credentials import is_credential
+from quiesce.fsm.ports.secrets import redacted, redacted_url
+from quiesce.participants.gym.protocol.credentials import is_credential, without_credentials
 from quiesce.participants.gym.servers.http.paths import is_control, segments
+from tests.growth.cpu_time import assert_linear
 
 
 @pytest.mark.parametrize(
@@ -22,3 +24,12 @@ def test_what_every_call_has_is_looked_at_once(guard: Any, asked: Any) -> None:
     guard.cache_clear()
     assert len({guard(asked) for _ in range(1000)}) == 1
     assert guard.cache_info().misses == 1
+
+
+@pytest.mark.parametrize("piece", [":/", "/", "://", "@", "key", "?a", "&key="])
+def test_a_url_that_a_model_wrote_is_redacted_in_linear_time(piece):
+    def redact(size):
+        for guard in (redacted_url, redacted, without_credentials):
+            guard(f"http://tools/:{piece * size}=")
+
+    assert_linear(redact)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import math
 import sys
-import time
 from collections.abc import Callable
 from typing import Any
 
@@ -16,6 +15,7 @@ from quiesce.fsm.ports.strict import encoded
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.servers.http.asgi import message_of
 from quiesce.storage.format.jsontext import strict_loads
+from tests.growth.cpu_time import assert_linear
 
 
 def key_twice(size: int) -> None:
@@ -33,14 +33,7 @@ def nan_at_the_end(size: int) -> None:
 
 @pytest.mark.parametrize("refuse", [key_twice, nan_at_the_end])
 def test_a_refusal_takes_time_in_proportion(refuse: Callable[[int], None]) -> None:
-    def cpu_s(size: int) -> float:
-        begun = time.process_time()
-        refuse(size)
-        return time.process_time() - begun
-
-    refuse(10)
-    small, large = (min(cpu_s(size) for _ in range(3)) for size in (3_000, 30_000))
-    assert large < 40 * small  # 10, and 100 where it is the square
+    assert_linear(refuse)
 
 
 # -- messages --------------------------------------------------------------------------------------
