@@ -105,16 +105,18 @@ def judge(rows: Iterable[Safeguard], whole: Path) -> Iterable[Verdict]:
 
 
 def report(verdicts: Iterable[Verdict]) -> int:
-    """Prints the table, a line as soon as it is known; 1 if a safeguard survived."""
-    killed = survived = 0
+    """Prints the table, a line as soon as it is known; 1 if a safeguard survived. Survivors are
+    explained at the end, which is all that may be kept of a long log."""
+    killed, survivors = 0, []
     for verdict in verdicts:
         row, mark = verdict.safeguard, "SURVIVED" if verdict.problem else "killed"
         print(f"{mark:9}{verdict.took_s:5.1f} s  {row.file}  {row.protects}", flush=True)
         if verdict.problem:
-            print(f"          without {row.line!r}, {row.test}: {verdict.problem}", flush=True)
-        killed, survived = killed + (not verdict.problem), survived + bool(verdict.problem)
-    print(f"{killed} killed, {survived} survived")
-    return int(survived > 0)
+            survivors.append(f"{row.file} without {row.line!r}, {row.test}: {verdict.problem}")
+        else:
+            killed += 1
+    print(*survivors, f"{killed} killed, {len(survivors)} survived", sep="\n")
+    return int(bool(survivors))
 
 
 def _has(row: Safeguard, words: Sequence[str]) -> bool:

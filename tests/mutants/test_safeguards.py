@@ -53,6 +53,8 @@ def test_survivors_and_what_does_not_run_are_red(
     assert (tree / "rule.py").read_text() == RULE
     assert (report(verdicts[:1]), report(verdicts)) == (0, 1)
     assert "1 killed, 2 survived" in capsys.readouterr().out
+    report([verdicts[1], verdicts[0]])
+    assert capsys.readouterr().out.splitlines()[-2].startswith("rule.py without 'number < 10'")
 
 
 @pytest.mark.parametrize(
