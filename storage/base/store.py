@@ -45,6 +45,7 @@ class BaseStore(Store, Generic[D]):
         self._root: BaseRoot = root
         self._keep_latest, self._sequence = keep_latest, 0
         self._parent: str | None = None
+        self._last_publish: str | None = None  # id of the newest draft whose rename was begun
         self._goes_on = False  # has it been recorded what this incarnation goes on from?
         self._before: Before | None = None  # how it was when the restore under way began
         self._durable: str | None = None  # newest snapshot known to be whole and durable
@@ -165,6 +166,7 @@ class BaseStore(Store, Generic[D]):
         return await asyncio.shield(own.publishing)
 
     async def _publish(self, draft: D) -> Publication:
+        self._last_publish = draft.id
         publication = await self._rename(draft)
         if draft.fence.incarnation != self.incarnation:
             return publication  # a restore has begun since: this is not what is gone on from
@@ -226,9 +228,10 @@ class BaseStore(Store, Generic[D]):
         return await self.fence()
 
     def _begin_restore(self, chosen: str | None) -> None:
-        self._before = Before(
-            self._goes_on, self._parent, next(iter(self._root.eligible()), None), chosen is not None
-        )
+        newest, parent = next(iter(self._root.eligible()), None), self._parent
+        if newest is not None and newest == self._last_publish:
+            parent = newest  # S2: its rename has happened, whether or not it has answered
+        self._before = Before(self._goes_on, parent, newest, chosen is not None)
         if self._sequence:
             known_durable = self._durable
             self._root.check_newest()

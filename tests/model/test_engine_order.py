@@ -161,3 +161,20 @@ def test_what_is_activated_was_recorded_first() -> None:
         assert recorded == [True]
 
     run(main())
+
+
+@pytest.mark.parametrize("renamed", [True, False])
+@pytest.mark.parametrize("saves_before", [0, 1])
+async def test_a_rollback_keeps_a_snapshot_whose_publish_has_not_answered(saves_before, renamed):
+    """F6.7: what counts is whether its rename came before the restore."""
+    world, before = World(), None
+    for _ in range(saves_before):
+        before = (await world.engine.save()).snapshot
+    publish = world.store.faults.next_publish(held=True, renamed_early=renamed)
+    unresolved = await world.engine.save()
+    world.gym.fault("fence", Fault.refuse())
+    with pytest.raises(RestoreFailed, match="rolled back"):
+        await world.engine.restore(if_none="start")
+    publish.release()
+    restored = await world.engine.restore(if_none="start")
+    assert restored.snapshot == (unresolved.snapshot if renamed else before)

@@ -13,6 +13,7 @@ CONTROLLER = "participants/controller/controller.py"
 AGENT = "participants/gym/servers/agent/server.py"
 STORY = "tests/scenarios/test_scenarios.py::test_story"
 TESTS = "tests/unit/quiesce/test_going_back.py"
+OF_ORDER = "tests/model/test_engine_order.py"
 OF_GYM = "tests/unit/participants/gym/servers/test_going_back.py"
 OF_CONTROLLER = "tests/unit/participants/controller/test_controller.py"
 ASKED_BEFORE = "test_what_was_asked_for_before_a_restore_has_no_effect_after_it"
@@ -32,6 +33,9 @@ ROWS = (
     Safeguard(STORE, "elif before.chosen or recorded:", "elif False:",
               "R9: a withdrawn choice is not what the next restore finds",
               f"{TESTS}::test_a_withdrawn_choice_of_a_new_process_leaves_saves_to_the_next_restore"),
+    Safeguard(STORE, "newest == self._last_publish", "False",
+              "F6.7: a rollback leaves no published snapshot behind",
+              f"{OF_ORDER}::test_a_rollback_keeps_a_snapshot_whose_publish_has_not_answered"),
     Safeguard(STORE, "if self._sequence:\n", "if False:\n",
               "R3: a restore has an incarnation of its own",
               f"{TESTS}::test_a_rename_of_the_line_that_is_left_does_not_come_through_later"),
