@@ -115,7 +115,7 @@ class EngineMachine(RuleBasedStateMachine):
         self.published: dict[str, dict[str, bytes]] = {}
         self.never: set[str] = set()  # snapshots of attempts that ended unpublished
         self.head: str | None = None  # what a restore has to find
-        self.may_be_held: set[str] = set()  # named as unreleased by the last outcome
+        self.may_be_held: set[str] = set()  # named as unreleased, and not seen running since
         self.faulty_releases: set[str] = set()
         self.quiet_after_s = 0.0  # until then what a dead controller held may still be held
         self.bugs = self.items = 0
@@ -405,7 +405,8 @@ class EngineMachine(RuleBasedStateMachine):
         assert self.never.isdisjoint(self.world.disk.snapshots)
 
     def is_on_the_living_history(self, snapshot: str) -> bool:
-        last = max(record.at for record in self.world.disk.records)
+        """When it appeared: it may have been restored since, within the same rule."""
+        last = max(record.at for record in self.world.disk.records if record.restored != snapshot)
         order = order_of(snapshot)
         return last[0] == order[0] and last < order
 
@@ -465,7 +466,8 @@ class EngineMachine(RuleBasedStateMachine):
             raise AssertionError(f"a cancellation of {job.kind} was swallowed")
         if isinstance(error, ValueError):
             assert "restore" in str(error) or "let_go()" in str(error), error
-            assert job.called == []
+            # S6: a save first asks again whoever has not confirmed the last release.
+            assert set(job.called) <= ({"resume"} if job.kind in SAVES else set())
 
     def judge_save(self, job: Job, outcome: Any) -> None:
         if isinstance(outcome, Skipped):
@@ -515,7 +517,8 @@ class EngineMachine(RuleBasedStateMachine):
             if station.is_held and station.active_fence == job.fence
         }
         assert held <= named, f"{held - named} still held after {outcome!r}"
-        self.may_be_held = set(named)
+        # An operation that ends early does not reach those whom an earlier one has named.
+        self.may_be_held = set(named) | self.may_be_held.intersection(self.world.held())
 
     # -- the end ---------------------------------------------------------------------------------
 
