@@ -43,7 +43,7 @@ class Entry:
     """One call. route: without the credentials in its query. outcome: None while it is only issued.
     call: its id among model calls, None for other servers. attempt_index: the run that got the
     outcome. row, revision: what the reply named. abandoned: the loop stopped waiting for it, and is
-    never told."""
+    never told. no_turn: the policy server answered with a good status, and named no row (W35)."""
 
     number: int
     server: str
@@ -56,11 +56,13 @@ class Entry:
     row: str | None = None
     revision: int | None = None
     abandoned: bool = False
+    no_turn: bool = False
 
     @property
     def committed(self) -> bool:
-        """A finished model call."""
-        return self.call is not None and self.outcome is not None and self.outcome.good
+        """A finished model call that generated something: a turn."""
+        answered = self.call is not None and self.outcome is not None and self.outcome.good
+        return answered and not self.no_turn
 
     def is_kind(self, *kind: str) -> bool:
         return kind == (self.server, self.method, self.route, self.digest)
@@ -248,6 +250,8 @@ class Journal:
         known = self.entry(entry.number)
         if known.outcome is None:
             known = evolve(known, outcome=outcome, attempt_index=attempt_index, row=row)
+            if known.committed and row is None:
+                known = evolve(known, no_turn=True)
         self._put(evolve(known, revision=revision))
 
     def abandon(self, entry: Entry) -> None:

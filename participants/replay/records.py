@@ -43,6 +43,7 @@ def _entry_record(entry: Entry) -> dict[str, Any]:
         "revision": entry.revision,
         "abandoned": entry.abandoned,
         "outcome": _outcome_record(entry.outcome),
+        **({"no_turn": True} if entry.no_turn else {}),
     }
 
 
@@ -114,6 +115,7 @@ class _Entry(Struct, gc=False):
     revision: int | None
     abandoned: bool
     outcome: _Outcome | None
+    no_turn: bool = False
 
     def made(self, number: int) -> Entry:
         fields = structs.asdict(self)

@@ -74,7 +74,7 @@ ROWS = (
               "W27: what a form can send is no message",
               f"{OF_REQUESTS}::test_other_content_types_are_refused"),
     Safeguard(f"{SERVERS}/policy/upstream.py",
-              'self._url_of(request.scope["path"], request.scope["query_string"])',
+              'self._url_of(request)',
               'request.scope["path"]',
               "W28: nobody but the configuration says who is called",
               f"{OF_REQUESTS}::test_a_policy_server_calls_its_upstream_and_nobody_else"),

@@ -18,7 +18,9 @@ from attrs import define
 from quiesce.fsm.ports.secrets import redacted, redacted_url
 from quiesce.participants.gym.client import tls
 from quiesce.participants.gym.client.http1 import CONNECT_TIMEOUT_S, Http1Connection
+from quiesce.participants.gym.protocol.reply import UNCOMPRESSED
 
+NEW_CONNECTION = "quiesce.new_connection"  # extension of a request that takes no idle one
 TIMEOUT = httpx.Timeout(None, connect=CONNECT_TIMEOUT_S)
 # Idle connections of one server. Those that are idle for longer are closed with a later request.
 MAX_IDLE, MAX_IDLE_S = 256, 5.0
@@ -58,7 +60,8 @@ class Connections(httpx.AsyncBaseTransport):
     async def handle_async_request(self, request: httpx.Request) -> httpx.Response:
         origin = _origin(request.url)
         idle = self._idle[origin]
-        connection = idle.pop()[1] if idle else self._connection(origin)
+        reused = idle and not request.extensions.get(NEW_CONNECTION)
+        connection = idle.pop()[1] if reused else self._connection(origin)
         try:
             response = await connection.handle_async_request(request)
         except BaseException as error:
@@ -136,7 +139,7 @@ class Caller:
 
     def __init__(self, transport: httpx.AsyncBaseTransport, authorization: bytes | None) -> None:
         self.transport = transport
-        self._headers: dict[str, Any] = {"content-type": "application/json"}
+        self._headers: dict[str, Any] = {"content-type": "application/json", **UNCOMPRESSED}
         if authorization is not None:
             self._headers["authorization"] = authorization
 

@@ -86,15 +86,16 @@ class _Streams:
         )
         events = head, h11.Data(request.content), h11.EndOfMessage()
         self.writer.write(b"".join(self._http.send(event) or b"" for event in events))
-        status, content = 0, bytearray()
+        status, content, codings = 0, bytearray(), []
         while type(event := await self._next()) is not h11.EndOfMessage:
             if isinstance(event, h11.Response):
                 status = event.status_code
+                codings = [pair for pair in event.headers if pair[0] == b"content-encoding"]
             elif isinstance(event, h11.Data):
                 content += event.data
         if self._http.our_state is h11.DONE and self._http.their_state is h11.DONE:
             self._http.start_next_cycle()
-        return httpx.Response(status, stream=httpx.ByteStream(bytes(content)))
+        return httpx.Response(status, headers=codings, stream=httpx.ByteStream(bytes(content)))
 
     async def _next(self) -> object:
         while (event := self._http.next_event()) is h11.NEED_DATA:

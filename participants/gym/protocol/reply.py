@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import hashlib
 import json
 from collections.abc import Iterable
@@ -13,14 +14,17 @@ from quiesce.participants.gym.protocol.loose_json import json_of
 # Fields of a JSON body that name the run: they differ from run to run of one history.
 IDENTITY_FIELDS = frozenset({"_ng_rollout_id", "_ng_attempt_index"})
 _OF_THE_CONNECTION = frozenset(
-    {"connection", "content-encoding", "content-length", "date", "server", "transfer-encoding"}
+    {"connection", "content-length", "date", "keep-alive", "server", "transfer-encoding"}
 )
+# Of every request: a loop's client may know codings that cannot be undone here (W37).
+UNCOMPRESSED = {"accept-encoding": "identity"}
 MAX_DIGITS = 18  # of a number in a header: it fits into 64 bits
 
 
 @frozen
 class Reply:
-    """What a server answered. body: decoded; headers: without those of the connection."""
+    """What a server answered. body: decoded, unless a header says otherwise; headers: without
+    those of the connection."""
 
     status: int
     headers: tuple[tuple[str, str], ...]
@@ -32,9 +36,23 @@ class Reply:
 
 
 def headers_of(raw: Iterable[tuple[bytes, bytes]]) -> tuple[tuple[str, str], ...]:
-    """Of an answer, without those of its connection. As Latin-1, so that every byte comes back."""
+    """Of an answer that httpx has read, without those of its connection. As Latin-1, so that every
+    byte comes back."""
     pairs = ((name.decode("latin-1").lower(), value.decode("latin-1")) for name, value in raw)
-    return tuple(pair for pair in pairs if pair[0] not in _OF_THE_CONNECTION)
+    return tuple(
+        (name, value)
+        for name, value in pairs
+        if name not in _OF_THE_CONNECTION and not (name == "content-encoding" and _undone(value))
+    )
+
+
+@functools.lru_cache(16)
+def _undone(codings: str) -> bool:
+    """httpx undoes those that it asks for, which depends on what is installed."""
+    import httpx
+
+    known = httpx.Client(transport=httpx.BaseTransport()).headers["accept-encoding"].split(", ")
+    return any(coding.strip() in ("identity", *known) for coding in codings.lower().split(","))
 
 
 def whole_number(text: str) -> int | None:

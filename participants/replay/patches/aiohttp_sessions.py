@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable
-from http import HTTPStatus
 from typing import Any, TypeVar
 
 import httpx
@@ -17,6 +16,7 @@ from aiohttp import BaseConnector, ClientOSError, StreamReader
 from aiohttp.client_proto import ResponseHandler
 from aiohttp.connector import Connection
 
+from quiesce.participants.gym.protocol.reply import headers_of
 from quiesce.participants.replay.context import GUARD, current_run
 from quiesce.participants.replay.event_loop import AT_A_TIME_BYTES, let_others_run
 from quiesce.participants.replay.patches.replacing import replace
@@ -55,14 +55,9 @@ async def _request(req: Any, url: httpx.URL) -> httpx.Request:
 
 def _as_sent(answer: httpx.Response, content: bytes) -> bytes:
     """The reply as it would come over a connection."""
-    phrase = answer.reason_phrase or HTTPStatus(answer.status_code).phrase
-    head = f"HTTP/1.1 {answer.status_code} {phrase}\r\ncontent-length: {len(content)}"
-    kept = (pair for pair in answer.headers.raw if pair[0].lower() not in _OF_THE_LENGTH)
-    lines = [head.encode("latin-1"), *map(b": ".join, kept)]
-    return b"\r\n".join([*lines, b"", content])
-
-
-_OF_THE_LENGTH = frozenset({b"content-length", b"content-encoding", b"transfer-encoding"})
+    headers = ("content-length", str(len(content))), *headers_of(answer.headers.raw)
+    lines = f"HTTP/1.1 {answer.status_code} {answer.reason_phrase}", *map(": ".join, headers)
+    return "\r\n".join(lines).encode("latin-1") + b"\r\n\r\n" + content
 
 
 class _Answered(Connection):

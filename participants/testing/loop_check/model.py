@@ -52,7 +52,7 @@ class ScriptedModel:
         self.reached, self.open = asyncio.Event(), asyncio.Event()
 
     async def __call__(self, scope: Any, receive: Any, send: Any) -> None:
-        request = json.loads(await body_of(receive))
+        request = json.loads(await body_of(receive) or b"{}")
         number = CALL.get()
         self.asked = max(self.asked, number)
         answer = self._answer(request, number)
@@ -89,7 +89,7 @@ def _reply(path: str, request: dict[str, Any], answer: Answer, number: int) -> h
     reply_format = format_of(path)
     if reply_format is UNKNOWN:
         known = ", ".join(known.path for known in FORMATS)
-        raise ValueError(f"POST {path}: texts are for {known}; give a whole reply, a dict, here")
+        raise ValueError(f"{path}: texts are for {known}; give a whole reply, a dict, here")
     calls = [answer] if isinstance(answer, ToolCall) else [] if isinstance(answer, str) else answer
     text = answer if isinstance(answer, str) else ""
     generation = Generation(number, str(request.get("model", "")), text, calls)

@@ -20,12 +20,13 @@ from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import Refused
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.protocol.loose_json import json_of, mapping
-from quiesce.participants.gym.protocol.reply import Reply, headers_of, whole_number
+from quiesce.participants.gym.protocol.reply import UNCOMPRESSED, Reply, headers_of, whole_number
 from quiesce.participants.gym.servers.agent.neighbours import Neighbours
 from quiesce.participants.gym.servers.agent.runs import GATE, MODEL, RESOURCE, RETRY, STEP, Run
 from quiesce.participants.gym.servers.agent.streams import NO_SUBSCRIPTION
 from quiesce.participants.gym.servers.hold.gate import Gate
-from quiesce.participants.gym.servers.http.sse import subscribes
+from quiesce.participants.gym.servers.http import correction
+from quiesce.participants.gym.servers.http.sse import is_stream, subscribes
 from quiesce.participants.replay.journal import Entry, Failure
 
 log = logger("quiesce.gym.agent")
@@ -33,6 +34,8 @@ log = logger("quiesce.gym.agent")
 # After each try, for about a minute: a neighbour that is started again takes that long.
 PAUSES_S = (0.05, 0.1, 0.2, 0.5, *[1.0] * 55, None)
 _NEVER_SENT = (httpx.ConnectError, httpx.ConnectTimeout, httpx.PoolTimeout)
+_UNSENDABLE = httpx.LocalProtocolError.__name__  # such as a header with a line break: it stays so
+_FINAL = ("Timeout", _UNSENDABLE)
 Outcome = Reply | Failure
 Told = Outcome | httpx.TransportError
 
@@ -119,7 +122,7 @@ class OutgoingCalls:
             await self._wait_at_gate(entry, lambda: not self._gate.closed)
             outcome, headers, _ = await self._send(entry, MODEL, request)
             code = self._check_refusal(outcome)
-            lost = isinstance(outcome, Failure) and not outcome.kind.endswith("Timeout")
+            lost = isinstance(outcome, Failure) and not outcome.kind.endswith(_FINAL)
             if pause_s is None or not (code == wire.PARKED or lost):
                 break
             # H5: between two tries it is not parked; when our own gate closes it parks at once.
@@ -176,13 +179,13 @@ class OutgoingCalls:
 
     async def _until_known(
         self, entry: Entry, request: httpx.Request
-    ) -> tuple[Outcome, httpx.Headers]:
+    ) -> tuple[Outcome, dict[str, str]]:
         """Repeats a call whose connection broke, with the same request id: a server that applied
         it gives the recorded answer. If it stays unknown whether it was applied, start over."""
         maybe_applied, kind = False, ""
         for pause_s in PAUSES_S:
             outcome, headers, never_sent = await self._send(entry, RESOURCE, request)
-            if isinstance(outcome, Reply):
+            if isinstance(outcome, Reply) or outcome.kind == _UNSENDABLE:
                 return outcome, headers
             maybe_applied, kind = maybe_applied or not never_sent, outcome.kind
             if kind.endswith("Timeout") and not never_sent:
@@ -206,7 +209,7 @@ class OutgoingCalls:
 
     async def _send(
         self, entry: Entry, place: str, request: httpx.Request
-    ) -> tuple[Outcome, httpx.Headers, bool]:
+    ) -> tuple[Outcome, dict[str, str], bool]:
         """The outcome, the reply's headers, and whether it is certain that nothing was sent."""
         self._move(entry, place)
         request.headers.update(self._identity(entry))
@@ -218,9 +221,11 @@ class OutgoingCalls:
             await response.aclose()
         except httpx.TransportError as error:
             failure = Failure(type(error).__name__, str(error))
-            return failure, httpx.Headers(), isinstance(error, _NEVER_SENT)
+            return failure, {}, isinstance(error, _NEVER_SENT)
         reply = Reply(response.status_code, headers_of(response.headers.raw), content)
-        return reply, response.headers, False
+        if entry.call is not None and is_stream(response.headers):
+            reply = correction.applied(reply)
+        return reply, dict(reply.headers), False
 
     def _identity(self, entry: Entry) -> dict[str, str]:
         run, journal = self._run, self._run.journal
@@ -230,7 +235,7 @@ class OutgoingCalls:
             wire.LINEAGE: str(run.lineage),
         }
         if entry.call is not None:
-            headers[wire.CALL] = entry.call
+            headers |= {wire.CALL: entry.call, correction.HEADER: "yes"}
             if (after := journal.after()) is not None:
                 headers[wire.AFTER] = after
         else:
@@ -265,6 +270,7 @@ class OutgoingCalls:
 
 def _outgoing(url: httpx.URL, request: httpx.Request, body: bytes) -> httpx.Request:
     headers = httpx.Headers(request.headers)
+    headers.update(UNCOMPRESSED)
     headers["host"] = url.netloc.decode("ascii")
     headers.pop("transfer-encoding", None)  # a loop may send it in pieces: here it is whole
     extensions = dict(request.extensions)

@@ -1,9 +1,14 @@
-"""Server-sent events: cutting a stream of bytes into events, and reading what they say."""
+"""Server-sent events: cutting a stream of bytes into events, and reading what they say.
+
+As the HTML standard has them (9.2.5, 9.2.6). Client libraries give an event's fields; a proxy needs
+its bytes, with comments and line ends as they came.
+"""
 
 from __future__ import annotations
 
 import json
 import re
+from codecs import BOM_UTF8
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any
 
@@ -14,9 +19,9 @@ from quiesce.participants.gym.protocol.loose_json import json_of
 if TYPE_CHECKING:  # `quiesce verify` reads sessions where no server is installed
     from starlette.requests import Request
 
-_BOUNDARY = re.compile(rb"\r\n\r\n|\n\n|\r\r")
-_LONGEST_BOUNDARY = 4  # bytes
-_LINE = re.compile(rb"\r\n|\n|\r")
+# An empty line. Each line ends in CRLF, LF or CR; a CR after an LF is most likely half a CRLF.
+_BOUNDARY = re.compile(rb"\n\n|\r\r\n?|\n\r(?:\n|(?=.))")
+_LONGEST_BOUNDARY = 3  # bytes
 
 
 class Cutter:
@@ -52,16 +57,36 @@ def cut(body: bytes) -> Iterator[bytes]:
         yield body[begin:]
 
 
+def _field(line: bytes) -> tuple[bytes, bytes]:
+    name, _, value = line.removeprefix(BOM_UTF8).partition(b":")
+    return name, value.removeprefix(b" ")
+
+
 def text_of(event: bytes) -> bytes:
     """Its data: several lines are one text."""
-    lines = (line for line in _LINE.split(event) if line.startswith(b"data:"))
-    return b"\n".join(line[5:].removeprefix(b" ") for line in lines)
+    return b"\n".join([value for name, value in map(_field, event.splitlines()) if name == b"data"])
 
 
 def with_text(event: bytes, text: bytes) -> bytes:
-    """The event with other data, its other lines as they were."""
-    others = (line for line in _LINE.split(event) if line and not line.startswith(b"data:"))
-    return b"\n".join([*others, b"data: " + text]) + b"\n\n"
+    """The event with other data, of one line; all else as it was."""
+    lines = []
+    for line in event.splitlines(keepends=True):
+        end = len(line.rstrip(b"\r\n"))
+        name, value = _field(line[:end])
+        if name != b"data":
+            lines.append(line)
+        elif text and value:
+            lines.append(line[: end - len(value)] + text + line[end:])
+            text = b""
+    return b"".join(lines)
+
+
+def is_error(event: bytes) -> bool:
+    """By its name, or by a field of that name, as older releases of llama.cpp write it."""
+    return b"error" in event and any(
+        name == b"error" or (name, value) == (b"event", b"error")
+        for name, value in map(_field, event.splitlines())
+    )
 
 
 def data_of(event: bytes) -> Any:
@@ -80,7 +105,12 @@ def event_of(data: Any) -> bytes:
 
 
 def is_stream(headers: httpx.Headers) -> bool:
-    return str(headers.get("content-type", "")).startswith("text/event-stream")
+    return str(headers.get("content-type", "")).lower().startswith("text/event-stream")
+
+
+def looks_like_a_stream(body: bytes) -> bool:
+    """Clients that asked for events read them under any content type."""
+    return _field(body[:16])[0] in (b"data", b"event")
 
 
 def subscribes(request: httpx.Request | Request) -> bool:

@@ -17,10 +17,12 @@ from quiesce.participants.data_plane.participant import CaptureSink, Row
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.protocol.loose_json import json_of, mapping
 from quiesce.participants.gym.protocol.offload import offload_if_long
+from quiesce.participants.gym.protocol.reply import whole_number
+from quiesce.participants.gym.servers.policy.asking import beside
 from quiesce.participants.gym.servers.policy.formats import format_of
 from quiesce.participants.gym.servers.policy.formats.fields import first_ids, text_length
 from quiesce.participants.gym.servers.policy.formats.reply_format import Output, ReplyFormat
-from quiesce.participants.gym.servers.policy.upstream import ModelReply
+from quiesce.participants.gym.servers.policy.reading import ModelReply
 from quiesce.participants.trouble import Trouble
 
 log = logger("quiesce.gym.policy")
@@ -28,6 +30,8 @@ log = logger("quiesce.gym.policy")
 ROWS, WITHOUT_TOKENS = "rows", "rows_without_tokens"  # counts in status and commit, since the start
 ROW_PAUSES_S = (0.05, 0.5, None)  # tries to write a row, and the pause after each
 NO_IDS, NO_LOGPROBS, NO_PROMPT = "token_ids", "logprobs", "prompt_token_ids"
+NO_END = "end"
+POLICY_VERSION = "x-policy-version"  # reply header of an upstream that knows which weights it has
 STAND_IN = -9999.0  # in place of a logprob that is no finite number
 _PROMPTS = ("prompt_token_ids", "input_ids", "prompt")  # of a request that has token ids itself
 
@@ -39,27 +43,33 @@ class Capture:
     def __init__(self, name: str, sink: CaptureSink, *, required: bool) -> None:
         self.required, self.counts = required, {ROWS: 0, WITHOUT_TOKENS: 0}
         self._name, self._sink = name, sink
-        self._warned: set[str] = set()
+        self._warned: set[tuple[str, str]] = set()
         self._writing = Trouble(log)
 
-    async def row(self, path: str, request: bytes, answer: ModelReply) -> Row:
-        """Counted; what it lacks is said once for each format. Raises Refused(tokens_missing)."""
+    async def row(self, path: str, request: bytes, answer: ModelReply, version: int) -> Row:
+        """Counted; what it lacks is said once for each format. version: of the policy, if the reply
+        says none. Raises Refused(tokens_missing)."""
         reply_format = format_of(path)
+        said = whole_number(dict(answer.reply.headers).get(POLICY_VERSION, ""))
         row = await offload_if_long(
             {"asked": request, "said": answer.reply.body},
-            lambda: row_of(reply_format, request, answer.data, answer.version),
+            lambda: row_of(reply_format, request, answer.data, version if said is None else said),
         )
+        hint = reply_format.hint
+        if answer.unfinished:
+            row = {**row, "missing": f"{row['missing']} {NO_END}".lstrip()}
+            hint = "the model server, or a gateway before it, ended the stream early; see its log"
         captured = is_captured(row)
         self.counts[ROWS] += 1
         self.counts[WITHOUT_TOKENS] += not captured
         if captured:
             return row
         missing = row["missing"].replace(" ", ", no ")
-        problem = f"{path}: the reply has no {missing}: {reply_format.hint}"
+        problem = f"{path}: the reply has no {missing}: {hint}"
         if self.required:
             raise Refused(wire.TOKENS_MISSING, problem)
-        if reply_format.name not in self._warned:
-            self._warned.add(reply_format.name)
+        if (reply_format.name, hint) not in self._warned:
+            self._warned.add((reply_format.name, hint))
             log.warning("%s: %s; such rows are marked, this is said once", self._name, problem)
         return row
 
@@ -87,7 +97,7 @@ def row_of(reply_format: ReplyFormat, request: bytes, reply: Any, policy_version
     they were in nonfinite. missing: which of these columns the reply does not give, "" if none.
     policy_version, prompt_chars, completion_chars.
     """
-    asked, outputs = mapping(json_of(request)), reply_format.outputs(reply)
+    asked, outputs = mapping(json_of(request)), beside(lambda: reply_format.outputs(reply)) or []
     prompts = _prompts(asked, outputs)
     ids = [output.ids or [] for output in outputs]
     logprobs, lost = _logprobs(outputs)
@@ -111,7 +121,7 @@ def row_of(reply_format: ReplyFormat, request: bytes, reply: Any, policy_version
 
 def is_captured(row: Row) -> bool:
     """Can it be trained on? The prompt's ids can be made again from its text; these cannot."""
-    return not {NO_IDS, NO_LOGPROBS} & set(row["missing"].split())
+    return not {NO_IDS, NO_LOGPROBS, NO_END} & set(row["missing"].split())
 
 
 def _lacks_ids(output: Output) -> bool:

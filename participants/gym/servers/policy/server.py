@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Iterator, Sequence
+from collections.abc import AsyncIterator, Iterator
 from functools import partial
 from pathlib import Path
 from typing import Any, Literal
@@ -14,19 +14,26 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from quiesce.fsm.ports.outcome import Refused
-from quiesce.fsm.ports.secrets import redacted_url
 from quiesce.participants.data_plane.participant import CaptureSink
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.protocol.deltas import DeltaReceiver
-from quiesce.participants.gym.protocol.reply import Reply, body_digest, call_id
+from quiesce.participants.gym.protocol.loose_json import mapping
+from quiesce.participants.gym.protocol.reply import Reply, body_digest, call_id, headers_of
 from quiesce.participants.gym.protocol.tracked import TrackedDict
 from quiesce.participants.gym.servers.hold.gate import Gate
 from quiesce.participants.gym.servers.hold.part import Export, Part, Read
 from quiesce.participants.gym.servers.hold.routes import ControlPlane, Route
-from quiesce.participants.gym.servers.http import limits
-from quiesce.participants.gym.servers.http.asgi import answered, body_of, encoded, no_request
+from quiesce.participants.gym.servers.http import correction, limits
+from quiesce.participants.gym.servers.http.asgi import (
+    answered,
+    body_of,
+    encoded,
+    error_answer,
+    no_request,
+)
 from quiesce.participants.gym.servers.http.caller import Caller, call_in, caller_of
 from quiesce.participants.gym.servers.policy import ledger as ledgers
+from quiesce.participants.gym.servers.policy.asking import generates
 from quiesce.participants.gym.servers.policy.capture import Capture
 from quiesce.participants.gym.servers.policy.ledger import Call, Ledger
 from quiesce.participants.gym.servers.policy.reply_stream import ReplyStream
@@ -34,14 +41,14 @@ from quiesce.participants.gym.servers.policy.upstream import Upstream
 
 
 class PolicyServer(Part[Ledger]):
-    """Passes POST requests on to `upstream`, any OpenAI-compatible server; `app` is the ASGI app.
+    """Passes requests on to `upstream`, any OpenAI-compatible server; `app` is the ASGI app.
 
     sink: where each call's token-capture row is before the reply goes out. policy_version: of
     the weights that the upstream has, unless its replies say so; may be set at any time.
     tokens: "wanted" hands on replies without token ids or logprobs, their rows marked; "required"
-    refuses them (tokens_missing), and hands on streams as a whole; "given" asks the upstream for
-    nothing that the loop did not ask for, and captures what is there. root: the snapshot root.
-    inner: a transport in place of the network.
+    refuses them (tokens_missing); "given" asks the upstream for nothing that the loop did not ask
+    for, and captures what is there. root: the snapshot root. inner: a transport in place of the
+    network.
     """
 
     kind: wire.Kind = "policy"
@@ -86,7 +93,8 @@ class PolicyServer(Part[Ledger]):
             await no_request(scope, receive, send, self.aclose)
             return
         request = Request(scope, receive)
-        marked = request.method == "POST" and wire.ROLLOUT in request.headers
+        numbered = request.method == "POST" or wire.CALL in request.headers
+        marked = numbered and wire.ROLLOUT in request.headers
         # A caller that we know nothing of may be a tool that asks for a turn under way. Nothing of
         # its call is in a snapshot: no hold concerns it (H7).
         response = await answered(self._marked(request) if marked else self._forwarded(request))
@@ -110,6 +118,7 @@ class PolicyServer(Part[Ledger]):
             self._check_repeat(call, number, digest)
         else:
             call = self._begin(caller, ledger, number, digest, after)
+            call.stream.correctable = correction.HEADER in request.headers
             work = self._ask(caller.rollout_id, ledger, call, request, body)
             call.task = asyncio.create_task(work)
             self._under_way[call] = None
@@ -120,10 +129,10 @@ class PolicyServer(Part[Ledger]):
                 wire.CONFLICT, f"{call_id(number)} was answered before; its reply is gone"
             )
         await call.stream.opened()
-        if call.stream.status is None:  # not streamed
-            return _answer(await _of(call.task), call)
-        headers = (*call.stream.headers, (wire.ROW, call.row))
-        return _StreamedResponse(call.stream, headers, self._pieces(call.stream))
+        head = call.stream.head
+        if head is None:  # not streamed
+            return _answer(await _of(call.task))
+        return _StreamedResponse(call.stream, _with_row(head, call), self._pieces(call.stream))
 
     def _ended(self, call: Call, task: asyncio.Task[Reply]) -> None:
         del self._under_way[call]
@@ -132,7 +141,7 @@ class PolicyServer(Part[Ledger]):
             task.exception()  # seen: its caller may be gone
 
     async def _pieces(self, stream: ReplyStream) -> AsyncIterator[bytes]:
-        """As they come. While replies are held, only those of a reply that is recorded."""
+        """As they come. While replies are held, only those of a reply that is over."""
         async for piece in stream.read():
             await self.gate.until(lambda: stream.over or not self.gate.holds_replies)
             if stream.broken:
@@ -183,22 +192,36 @@ class PolicyServer(Part[Ledger]):
     ) -> Reply:
         """One call to its end. The row is in the sink before anybody sees the end of the reply."""
         try:
-            stream = ReplyStream() if self._capture.required else call.stream
-            answer = await self._upstream.ask(request, body, stream, self.policy_version)
-            if answer.reply.good:
-                row = await self._capture.row(request.scope["path"], body, answer)
-                await self.gate.until(lambda: not self.gate.holds_replies)
-                call.moving = "row"
-                await self._capture.put(call.row, row)
+            reply = await self._captured(call, request, body)
+            if (wire.ROW, call.row) in reply.headers:
                 ledger.record(call)
                 self._ledgers.stir(rollout_id)
-                call.stream.add(answer.tail)
-            return answer.reply
+            call.stream.finish(reply, (wire.ROW, call.row))
+            return reply
         finally:
-            call.stream.end(broken=bool(call.moving))
+            call.stream.end(broken=True)
             if call.moving:  # not recorded: a repeat asks again
                 ledger.drop(call)
             self.gate.stir()
+
+    async def _captured(self, call: Call, request: Request, body: bytes) -> Reply:
+        """The reply, which names its row if it is a turn (W35)."""
+        version, stream = self.policy_version, call.stream
+        if self._capture.required and not stream.correctable:
+            stream = ReplyStream(correctable=True)  # nobody reads it: it may yet be refused
+        try:
+            answer = await self._upstream.ask(request, body, stream)
+            has_choices = request.method == "POST" and mapping(answer.data).get("choices")
+            if not (answer.succeeded and (has_choices or generates(request.scope))):
+                return answer.reply
+            row = await self._capture.row(request.scope["path"], body, answer, version)
+            await self.gate.until(lambda: not self.gate.holds_replies)
+            call.moving = "row"
+            await self._capture.put(call.row, row)
+        except Refused as refusal:
+            said = error_answer(refusal)
+            return Reply(said.status_code, headers_of(said.raw_headers), bytes(said.body))
+        return _with_row(answer.reply, call)
 
     async def _status(self, _: wire.Control) -> wire.Report:
         return evolve(self.gate.status(), counts=dict(self._capture.counts))
@@ -227,8 +250,7 @@ class PolicyServer(Part[Ledger]):
     def waits_for(self, blocker: str) -> str:
         if any(call.row == blocker and call.moving == "row" for call in self._under_way):
             return f"the data plane has not taken the tokens of {blocker}"
-        url = redacted_url(str(self._upstream.client.base_url))
-        return f"the model server {url} has not answered {blocker}"
+        return f"{self._upstream.name} has not answered {blocker}"
 
     def give_up(self) -> None:
         self.gate.hold_replies()  # their rollouts stand at a turn end
@@ -275,11 +297,9 @@ class _StreamedResponse(Response):
     """A streamed answer, piece by piece. If its stream breaks so does the connection: the answer
     must not look whole."""
 
-    def __init__(
-        self, stream: ReplyStream, headers: Sequence[tuple[str, str]], pieces: AsyncIterator[bytes]
-    ) -> None:
-        super().__init__(status_code=stream.status or 200)
-        self.raw_headers = encoded(headers)
+    def __init__(self, stream: ReplyStream, head: Reply, pieces: AsyncIterator[bytes]) -> None:
+        super().__init__(status_code=head.status)
+        self.raw_headers = encoded(head.headers)
         self._stream, self._pieces = stream, pieces
 
     async def __call__(self, _scope: Any, _receive: Any, send: Any) -> None:
@@ -300,9 +320,11 @@ async def _of(task: asyncio.Task[Reply]) -> Reply:
     return task.result()
 
 
-def _answer(reply: Reply, call: Call) -> Response:
+def _with_row(reply: Reply, call: Call) -> Reply:
+    return evolve(reply, headers=(*reply.headers, (wire.ROW, call.row)))
+
+
+def _answer(reply: Reply) -> Response:
     response = Response(reply.body, reply.status)
     response.raw_headers += encoded(reply.headers)
-    if reply.good:
-        response.headers[wire.ROW] = call.row
     return response

@@ -3,55 +3,54 @@ tokens too, of which the loop gets what it had asked for."""
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
+import functools
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import aclosing
 from functools import partial
-from typing import Any
-from urllib.parse import quote
+from typing import TypeVar
+from urllib.parse import quote, unquote
 
 import httpx
-from attrs import frozen
 from starlette.requests import Request
 from starlette.responses import StreamingResponse
 
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import Refused
-from quiesce.participants.gym.client.connections import Connections, no_cookies, parsed
+from quiesce.fsm.ports.secrets import redacted_url
+from quiesce.participants.gym.client.connections import (
+    NEW_CONNECTION,
+    Connections,
+    no_cookies,
+    parsed,
+)
 from quiesce.participants.gym.protocol import wire
-from quiesce.participants.gym.protocol.loose_json import json_of
+from quiesce.participants.gym.protocol.loose_json import json_of, mapping
 from quiesce.participants.gym.protocol.offload import offload_if_long
-from quiesce.participants.gym.protocol.reply import Reply, headers_of, whole_number
-from quiesce.participants.gym.servers.http import sse
+from quiesce.participants.gym.protocol.reply import UNCOMPRESSED, Reply, headers_of
+from quiesce.participants.gym.servers.http import correction
 from quiesce.participants.gym.servers.http.asgi import encoded
 from quiesce.participants.gym.servers.http.paths import below
-from quiesce.participants.gym.servers.policy.asking import ModelRequest, asked_for
-from quiesce.participants.gym.servers.policy.formats import format_of
-from quiesce.participants.gym.servers.policy.formats.reply_format import ReplyFormat
+from quiesce.participants.gym.servers.policy import refusals
+from quiesce.participants.gym.servers.policy.asking import ModelRequest, asked_for, generates
+from quiesce.participants.gym.servers.policy.formats import UNKNOWN, format_of
+from quiesce.participants.gym.servers.policy.reading import ModelReply, read
 from quiesce.participants.gym.servers.policy.reply_stream import ReplyStream
+from quiesce.participants.trouble import Trouble
 
 log = logger("quiesce.gym.policy")
 
-POLICY_VERSION = "x-policy-version"  # reply header of an upstream that knows which weights it has
+T = TypeVar("T")
+TRIES = 3  # of a request whose connection is lost
+MAX_KINDS = 1024  # of requests, of which something is remembered
+_LOST = (httpx.ReadError, httpx.WriteError, httpx.RemoteProtocolError)
 _OURS = frozenset(
     {
-        wire.ROLLOUT, wire.RUN, wire.LINEAGE, wire.CALL, wire.AFTER,
+        wire.ROLLOUT, wire.RUN, wire.LINEAGE, wire.CALL, wire.AFTER, correction.HEADER,
         "x-quiesce-within",  # other releases send it
-        "host", "content-length",
+        "host", "content-length", "keep-alive", *UNCOMPRESSED,
         "connection", "expect", "te", "trailer", "transfer-encoding", "upgrade",  # sent whole
     }
 )  # fmt: skip
-_NOT_UNDERSTOOD = (httpx.codes.BAD_REQUEST, httpx.codes.UNPROCESSABLE_ENTITY)
-
-
-@frozen
-class ModelReply:
-    """reply: for the loop. tail: the end of a streamed one, which the stream does not have yet.
-    version: of the policy. data: all that the model server said, as JSON; None for an error."""
-
-    reply: Reply
-    version: int
-    data: Any = None
-    tail: bytes = b""
 
 
 class Upstream:
@@ -61,16 +60,25 @@ class Upstream:
     def __init__(self, url: str, *, asks: bool, inner: httpx.AsyncBaseTransport | None) -> None:
         self.client = httpx.AsyncClient(
             base_url=parsed(url),
+            headers=UNCOMPRESSED,
             transport=inner or Connections(retries=2),
             timeout=None,
             cookies=no_cookies(),
         )
+        self.name = f"the model server {redacted_url(str(self.client.base_url))}"
         self._asks = asks
-        self._understands: dict[str, int] = {}  # by format: how many of its asks were too much
+        self._learned = functools.lru_cache(MAX_KINDS)(lambda *_: refusals.Learned())
+        self._losing = Trouble(log)
 
     async def pass_on(self, request: Request, body: bytes) -> StreamingResponse:
         """The answer as it is, piece by piece. Raises Refused(upstream_unreachable)."""
-        response = await self._send(request, body)
+        send = partial(self._send, request, body)
+        # Others may load weights, say: they are sent once, on a connection that was never idle.
+        harmless = request.method == "GET" or format_of(request.scope["path"]) is not UNKNOWN
+        try:
+            response = await (self._repeated(send, lambda: True) if harmless else send(True))
+        except httpx.RequestError as error:
+            raise _unreachable(error) from error
 
         async def pieces() -> AsyncIterator[bytes]:
             async with aclosing(response):
@@ -78,107 +86,104 @@ class Upstream:
                     yield piece
 
         answer = StreamingResponse(pieces(), response.status_code)
-        answer.raw_headers = encoded(headers_of(response.headers.raw))
+        answer.raw_headers = encoded(self._head_of(response).headers)
         return answer
 
-    async def ask(
-        self, request: Request, body: bytes, stream: ReplyStream, version: int
-    ) -> ModelReply:
-        """One call to its end. stream: gets a streamed reply as it comes, but for its end. version:
-        of the policy, if the upstream says none. Raises Refused(upstream_unreachable), also for a
-        stream that breaks half-way.
-        """
-        asked, response = await self._ask(format_of(request.scope["path"]), request, body)
-        async with aclosing(response):
+    async def ask(self, request: Request, body: bytes, stream: ReplyStream) -> ModelReply:
+        """One call to its end, with the first of its format's asks that the upstream takes; the
+        last is the loop's own request (W12). stream: gets a streamed reply as it comes, but for its
+        end. Raises Refused(upstream_unreachable)."""
+        known = format_of(request.scope["path"]) if generates(request.scope) else UNKNOWN
+        asks = known.asks if self._asks else known.asks[-1:]
+        kind = await offload_if_long(body, lambda: refusals.kind_of(mapping(json_of(body))))
+        learned = self._learned(known.name, kind)
+        level, refused, doubted = learned.first_level(), False, False
+        while True:
+            asked = await offload_if_long(body, partial(asked_for, body, known, asks[level]))
             try:
-                return await _read(response, asked, stream, version)
-            except httpx.TransportError as error:
-                raise _unreachable(error) from error
-
-    async def _ask(
-        self, reply_format: ReplyFormat, request: Request, body: bytes
-    ) -> tuple[ModelRequest, httpx.Response]:
-        """The first of the format's asks that the upstream understands. What is not understood is
-        answered at once, without a generation; the last ask is the loop's own request."""
-        name, asks = reply_format.name, reply_format.asks
-        first = self._understands.get(name, 0) if self._asks else len(asks) - 1
-        for level in range(first, len(asks)):
-            ask = partial(asked_for, body, reply_format, asks[level])
-            asked = await offload_if_long(body, ask)
-            response = await self._send(request, asked.body)
-            if response.status_code not in _NOT_UNDERSTOOD or asked.body is body:
+                answer = await self._repeated(
+                    partial(self._answer, request, asked, stream), stream.may_start_over
+                )
+            except httpx.RequestError as error:
+                if not (isinstance(error, _LOST) and asked.added and stream.may_start_over()):
+                    raise _unreachable(error) from error
+                level = len(asks) - 1  # a handler that fails on a field drops its connection
+                continue
+            if not stream.may_start_over():
                 break
-            await response.aclose()
-        if response.is_success and level > first:
-            unknown = ", ".join(sorted(asks[0].keys() - asks[level].keys()))
+            if refusals.is_refusal(answer, asked):
+                level, refused = level + 1, True
+            elif refusals.is_vague(answer, asked):
+                level, doubted = level + doubted, True  # passing trouble must cost no tokens
+            else:
+                break
+        if answer.succeeded and learned.answered_at(level, refused=refused):
             log.warning(
-                "%s: the upstream does not know %s: it is asked without from now on", name, unknown
-            )
-            self._understands[name] = level
-        return asked, response
+                "%s refuses %s in some requests for %s: those with the same model and options are "
+                "sent without from now on",
+                self.name, ", ".join(sorted(asks[0].keys() - asks[level].keys())), known.name,
+            )  # fmt: skip
+        return answer
 
-    async def _send(self, request: Request, body: bytes) -> httpx.Response:
+    async def _repeated(
+        self, send: Callable[[bool], Awaitable[T]], may_repeat: Callable[[], bool]
+    ) -> T:
+        """send: told whether to take a new connection. Raises httpx.RequestError: the last."""
+        tries = 1
+        while True:
+            try:
+                answer = await send(tries > 1)
+            except _LOST as error:
+                if tries == TRIES or not may_repeat():
+                    raise
+                self._losing.met(f"a connection to {self.name} was lost: sent again", error)
+                tries += 1
+            else:
+                self._losing.over()
+                return answer
+
+    async def _answer(
+        self, request: Request, asked: ModelRequest, stream: ReplyStream, new_connection: bool
+    ) -> ModelReply:
+        async with aclosing(await self._send(request, asked.body, new_connection)) as response:
+            return await read(response, self._head_of(response), asked, stream)
+
+    async def _send(self, request: Request, body: bytes, new_connection: bool) -> httpx.Response:
         headers = [pair for pair in request.headers.raw if pair[0].decode("latin-1") not in _OURS]
-        url = self._url_of(request.scope["path"], request.scope["query_string"])
+        url = self._url_of(request)
         outgoing = self.client.build_request(request.method, url, headers=headers, content=body)
-        try:
-            return await self.client.send(outgoing, stream=True)
-        except httpx.TransportError as error:
-            raise _unreachable(error) from error
+        outgoing.extensions[NEW_CONNECTION] = new_connection
+        return await self.client.send(outgoing, stream=True)
 
-    def _url_of(self, path: str, query: bytes) -> httpx.URL:
+    def _url_of(self, request: Request) -> httpx.URL:
         """Below the upstream, whatever the caller writes (W28)."""
-        route = quote(path, safe="/:@!$&'()*+,;=~").encode() + (b"?" + query if query else b"")
+        path, query = request.scope["path"], request.scope["query_string"]
+        written = request.scope.get("raw_path") or b""
+        if unquote(written) != path:  # only there `%2F`, as in a model's name, is not `/`
+            written = path.replace("%", "%25")
+        route = quote(written, safe="%/:@!$&'()*+,;=~").encode() + (b"?" + query if query else b"")
         return below(self.client.base_url, route)
 
+    def _head_of(self, response: httpx.Response) -> Reply:
+        """A redirect to the upstream itself leads through this server, or it would not be
+        captured."""
+        base = self.client.base_url
+        path = base.raw_path.decode().rstrip("/") + "/"
+        own = f"{base.scheme}://{base.netloc.decode()}{path}"
 
-async def _read(
-    response: httpx.Response, asked: ModelRequest, stream: ReplyStream, version: int
-) -> ModelReply:
-    status, headers = response.status_code, headers_of(response.headers.raw)
-    if (own_version := whole_number(response.headers.get(POLICY_VERSION, ""))) is not None:
-        version = own_version
-    if response.is_error:
-        return ModelReply(Reply(status, headers, await response.aread()), version)
-    if sse.is_stream(response.headers):
-        stream.begin(status, headers)
-        data, tail = await _read_stream(response, asked, stream)
-        return ModelReply(Reply(status, headers, stream.so_far() + tail), version, data, tail)
-    content = await response.aread()
-    stripped, data = await offload_if_long(
-        content, lambda: (asked.stripped(content), json_of(content))
-    )
-    return ModelReply(Reply(status, headers, stripped), version, data)
+        def through_here(location: str) -> str:
+            for prefix in (own, path):
+                if location.startswith(prefix):
+                    return location[len(prefix) - 1 :]
+            return location
 
-
-async def _read_stream(
-    response: httpx.Response, asked: ModelRequest, stream: ReplyStream
-) -> tuple[Any, bytes]:
-    """The reply that would have come at once, and the end of the stream.
-
-    The end begins with the event after which a reader knows that the reply is whole: it is handed
-    on when the call is recorded.
-    """
-    cutter, events, tail = sse.Cutter(), list[Any](), list[bytes]()
-    async for piece in response.aiter_bytes():
-        for event in cutter.feed(piece):
-            data = sse.data_of(event)
-            if asked.format.has_failed(data):
-                raise Refused(wire.UNREACHABLE, f"the stream broke: {str(data)[:500]}")
-            events.append(data)
-            text = sse.text_of(event)
-            less = asked.stripped(text)
-            handed_on = event if less == text else sse.with_text(event, less)
-            if tail or asked.format.is_last(data):
-                tail.append(handed_on)
-            else:
-                stream.add(handed_on)
-    said = [data for data in events if data is not None]
-    folded = await offload_if_long(stream.so_far(), lambda: asked.format.fold(said))
-    if cutter.rest().strip() or not (tail or asked.format.finished(folded)):
-        raise Refused(wire.UNREACHABLE, "the stream ended half-way")
-    return folded, b"".join(tail)
+        headers = [
+            (name, through_here(value) if name == "location" else value)
+            for name, value in headers_of(response.headers.raw)
+        ]
+        return Reply(response.status_code, tuple(headers), b"")
 
 
-def _unreachable(error: httpx.TransportError) -> Refused:
-    return Refused(wire.UNREACHABLE, f"{type(error).__name__}: {error}")
+def _unreachable(error: httpx.RequestError) -> Refused:
+    cause = f"{type(error).__name__}: {error}"
+    return Refused(wire.UNREACHABLE, f"no whole answer from the model server: {cause}")

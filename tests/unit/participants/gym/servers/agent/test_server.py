@@ -675,9 +675,9 @@ async def test_model_calls_at_the_same_time(tmp_path):
         return sorted(reply.status_code for reply in (*replies, last))
 
     world = World(tmp_path, loop)
-    world.upstream.fail = [500]
+    world.upstream.fail = [503]
     reply = await world.run()
-    assert reply.result == [200, 200, 200, 500]
+    assert reply.result == [200, 200, 200, 503]
     assert (reply.turns, len(reply.rows)) == (3, 3)
 
 

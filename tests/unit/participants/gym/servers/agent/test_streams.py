@@ -217,6 +217,6 @@ async def test_a_plain_answer_to_a_request_for_a_stream_is_handed_on(tmp_path):
 
     world = World(tmp_path, ask)
     assert (await world.run()).result == [200, "reply to hi"]
-    world.upstream.fail = [500]
+    world.upstream.fail = [503]
     answer = await world.start("p8")
     assert "KeyError" in answer.json()["error"]

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 
 from quiesce.participants.gym.servers.http import sse
 
@@ -24,3 +26,23 @@ def test_events_of_any_line_end_and_in_any_pieces(end):
 @pytest.mark.parametrize("data", [{"a": 1}, {"type": "x", "b": "ü"}, "[DONE]"])
 def test_an_event_says_what_it_was_made_of(data):
     assert sse.data_of(sse.event_of(data)) == data
+
+
+def by_the_standard(body):
+    """The data of each event that is dispatched, line by line as in HTML 9.2.6."""
+    data = []
+    for line in body.replace(b"\r\n", b"\n").replace(b"\r", b"\n").split(b"\n"):
+        if line == b"data" or line.startswith(b"data:"):
+            data.append(line[5:].removeprefix(b" "))
+        elif not line:
+            yield b"\n".join(data)
+            data = []
+
+
+@given(st.lists(st.sampled_from([b"data", b"data:a", b":", b" ", b"\x0c", b"\n", b"\r"])))
+def test_any_stream_says_what_the_standard_reads_in_it(pieces):
+    cutter, body = sse.Cutter(), b"".join(pieces)
+    events = [*(event for piece in pieces for event in cutter.feed(piece)), cutter.rest()]
+    assert b"".join(events) == body
+    said = filter(None, map(sse.text_of, events))
+    assert list(said) == list(filter(None, by_the_standard(body + b"\n\n")))

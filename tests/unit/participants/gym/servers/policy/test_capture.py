@@ -207,7 +207,7 @@ BARE = [
     ("/v1/responses", {}),
     ("/v1/messages", {"content": [{"type": "text", "text": "hi"}]}),
     ("/generate", {"text": "hi", "meta_info": {}}),
-    ("/v1/embeddings", {"data": []}),
+    ("/invocations", {"said": "hi"}),
 ]
 
 

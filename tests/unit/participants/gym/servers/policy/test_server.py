@@ -134,7 +134,7 @@ def test_no_reply_without_a_row(tmp_path, monkeypatch, caplog):
 @pytest.mark.parametrize("status", [400, 429, 500, 503])
 def test_upstream_errors_pass_through_and_are_not_recorded(tmp_path, status):
     async def main(policy):
-        policy.upstream.fail = [status] * len(FORMAT.asks)  # a 400 is tried with less asked for
+        policy.upstream.fail = [status] * (len(FORMAT.asks) + 1)  # some are asked again (W12)
         answer = await policy.call(1)
         policy.upstream.fail = []
         assert (answer.status_code, answer.json()) == (status, {"error": "as told"})

@@ -64,7 +64,6 @@ def test_a_repeat_hears_a_running_stream_and_a_recorded_one_from_the_start(tmp_p
     [
         ["break"],  # the connection
         [None],  # a clean end, but no last event
-        [b'data: {"error": {"message": "the engine died"}}\n\n', DONE, None],
         [b"data: half an eve", None],
     ],
 )

@@ -1,0 +1,135 @@
+"""Reads one answer of a model server to its end: what the loop gets of it, and what is captured."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+import httpx
+from attrs import evolve, frozen
+
+from quiesce.participants.gym.protocol.loose_json import json_of, mapping
+from quiesce.participants.gym.protocol.offload import offload_if_long
+from quiesce.participants.gym.protocol.reply import Reply
+from quiesce.participants.gym.servers.http import sse
+from quiesce.participants.gym.servers.policy.asking import ModelRequest, beside
+from quiesce.participants.gym.servers.policy.formats import UNKNOWN
+from quiesce.participants.gym.servers.policy.reply_stream import ReplyStream
+
+LINGER_S = 2.0  # for a stream to end after its last event: clients stop reading there
+
+
+@frozen
+class ModelReply:
+    """reply: for the loop. data: all that the model server said, as JSON; a stream folded into one.
+    error: the server's words, if that is what it answered, with whatever status. unfinished: a
+    stream that its server ended before the generation's end."""
+
+    reply: Reply
+    data: Any = None
+    error: str | None = None
+    unfinished: bool = False
+
+    @property
+    def succeeded(self) -> bool:
+        return self.error is None and httpx.codes.is_success(self.reply.status)
+
+
+async def read(
+    response: httpx.Response, head: Reply, asked: ModelRequest, stream: ReplyStream
+) -> ModelReply:
+    """head: the status and headers for the loop. stream: gets events as they come, up to the last
+    one or an error. Raises httpx.RequestError if the answer did not arrive."""
+    readable = "content-encoding" not in dict(head.headers)
+    if not (response.is_success and readable and sse.is_stream(response.headers)):
+        reply = evolve(head, body=await response.aread())
+        return await offload_if_long(reply.body, partial(_whole, reply, asked))
+    events = _Events(asked, partial(stream.add, head))
+    lost = await _follow(response, events)
+    answer = await offload_if_long(events.body(), partial(events.answer, head))
+    if lost is not None and not events.ended:
+        raise lost
+    # Without either header, an end and a lost connection look the same.
+    if answer.unfinished and not {"content-length", "transfer-encoding"} & set(response.headers):
+        raise httpx.RemoteProtocolError("the stream ended half-way")
+    return answer
+
+
+def _whole(reply: Reply, asked: ModelRequest) -> ModelReply:
+    if not reply.good:
+        return ModelReply(reply, error=reply.body.decode(errors="replace"))
+    if sse.looks_like_a_stream(reply.body):
+        events = _Events(asked, lambda _: None)
+        for event in sse.cut(reply.body):
+            events.take(event)
+        return events.answer(reply)
+    data = json_of(reply.body)
+    error = _words_of(data) if asked.format.has_failed(data) else None
+    return ModelReply(evolve(reply, body=asked.stripped(reply.body)), data, error)
+
+
+async def _follow(response: httpx.Response, events: _Events) -> httpx.TransportError | None:
+    """Until the stream ends. Returns how its connection was lost, if it was."""
+    cutter, lost = sse.Cutter(), None
+    try:
+        async with asyncio.timeout(None) as linger:
+            async for piece in response.aiter_bytes():
+                count = len(events.said)
+                for event in cutter.feed(piece):
+                    events.take(event)
+                if events.ended and len(events.said) > count:
+                    linger.reschedule(asyncio.get_running_loop().time() + LINGER_S)
+    except httpx.TransportError as error:
+        lost = error
+    except TimeoutError:
+        pass
+    events.take(cutter.rest())  # the standard drops it; many clients do not
+    return lost
+
+
+class _Events:
+    """Of one stream. said: their data. ended: a reader knows by now that the reply is whole, or an
+    error. hand_on: gets the events before that; the others wait until the call is recorded."""
+
+    def __init__(self, asked: ModelRequest, hand_on: Callable[[bytes], None]) -> None:
+        self._asked, self._hand_on = asked, hand_on
+        self._for_the_loop: list[bytes] = []
+        self._error: str | None = None
+        self.said: list[Any] = []
+        self.ended = False
+
+    def take(self, event: bytes) -> None:
+        data, text = sse.data_of(event), sse.text_of(event)
+        if isinstance(data, str) and b"\n" in text:  # events without empty lines between them
+            for line in event.splitlines(keepends=True):
+                self.take(line)
+            return
+        if self._asked.format.has_failed(data):
+            self._error = _words_of(data)
+        elif sse.is_error(event):
+            self._error = event.decode(errors="replace")
+        if data is not None:
+            self.said.append(data)
+        self.ended = self.ended or self._error is not None or self._asked.format.is_last(data)
+        less = self._asked.stripped(text)
+        self._for_the_loop.append(event if less == text else sse.with_text(event, less))
+        if not self.ended:
+            self._hand_on(self._for_the_loop[-1])
+
+    def body(self) -> bytes:
+        return b"".join(self._for_the_loop)
+
+    def answer(self, head: Reply) -> ModelReply:
+        known = self._asked.format
+        folded = beside(partial(known.fold, self.said))
+        finished = self.ended or known is UNKNOWN or known.finished(folded)
+        return ModelReply(evolve(head, body=self.body()), folded, self._error, not finished)
+
+
+def _words_of(failed: Any) -> str:
+    """The error alone: a failed response also repeats its request, with the fields of ours."""
+    inside = mapping(mapping(failed).get("response")) or mapping(failed)
+    return json.dumps(inside.get("error") or failed)
