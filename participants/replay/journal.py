@@ -10,7 +10,7 @@ from __future__ import annotations
 import itertools
 import os
 from collections.abc import Mapping
-from typing import Generic, Self, TypeVar
+from typing import Generic, NamedTuple, Self, TypeVar
 
 from attrs import evolve, field, frozen
 
@@ -165,9 +165,24 @@ class History(Generic[T]):
         )
 
 
+class Address(NamedTuple):
+    """Where a service was, from run `attempt_index` on. digest: of its URL, whose path may be a
+    secret; path_bytes: the length of that path."""
+
+    service: str
+    attempt_index: int
+    path_bytes: int
+    digest: str
+
+
 @frozen
 class Record(History[Entry]):
     """Of a journal."""
+
+    addresses: tuple[Address, ...] = ()
+
+    def then(self, part: Self) -> Self:
+        return evolve(super().then(part), addresses=part.addresses)
 
 
 class Journal:
@@ -180,6 +195,7 @@ class Journal:
         self.version = next(_VERSIONS)
         self.beginning, self.reads = record.beginning, dict(record.reads)
         self._entries, self._events = list(record.entries), list(record.events)
+        self.addresses = record.addresses
         self._heard = 0  # events that this run has heard again
         # Entries before the first model call under way, and which of them are finished model calls:
         # a turn must not look at all those before it.
@@ -258,6 +274,10 @@ class Journal:
         """The loop stopped waiting for this call."""
         self._put(evolve(self.entry(entry.number), abandoned=True))
 
+    def note_address(self, address: Address) -> None:
+        self.addresses += (address,)
+        self.version = next(_VERSIONS)
+
     def _put(self, entry: Entry) -> None:
         self._entries[entry.number - 1] = entry
         self.version = next(_VERSIONS)
@@ -284,7 +304,8 @@ class Journal:
 
     def record(self) -> Record:
         """A copy; entries never change (H4)."""
-        return Record(self.beginning, tuple(self._entries), tuple(self._events), dict(self.reads))
+        entries, events = tuple(self._entries), tuple(self._events)
+        return Record(self.beginning, entries, events, dict(self.reads), addresses=self.addresses)
 
     def committed(self) -> list[Entry]:
         """Finished model calls, in their order, which is that of the entries."""

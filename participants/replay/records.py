@@ -10,7 +10,15 @@ from msgspec import Meta, Struct, structs
 
 from quiesce.participants.gym.protocol.credentials import without_credentials
 from quiesce.participants.gym.protocol.reply import Reply
-from quiesce.participants.replay.journal import Beginning, Entry, Event, Failure, Reads, Record
+from quiesce.participants.replay.journal import (
+    Address,
+    Beginning,
+    Entry,
+    Event,
+    Failure,
+    Reads,
+    Record,
+)
 
 VERSION = 2  # of a journal's form; 1 did not say in which order replies came
 OLDER_FORM = (
@@ -28,6 +36,7 @@ def record_of(record: Record) -> dict[str, Any]:
         "entries": [_entry_record(entry) for entry in record.entries],
         "events": [(e.kind, e.number, e.issued, e.at_us, e.wall_us) for e in record.events],
         "reads": {name: (reads.looks, reads.ticks) for name, reads in record.reads.items()},
+        "addresses": [tuple(address) for address in record.addresses],
     }
 
 
@@ -74,6 +83,7 @@ def journal_of(data: Any, kept: tuple[int, int] = (0, 0)) -> Record:
             tuple([Event(*event) for event in saved.events]),
             {name: Reads(*reads) for name, reads in saved.reads.items()},
             kept,
+            saved.addresses,
         )
     except (msgspec.ValidationError, ValueError) as problem:
         raise ValueError(f"a journal: {problem}") from None
@@ -131,3 +141,4 @@ class _Journal(Struct, gc=False):
     entries: list[_Entry]
     events: list[tuple[str, int, int, int, int]]
     reads: dict[str, tuple[int, tuple[tuple[int, int, int], ...]]]
+    addresses: tuple[Address, ...] = ()

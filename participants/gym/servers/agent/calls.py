@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import re
 from collections import defaultdict
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextvars import Context
@@ -36,6 +37,7 @@ PAUSES_S = (0.05, 0.1, 0.2, 0.5, *[1.0] * 55, None)
 _NEVER_SENT = (httpx.ConnectError, httpx.ConnectTimeout, httpx.PoolTimeout)
 _UNSENDABLE = httpx.LocalProtocolError.__name__  # such as a header with a line break: it stays so
 _FINAL = ("Timeout", _UNSENDABLE)
+_QUOTED_HEADER = re.compile("(?<=^Illegal header value).*")  # may be a key, which no journal keeps
 Outcome = Reply | Failure
 Told = Outcome | httpx.TransportError
 
@@ -220,7 +222,7 @@ class OutgoingCalls:
             content = await response.aread()
             await response.aclose()
         except httpx.TransportError as error:
-            failure = Failure(type(error).__name__, str(error))
+            failure = Failure(type(error).__name__, _QUOTED_HEADER.sub("", str(error)))
             return failure, {}, isinstance(error, _NEVER_SENT)
         reply = Reply(response.status_code, headers_of(response.headers.raw), content)
         if entry.call is not None and is_stream(response.headers):

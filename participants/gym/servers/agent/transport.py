@@ -17,6 +17,7 @@ from quiesce.fsm.ports.outcome import Refused
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.protocol.reply import Reply, body_digest
 from quiesce.participants.gym.servers.agent import control_messages
+from quiesce.participants.gym.servers.agent.addresses import Addresses
 from quiesce.participants.gym.servers.agent.calls import OutgoingCalls
 from quiesce.participants.gym.servers.agent.neighbours import Neighbours
 from quiesce.participants.gym.servers.agent.runs import Run, error_of
@@ -32,10 +33,11 @@ class JournalTransport(httpx.AsyncBaseTransport):
 
     def __init__(self, run: Run, gate: Gate, neighbours: Neighbours) -> None:
         self._run, self._neighbours = run, neighbours
+        self._addresses = Addresses(run, neighbours)
         self.calls = OutgoingCalls(run, gate, neighbours)
 
     def knows(self, url: httpx.URL) -> bool:
-        return self._neighbours.find(url) is not None
+        return self._addresses.find(url) is not None
 
     async def handle_async_request(self, request: httpx.Request) -> httpx.Response:
         loop = self._run.scheduler.loop
@@ -66,7 +68,7 @@ class JournalTransport(httpx.AsyncBaseTransport):
     def _find(self, request: httpx.Request) -> tuple[str, bytes]:
         if self._run.refusal is not None:
             raise httpx.TransportError(str(self._run.refusal), request=request)
-        found = self._neighbours.find(request.url)
+        found = self._addresses.find(request.url)
         if found is None:
             known = ", ".join(self._neighbours.services)
             raise httpx.ConnectError(

@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 
 import httpx
+import pytest
 
 from quiesce.participants.gym.protocol import wire
 from tests.gym_world import TIMED, World, code, drain, fence, settle, until
@@ -259,3 +260,36 @@ async def test_a_loop_that_returned_before_a_restore_leaves_no_result(tmp_path):
     await restoring
     assert code(await task) == (409, wire.STALE_ATTEMPT)
     assert world.agent.live_runs() == 0
+
+
+async def sent_to(root, server, answer):
+    """The requests that one call makes, and the run's reply."""
+    sent = []
+
+    def neighbour(request):
+        sent.append(request)
+        return answer()
+
+    async def loop(task, http):
+        await http.post(f"http://{server}/x", headers={"accept-encoding": "zstd, br"})
+
+    world = World(root, loop)
+    world.agent._neighbours.transports[server] = httpx.MockTransport(neighbour)
+    return sent, await world.run()
+
+
+@pytest.mark.parametrize("server", ["policy", "tools"])
+async def test_no_coding_is_asked_for(tmp_path, server):
+    [sent], _ = await sent_to(tmp_path, server, lambda: httpx.Response(200))
+    assert sent.headers["accept-encoding"] == "identity"
+
+
+@pytest.mark.parametrize("server", ["policy", "tools"])
+async def test_a_request_that_http_cannot_carry_fails_at_once(tmp_path, server):
+    def illegal():
+        raise httpx.LocalProtocolError("Illegal header value b'Bearer hush '")
+
+    sent, reply = await sent_to(tmp_path, server, illegal)
+    assert len(sent) == 1
+    assert reply.error.startswith("LocalProtocolError: Illegal header value")
+    assert "hush" not in reply.error, "the journal keeps these words"

@@ -1,0 +1,86 @@
+"""Addresses belong to one life. A restored loop hears those of earlier ones again, in links and
+redirects, and its calls to them go to where those servers are now (W38)."""
+
+from __future__ import annotations
+
+import functools
+import hashlib
+
+import httpx
+
+from quiesce.participants.gym.protocol.reply import Reply
+from quiesce.participants.gym.servers.agent.neighbours import Neighbours
+from quiesce.participants.gym.servers.agent.runs import Run
+from quiesce.participants.replay.journal import Address, Entry
+
+
+class Addresses:
+    """Of one run, whose journal learns where its servers are in this life."""
+
+    def __init__(self, run: Run, neighbours: Neighbours) -> None:
+        self._journal, self._neighbours = run.journal, neighbours
+        before = self._in_run(run.run.attempt_index)
+        for service in neighbours.services:
+            base = neighbours.urls[neighbours.server_for(service, run.rollout_id)]
+            now = Address(service, run.run.attempt_index, *_of_base(base))
+            if service not in before or before[service].digest != now.digest:
+                self._journal.note_address(now)
+        present = self._in_run(run.run.attempt_index)
+        self._earlier = [
+            address
+            for address in self._journal.addresses
+            if address.service in neighbours.services and address != present[address.service]
+        ]
+
+    def find(self, url: httpx.URL) -> tuple[str, bytes] | None:
+        """As `Neighbours.find`, also by an address of an earlier life."""
+        now = self._neighbours.find(url)
+        if not self._earlier or url.host in self._neighbours.services:
+            return now
+        routes = {a.service: route for a in self._earlier if (route := _route(url, a)) is not None}
+        routes.update([now] if now else [])
+        meant = self._meant(url) if len(routes) > 1 else None
+        if meant in routes:
+            return meant, routes[meant]
+        return now or next(iter(routes.items()), None)
+
+    def _meant(self, url: httpx.URL) -> str | None:
+        """One service has the port that another had. A call that is replayed goes where it went,
+        a new one to whoever had the address when a reply named it last."""
+        journal = self._journal
+        if journal.left:
+            return journal.entry(journal.issued + 1).server
+        for entry in map(journal.entry, range(journal.issued, 0, -1)):
+            if _names(entry, url.netloc):
+                then = self._in_run(entry.attempt_index).values()
+                return next((a.service for a in then if _route(url, a) is not None), None)
+        return None
+
+    def _in_run(self, attempt_index: int) -> dict[str, Address]:
+        return {a.service: a for a in self._journal.addresses if a.attempt_index <= attempt_index}
+
+
+@functools.cache
+def _of_base(base: httpx.URL) -> tuple[int, str]:
+    length = len(base.raw_path.rstrip(b"/"))
+    return length, _digest(base, length)
+
+
+def _digest(url: httpx.URL, path_bytes: int) -> str:
+    address = b"%b://%b%b" % (url.raw_scheme, url.netloc, url.raw_path[:path_bytes])
+    return hashlib.sha256(address).hexdigest()[:16]
+
+
+def _route(url: httpx.URL, address: Address) -> bytes | None:
+    """Below this address; None for a URL that is not there."""
+    route = url.raw_path[address.path_bytes :]
+    is_there = route.startswith(b"/") and _digest(url, address.path_bytes) == address.digest
+    return route if is_there else None
+
+
+def _names(entry: Entry, netloc: bytes) -> bool:
+    """A model only repeats what it was told, in whichever life."""
+    reply = entry.outcome
+    if entry.call is not None or not isinstance(reply, Reply):
+        return False
+    return netloc in reply.body or any(netloc.decode() in value for _, value in reply.headers)
