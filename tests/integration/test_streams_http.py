@@ -73,9 +73,8 @@ def test_pieces_arrive_before_the_end(tmp_path):
         asking = http.stream(
             "POST", f"{urls['policy']}/v1/chat/completions", json=BODY, headers=MARKS
         )
-        answer = await asking.__aenter__()  # with the upstream's headers
-        pieces = answer.aiter_bytes()
-        model.say(chunk("a", 1))
+        model.script.append([chunk("a", 1)])
+        pieces = (await asking.__aenter__()).aiter_bytes()
         assert await anext(pieces) == stripped("a")
         assert rows.rows == {}
         model.say(DONE, None)

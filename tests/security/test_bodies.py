@@ -20,8 +20,8 @@ from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.protocol.loose_json import json_of
 from quiesce.participants.gym.servers.http import asgi, limits
 from quiesce.participants.gym.servers.http.asgi import body_of
+from quiesce.participants.gym.servers.policy.capture import POLICY_VERSION
 from quiesce.participants.gym.servers.policy.sink import PATH, receiver
-from quiesce.participants.gym.servers.policy.upstream import POLICY_VERSION
 from quiesce.participants.testing import virtual_time
 from tests.gym_world import TIMED, TOKEN, World, code, fence, run_request
 

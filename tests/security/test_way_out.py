@@ -268,8 +268,7 @@ def test_a_policy_server_stays_below_its_upstream(tmp_path: Any, parser: str, tr
         assert called == []
         for target in INSIDE:
             assert b" 200 " in raw(urls["policy"], f"GET {target} HTTP/1.1", b"")
-    # It has always passed on what a path means, and not how its slashes were written.
-    assert called == [f"/tenantA/v1{path}".replace("%2F", "/") for path in INSIDE.values()]
+    assert called == [f"/tenantA/v1{path}" for path in INSIDE.values()]
 
 
 @pytest.mark.tries("a path that leaves a server's own")

@@ -22,7 +22,7 @@ from quiesce.demo.scripted import Scripted, completion, generation_after
 from quiesce.participants.controller.dispatch import Bell
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.protocol.placement import service_of
-from quiesce.participants.gym.servers.policy.upstream import POLICY_VERSION
+from quiesce.participants.gym.servers.policy.capture import POLICY_VERSION
 from quiesce.participants.gym.servers.resource.server import ResourceServer
 from tests.gym_world import Counter
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gzip
 import ssl
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -11,7 +12,7 @@ import httpx
 import pytest
 import trustme
 
-from quiesce.participants.gym.client.connections import Connections
+from quiesce.participants.gym.client.connections import NEW_CONNECTION, Caller, Connections
 from quiesce.participants.gym.client.http1 import Http1Connection
 from tests.gym_support import until
 from tests.waiting import hung_up
@@ -99,6 +100,22 @@ async def test_half_an_answer_is_an_error_and_the_next_question_has_a_new_connec
         with pytest.raises(httpx.RequestError):
             await http.post("/", content=b"{}")
         assert (await http.post("/", content=b"{}")).text == "ok"
+
+
+async def test_a_control_message_asks_for_no_coding_and_undoes_one_that_comes() -> None:
+    server = Server(OK + b"Content-Encoding: gzip\r\n\r\n" + gzip.compress(b"ok"), hang_up=True)
+    caller = Caller(Connections(whole=True), None)
+    async with asking(server, caller.transport) as http:
+        assert (await caller.request("POST", str(http.base_url), b"{}")).text == "ok"
+    assert b"accept-encoding: identity\r\n" in server.heard[0]
+
+
+async def test_a_request_for_a_new_connection_takes_no_idle_one() -> None:
+    server = Server(PLAIN)
+    async with asking(server) as http:
+        for new in (False, True, False):
+            await http.post("/", content=b"{}", extensions={NEW_CONNECTION: new})
+    assert len(server.writers) == 2
 
 
 async def test_a_server_that_is_away_is_an_error_with_a_reason() -> None:

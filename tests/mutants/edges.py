@@ -1,0 +1,32 @@
+"""Safeguards where loops meet servers that others wrote."""
+
+from __future__ import annotations
+
+from tests.mutants.safeguard import Safeguard
+
+POLICY, AGENT = "participants/gym/servers/policy", "participants/gym/servers/agent"
+HEARD = f"tests/unit/{POLICY}/test_transparent.py"
+ADDRESSES = f"tests/unit/{AGENT}/test_addresses.py"
+
+# fmt: off
+ROWS = (
+    Safeguard(f"{AGENT}/calls.py", "reply = correction.applied(reply)", "pass",
+              "W15: a loop hears nothing of a try that was given up",
+              f"{HEARD}::test_a_lost_call_is_sent_again_on_a_new_connection"),
+    Safeguard("participants/replay/records.py", "if entry.no_turn else", "if False else",
+              "W35: what was no turn is none after a restore",
+              f"{HEARD}::test_a_loop_is_restored_after_calls_that_are_no_turns"),
+    Safeguard(f"{POLICY}/refusals.py", "refused and not self._answered", "refused",
+              "W12: one odd call does not end the capture of its kind",
+              f"{HEARD}::test_one_refusal_among_good_answers_is_not_learned"),
+    Safeguard(f"{POLICY}/upstream.py", "level + doubted", "level + 1",
+              "W12: passing trouble costs no tokens",
+              f"{HEARD}::test_passing_trouble_costs_no_tokens"),
+    Safeguard(f"{POLICY}/capture.py", "if answer.unfinished:", "if False:",
+              "W15: the row of half a generation does not look whole",
+              f"{HEARD}::test_a_stream_that_its_server_ends_early_is_heard_and_its_row_marked"),
+    Safeguard(f"{AGENT}/addresses.py", "if _names(entry, url.netloc):", "if False:",
+              "W38: an old link does not lead to the new owner of its port",
+              f"{ADDRESSES}::test_links_and_redirects_of_earlier_lives_lead_to_their_server"),
+)
+# fmt: on
