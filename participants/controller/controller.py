@@ -17,7 +17,7 @@ from quiesce.participants.controller import restoring
 from quiesce.participants.controller.acks import AckOutbox
 from quiesce.participants.controller.dispatch import Bell, DispatchGate
 from quiesce.participants.controller.gym_calls import GymCalls, answer_of
-from quiesce.participants.controller.loader import Loader
+from quiesce.participants.controller.loader import Loader, starts_anew
 from quiesce.participants.controller.recovery_ledger import Ledger, Rollout, Slot
 from quiesce.participants.controller.replay_index import ReplayIndex
 from quiesce.participants.controller.restoring import GAVE_UP, Books, balance
@@ -129,6 +129,7 @@ class RlController:
                 servers=await self._agents(),
                 max_start_overs=self.max_start_overs,
                 rows_saved=capture is not None and train is not None,
+                other_prompts=starts_anew(self.loader, books.loader),
             )
         async with self.barrier.cut():  # a change under way ends in the books that it began with
             self._replace(books)

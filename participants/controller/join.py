@@ -30,6 +30,7 @@ OTHER_RUN = "Gym's part is of another run"
 OTHER_SERVER = "Gym's part is on another server"
 CAPTURE_MISSING = "its token-capture rows are missing"
 TRAIN_MISSING = "its training row is missing"
+OTHER_PROMPTS = "other_prompts"  # why a group was dropped: its prompt does not come again
 ROWS_MISSING = (CAPTURE_MISSING, TRAIN_MISSING)
 
 
@@ -98,8 +99,8 @@ def sentence(before: Rollout, after: Rollout) -> str:
 
 def _what_became(before: Rollout, after: Rollout) -> str:
     if after.state == "dropped":
-        too_often = "its group started over too often"
-        return f"dropped, {after.reason if before.state == 'dropped' else too_often}"
+        as_named = before.state == "dropped" or after.reason == OTHER_PROMPTS
+        return f"dropped, {after.reason if as_named else 'its group started over too often'}"
     if not after.unfinished:
         return "finished, kept"
     if after.begins_anew:

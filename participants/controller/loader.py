@@ -3,11 +3,21 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Any, Protocol
+from typing import Any, Literal, Protocol, get_args
 
-from attrs import evolve, frozen
+from attrs import evolve, field, fields_dict, frozen
 
 from quiesce.fsm.ports import strict
+from quiesce.fsm.ports.logs import logger
+from quiesce.participants.controller.data_set import changed_columns, column_digests
+from quiesce.participants.gym.protocol.merge import some
+
+_log = logger("quiesce.controller")
+IfOther = Literal["raise", "start", "continue"]
+
+
+class OtherDataSet(ValueError):
+    """A place is whole, and belongs to another list. The text says what to do."""
 
 
 class Loader(Protocol):
@@ -37,8 +47,8 @@ class Loader(Protocol):
 
 @frozen
 class Place:
-    """State of a `ListLoader`. length: of the list, to notice another one; ended: after the last
-    epoch; spare: prompts put back, which are drawn first."""
+    """State of a `ListLoader`. ended: after the last epoch; spare: prompts put back, which are
+    drawn first. length, and name or columns (their digests), say in which list (R11)."""
 
     length: int
     drawn: int = 0
@@ -46,6 +56,13 @@ class Place:
     next: int = 0
     ended: bool = False
     spare: tuple[int, ...] = ()
+    name: str | None = None
+    columns: dict[str, str] = field(factory=dict)
+
+    @classmethod
+    def is_one(cls, state: Mapping[str, Any]) -> bool:
+        """Has a `ListLoader` saved this, with or without saying in which list?"""
+        return state.keys() | {"name", "columns"} == fields_dict(cls).keys()
 
     @classmethod
     def read(cls, state: Mapping[str, Any]) -> Place:
@@ -57,13 +74,31 @@ class Place:
 
 
 class ListLoader:
-    """Hands out a list in order, `epochs` times (None: for ever)."""
+    """Hands out a list in order, `epochs` times (None: for ever).
 
-    def __init__(self, tasks: Sequence[Mapping[str, Any]], epochs: int | None = 1) -> None:
-        if not tasks or (epochs is not None and epochs < 1):
+    name: of the data set and its order; without one it is known by a sample of its rows.
+    if_other: what a restore does with a place in another data set. "start": this one begins at its
+    first prompt, and untrained groups of the other are dropped. "continue": the place is kept, for
+    the same prompts after an edit.
+    """
+
+    def __init__(
+        self,
+        tasks: Sequence[Mapping[str, Any]],
+        epochs: int | None = 1,
+        *,
+        name: str | None = None,
+        if_other: IfOther = "raise",
+    ) -> None:
+        if len(tasks) == 0 or (epochs is not None and epochs < 1):
             raise ValueError("ListLoader needs at least one task and one epoch")
-        self._tasks, self._epochs = tasks, epochs
-        self._at = Place(len(tasks))
+        if not isinstance(name, str | None):
+            raise ValueError(f"ListLoader: name must be a text, not {name!r}")
+        if if_other not in get_args(IfOther):
+            raise ValueError(f"ListLoader: if_other is one of {get_args(IfOther)}: {if_other!r}")
+        self._tasks, self._epochs, self._if_other = tasks, epochs, if_other
+        columns = column_digests(tasks) if name is None else {}
+        self._at = Place(len(tasks), name=name, columns=columns)
 
     @property
     def drawn(self) -> int:
@@ -83,13 +118,13 @@ class ListLoader:
         epoch, following = at.epoch, at.next + 1
         if following == at.length:
             epoch, following = epoch + 1, 0
-        ended = self._epochs is not None and epoch >= self._epochs
+        ended = self._ends_at(epoch)
         self._at = evolve(at, drawn=at.drawn + 1, epoch=epoch, next=following, ended=ended)
         return at.next
 
     def put_back(self, index: int) -> None:
         self.task(index)
-        self._at = evolve(self._at, spare=(*self._at.spare, index))
+        self._at = evolve(self._at, spare=(*self._at.spare, int(index)))
 
     def task(self, index: int) -> dict[str, Any]:
         if not 0 <= index < self._at.length:
@@ -102,9 +137,45 @@ class ListLoader:
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         place = Place.read(state)
-        if place.length != self._at.length:
-            raise ValueError(
-                f"the loader's place is of a list of {place.length} prompts, "
-                f"this list has {self._at.length}: start with the same data set"
+        if difference := self._difference(place):
+            _log.warning("another data set (%s): if_other=%r applies", difference, self._if_other)
+            if self._if_other == "start":
+                place = Place(self._at.length, place.drawn)
+        ended = place.ended and self._ends_at(place.epoch)  # there may be more epochs now
+        self._at = evolve(place, ended=ended, name=self._at.name, columns=self._at.columns)
+
+    def _ends_at(self, epoch: int) -> bool:
+        return self._epochs is not None and bool(epoch >= self._epochs)
+
+    def _difference(self, place: Place) -> str:
+        """Between its list and this one; "": none. Raises OtherDataSet unless `if_other` helps."""
+        here, ways = self._at, {"start": "to begin this one at its first prompt"}
+        if place.length != here.length:
+            found = f"it is of a list of {place.length} prompts, this list has {here.length}"
+        else:
+            found = self._other_content(place)
+            ways["continue"] = "to keep the place in the same prompts after an edit"
+        if found and self._if_other not in ways:
+            choices = ", or ".join(f'if_other="{way}" {what}' for way, what in ways.items())
+            raise OtherDataSet(
+                f"the loader's place belongs to another data set: {found}. Start with the same "
+                f"data set in the same order, or give ListLoader {choices}"
             )
-        self._at = place
+        return found
+
+    def _other_content(self, place: Place) -> str:
+        name, columns = self._at.name, self._at.columns
+        if place.name is not None:
+            return "" if place.name == name else f"its name was {place.name!r}, and is {name!r}"
+        if name is not None and place.columns:  # named since: a name alone proves nothing
+            columns = column_digests(self._tasks)
+        changed = changed_columns(place.columns, columns)
+        return f"values or their order differ in {some(map(repr, changed))}" if changed else ""
+
+
+def starts_anew(loader: Loader, state: Mapping[str, Any] | None) -> bool:
+    """Will the indexes of the prompts drawn so far mean nothing once this state is loaded?"""
+    if not isinstance(loader, ListLoader) or loader._if_other != "start" or state is None:
+        return False
+    ours = {key: state[key] for key in fields_dict(Place) if key in state}  # a subclass may add
+    return bool(loader._difference(Place.read(ours)))

@@ -9,9 +9,10 @@ from typing import Any
 from attrs import frozen
 
 from quiesce.fsm.ports import strict
-from quiesce.fsm.ports.outcome import Skip, SkipReason, SnapshotRejected
+from quiesce.fsm.ports.outcome import DAMAGED, Skip, SkipReason, SnapshotRejected
 from quiesce.fsm.ports.participant import Attempt, Facts, Participant, Restore
 from quiesce.fsm.ports.store import Fence, PartWriter, SavedPart
+from quiesce.participants.controller.loader import OtherDataSet
 from quiesce.participants.controller.recovery_ledger import references
 from quiesce.participants.controller.restoring import NAMES, Books
 from quiesce.participants.controller.state import Found, Loaded, Records, RlState, Watched
@@ -98,7 +99,9 @@ class Controller(Participant):
             check_index(snapshot.facts.get(self.name, {}), {"records": index.records})
             loaded = await self._load(records, found)
         except ValueError as error:
-            raise SnapshotRejected(snapshot.id, self.name, str(error)) from error
+            whole = any(isinstance(one, OtherDataSet) for one in (error, error.__cause__))
+            way_out = "" if whole else DAMAGED
+            raise SnapshotRejected(snapshot.id, self.name, str(error), way_out) from error
         return dict(strict.write(loaded))
 
     async def _load(self, records: Records | None, found: Found) -> Loaded:

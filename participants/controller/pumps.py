@@ -8,9 +8,10 @@ from functools import partial
 from itertools import chain
 
 from quiesce.fsm.ports.logs import logger
-from quiesce.fsm.ports.outcome import InvariantError, Refused
+from quiesce.fsm.ports.outcome import BadValue, InvariantError, Refused
 from quiesce.participants.controller.controller import NO_ANSWER, RlController
 from quiesce.participants.controller.gym_calls import answer_of
+from quiesce.participants.controller.restoring import GAVE_UP
 from quiesce.participants.controller.results import ROWS_MISSING
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.trouble import Trouble, Troubles
@@ -27,8 +28,10 @@ OF_THE_LOOP = frozenset({LOOP_FAILED, BAD_RESULT})
 # Asking again cannot help.
 FINAL = LOST | OF_THE_LOOP
 NO_TASK = "no_task"  # why a group was dropped: the loader does not give its prompt
+BAD_TASK = "bad_task"  # why a group was dropped: its prompt cannot be sent
 SILENT = "silent"  # it has not confirmed the end of a save: nothing is sent to it
 MAX_RETRY_DELAY_S = 30.0
+MAX_BAD_TASKS = 100  # in a row: then it is the data set, and not a prompt
 
 
 class RolloutPump:
@@ -39,8 +42,9 @@ class RolloutPump:
     anything but a result, is asked again `send_attempts` times, `retry_delay_s` apart and doubling;
     then the rollout starts over on the next one. One whose loop fails starts over too, after a
     pause that doubles with each start-over. A repeat of a running run joins it, so asking again is
-    safe. Cancel `run` to stop; restore only after that; `run` again goes on with what is
-    unfinished.
+    safe. A prompt or a result that cannot be sent costs its group at once (W45); `last_refusal`
+    says why the last group of this `run` was dropped so. Cancel `run` to stop; restore only after
+    that; `run` again goes on with what is unfinished.
     """
 
     def __init__(
@@ -60,6 +64,9 @@ class RolloutPump:
         self._running: dict[str, asyncio.Task[None]] = {}
         self._of_servers, self._of_the_plane = Troubles(_log), Trouble(_log)
         self._answered = False  # was any rollout?
+        self._dropping = set[str]()  # groups
+        self._bad_tasks = 0  # since the last one that was sent
+        self.last_refusal = ""
 
     @property
     def troubles(self) -> dict[str, int]:
@@ -69,8 +76,9 @@ class RolloutPump:
     async def run(self, groups: Collection[str] | None = None) -> None:
         """Until the loader is exhausted and no rollout is unfinished; with `groups`, until these
         are over, and nothing else is drawn or sent. A bug in the bookkeeping, a data plane that
-        stays away and a wrong run_token from the start are raised as an ExceptionGroup; the other
-        tasks are cancelled."""
+        stays away, a wrong run_token from the start and a data set of which nothing can be sent are
+        raised as an ExceptionGroup; the other tasks are cancelled."""
+        self._bad_tasks, self.last_refusal = 0, ""
         incarnation = self.rl.incarnation
         async with asyncio.TaskGroup() as tasks:
             tending = tasks.create_task(self._tend())
@@ -80,12 +88,21 @@ class RolloutPump:
                     break  # these groups were named before a restore
                 self._start(tasks, self._waiting(groups))
                 if groups is None:
+                    self._check_data_set()
                     await self._draw(tasks)
                 if self._done(groups):
                     break
                 await heard.wait()
             tending.cancel()
         await self.rl.tend()
+
+    def _check_data_set(self) -> None:
+        """Or a column without JSON would use up all prompts, and the job would seem to end well."""
+        loader, dropped = self.rl.loader, self.rl.ledger.totals.dropped
+        all_bad = self._bad_tasks and loader.exhausted and dropped.get(BAD_TASK) == loader.drawn
+        if all_bad or self._bad_tasks >= MAX_BAD_TASKS:
+            what = f"no prompt of the last {self._bad_tasks} can be sent; repair the data set"
+            raise BadValue(what, self.last_refusal)
 
     def _done(self, groups: Collection[str] | None) -> bool:
         waiting = next(self._waiting(groups), None)
@@ -118,7 +135,7 @@ class RolloutPump:
                 self._running[rollout_id] = tasks.create_task(self._one(rollout_id))
 
     def _may_draw(self) -> bool:
-        if self.rl.gate.closed or self.rl.loader.exhausted:
+        if self.rl.gate.closed or self.rl.loader.exhausted or self._bad_tasks >= MAX_BAD_TASKS:
             return False
         return self.rl.open_groups < self.max_open_groups
 
@@ -135,8 +152,11 @@ class RolloutPump:
     async def _one(self, rollout_id: str) -> None:
         """One run, from the gate to its end in the ledger."""
         try:
+            if await self._leaves_with_its_group(rollout_id):
+                return
             request = await self._send(rollout_id)
             if request is not None:
+                self._bad_tasks = 0
                 await self._see_through(request)
         finally:
             del self._running[rollout_id]
@@ -150,13 +170,37 @@ class RolloutPump:
                 return self.rl.sent(rollout_id) or await self.rl.send(rollout_id)
             except InvariantError:
                 raise
+            except BadValue as error:
+                await self._drop(rollout_id, BAD_TASK, str(error))
+                return None
             except Exception as error:  # noqa: BLE001  a loader is somebody's code
                 why = error
             await self._sleep(self._delay(attempt))
-        if (entry := self.rl.ledger.get(rollout_id)) is not None:
-            _log.warning("%s is dropped: the loader does not give its prompt: %r", entry.group, why)
-            await self._persist(partial(self.rl.drop, entry.group, NO_TASK))
+        await self._drop(rollout_id, NO_TASK, f"the loader does not give its prompt: {why!r}")
         return None
+
+    async def _drop(self, rollout_id: str, reason: str, why: str) -> None:
+        """Its group, which no further try would help. Said once for all siblings."""
+        entry = self.rl.ledger.get(rollout_id)
+        if entry is None or entry.over or await self._leaves_with_its_group(rollout_id):
+            return
+        self.last_refusal = f"{entry.group} (prompt {entry.prompt}) is dropped: {why}"
+        _log.warning("%s", self.last_refusal)
+        self._bad_tasks += reason == BAD_TASK
+        self._dropping.add(entry.group)
+        try:
+            await self._persist(partial(self.rl.drop, entry.group, reason))
+        finally:
+            self._dropping.remove(entry.group)
+
+    async def _leaves_with_its_group(self, rollout_id: str) -> bool:
+        """A drop cancels the runs in Gym first: a sibling that began anew then would outlive it."""
+        entry = self.rl.ledger.get(rollout_id)
+        if entry is None or entry.group not in self._dropping:
+            return False
+        while entry.group in self._dropping:
+            await self.rl.bell.heard().wait()
+        return True
 
     async def _see_through(self, request: wire.RunRequest) -> None:
         """Until the run is sealed, closed, or has started over."""
@@ -164,6 +208,10 @@ class RolloutPump:
             return
         try:
             reason = await self._result(entry.server, request)
+        except BadValue as error:
+            if self.rl.in_flight(request) is not None:
+                await self._drop(request.rollout_id, GAVE_UP, str(error))
+            return
         finally:
             self._of_servers.gone(entry.server, request.rollout_id)
         if reason is None:
@@ -218,11 +266,17 @@ class RolloutPump:
             reply = await answer_of(self.rl.gym.run_rollout(server, request))
             self._answered = True
             self._of_servers.answered(server, request.rollout_id)
+            if reply.error is not None and reply.error.startswith(wire.UNSENDABLE):
+                raise BadValue(request.rollout_id, reply.error)
             if reply.error is not None:
                 _log.warning("%s: its loop failed: %s", request.rollout_id, reply.error)
                 return LOOP_FAILED
             await self._persist(partial(self.rl.finish, request, reply))
+        except BadValue:
+            raise
         except Refused as refusal:
+            if refusal.code == wire.TOO_LARGE:
+                raise BadValue("the task is too large", str(refusal)) from refusal
             if refusal.code not in LOST | {wire.PARKED}:
                 self._of_servers.met(server, request.rollout_id, refusal.code, refusal)
             return refusal.code

@@ -17,6 +17,7 @@ from attrs import evolve, field, frozen
 from quiesce.fsm.ports import strict
 from quiesce.fsm.ports.outcome import InvariantError
 from quiesce.participants.data_plane.participant import TRAINING_ROW
+from quiesce.participants.gym.protocol.values import to_builtins
 from quiesce.participants.gym.protocol.wire import Finished
 
 State = Literal["reserved", "dispatched", "sealed", "claimed", "trained", "dropped"]
@@ -227,7 +228,7 @@ class Ledger:
         """The trainer has trained up to this step before the first prompt was drawn here."""
         slot.check("draw")
         _must(not self._entries, f"step {step} cannot be where a ledger with rollouts begins")
-        self.totals = evolve(self.totals, trained_step=step)
+        self.totals = evolve(self.totals, trained_step=int(step))
 
     def reserve(self, slot: Slot, group: str, prompt: int, servers: Sequence[str]) -> None:
         """A prompt was drawn: one rollout per server named."""
@@ -239,7 +240,7 @@ class Ledger:
                     rollout_id=f"{group}_g{number}",
                     group=group,
                     generation=number,
-                    prompt=prompt,
+                    prompt=to_builtins(prompt),  # a loader may shuffle with numpy
                     server=server,
                 )
             )

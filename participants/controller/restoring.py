@@ -9,7 +9,13 @@ from attrs import evolve, field, frozen
 
 from quiesce.fsm.ports import strict
 from quiesce.fsm.ports.outcome import InvariantError, Refused
-from quiesce.participants.controller.join import ROWS_MISSING, GymPart, join, sentence
+from quiesce.participants.controller.join import (
+    OTHER_PROMPTS,
+    ROWS_MISSING,
+    GymPart,
+    join,
+    sentence,
+)
 from quiesce.participants.controller.recovery_ledger import Ledger, Rollout, State, Totals
 from quiesce.participants.controller.replay_index import ReplayIndex
 from quiesce.participants.controller.state import Found, Loaded, Records
@@ -17,7 +23,7 @@ from quiesce.participants.gym.protocol.merge import some
 from quiesce.participants.gym.protocol.placement import home, service_of
 
 NAMES = ("ledger", "totals", "loader", "replay")
-GAVE_UP = "gave_up"  # a group of which a rollout started over too often
+GAVE_UP = "gave_up"  # a group of which a rollout started over too often, or cannot end well
 RESTORED = "restored"  # the books were replaced since
 
 
@@ -59,11 +65,13 @@ def resolve(
     servers: Sequence[str],
     max_start_overs: int,
     rows_saved: bool = False,
+    other_prompts: bool = False,
 ) -> tuple[Books, Loaded]:
     """The bookkeeping after the join, every unfinished rollout as run n+1, and what to tell the
     others. servers: the agent servers that there are now. rows_saved: the snapshot has the rows
     too, so none that it names may be missing. Raises ValueError for that, and when the ledger and
-    the trainer's checkpoint do not fit (R6)."""
+    the trainer's checkpoint do not fit (R6). other_prompts: the job goes on with another data set,
+    so every untrained group is dropped (R11)."""
     totals, entries = _at_anchor(books, found.anchor_step)
     gym = GymPart.read(found.gym)
     joined = [_moved(join(entry, gym, capture, train), gym, servers) for entry in entries]
@@ -73,9 +81,13 @@ def resolve(
     given_up = {
         entry.group for entry in joined if entry.unfinished and entry.start_overs > max_start_overs
     }
-    after = [_dropped(entry) if entry.group in given_up else entry for entry in joined]
+    reason = GAVE_UP
+    if other_prompts:
+        given_up, reason = {entry.group for entry in joined if not entry.over}, OTHER_PROMPTS
+        joined = [entry if entry.over else entry.anew(reason) for entry in joined]  # none is kept
+    after = [_dropped(entry, reason) if entry.group in given_up else entry for entry in joined]
     if given_up:
-        totals = totals.after_drop(GAVE_UP, len(given_up))
+        totals = totals.after_drop(reason, len(given_up))
     for group in {entry.group for entry in after if entry.state != "sealed"}:
         books.replay.remove(group)
     restored = Books(Ledger(after, totals), books.replay, books.loader)
@@ -134,8 +146,8 @@ def _moved(entry: Rollout, gym: GymPart, servers: Sequence[str]) -> Rollout:
     return evolve(entry, server=home(entry.rollout_id, alike or servers))
 
 
-def _dropped(entry: Rollout) -> Rollout:
-    return evolve(entry, state="dropped", reason=GAVE_UP, row_key="", rows=())
+def _dropped(entry: Rollout, reason: str) -> Rollout:
+    return evolve(entry, state="dropped", reason=reason, row_key="", rows=())
 
 
 def _loaded(

@@ -7,8 +7,9 @@ from typing import Any
 
 from quiesce.fsm.ports.outcome import InvariantError, Refused
 from quiesce.participants.controller.recovery_ledger import Rollout
-from quiesce.participants.controller.training_rows import digest
+from quiesce.participants.controller.training_rows import digest_by_value
 from quiesce.participants.data_plane.participant import CAPTURE, TRAIN, DataPlane, Row
+from quiesce.participants.gym.protocol.values import to_builtins
 from quiesce.participants.gym.protocol.wire import RunReply
 
 ROWS_MISSING = "rows_missing"
@@ -25,9 +26,9 @@ async def put_row(plane: DataPlane, entry: Rollout, reply: RunReply, assemble: A
     """
     calls = await _captured(plane, reply)
     try:
-        row = assemble(calls, reply)
+        row = to_builtins(assemble(calls, reply))
         row |= {"rollout": entry.rollout_id, "group": entry.group, "prompt": entry.prompt}
-        row_digest = digest(row)
+        row_digest = digest_by_value(row, "row")
         tag = {"group": entry.group, "run": entry.attempt_index}
         await plane.put_rows(TRAIN, {entry.rollout_id: row}, tag)
     except (ValueError, OSError, TimeoutError, InvariantError):

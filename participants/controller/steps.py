@@ -14,13 +14,14 @@ from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import Refused
 from quiesce.participants.controller.controller import RlController
 from quiesce.participants.controller.gym_calls import GymCalls
+from quiesce.participants.controller.join import OTHER_PROMPTS
 from quiesce.participants.controller.pumps import RolloutPump
 from quiesce.participants.controller.restoring import GAVE_UP, RESTORED
-from quiesce.participants.controller.training_rows import digest
+from quiesce.participants.controller.training_rows import digest_by_value
 from quiesce.participants.data_plane.participant import Barrier, DataPlane
+from quiesce.participants.gym.protocol.values import as_json
 
 _log = logger("quiesce.controller")
-OTHER_PROMPTS = "other_prompts"  # why a group was dropped
 Task = Mapping[str, Any]
 
 
@@ -41,6 +42,10 @@ class Place:
     steps: dict[str, Handed] = field(factory=dict)
 
 
+def _digests(tasks: Sequence[Task]) -> tuple[str, ...]:
+    return tuple(digest_by_value(task, "task") for task in tasks)
+
+
 class StepLoader:
     """`Loader` of a trainer whose own data loader decides: prompts are numbered as they come.
 
@@ -56,14 +61,14 @@ class StepLoader:
     def outdated(self, step: int, tasks: Sequence[Task]) -> range:
         """Numbers of the prompts that this step had, if these are other ones."""
         known = self._at.steps.get(str(step))
-        if known is None or known.digests == tuple(map(digest, tasks)):
+        if known is None or known.digests == _digests(tasks):
             return range(0)
         return range(known.first, known.first + len(known.digests))
 
     def hand_over(self, step: int, tasks: Sequence[Task], drawn: Container[int]) -> range:
         """Numbers of these prompts: those that the step has, or new ones. drawn: prompts that have
         a group; the others are to be drawn."""
-        digests, known = tuple(map(digest, tasks)), self._at.steps.get(str(step))
+        digests, known = _digests(tasks), self._at.steps.get(str(step))
         if known is None or known.digests != digests:
             known = self._at.steps[str(step)] = Handed(self.drawn, digests)
         numbers = range(known.first, known.first + len(tasks))
@@ -142,11 +147,14 @@ class StepRollouts:
 
         step: of the trainer, counted without gaps; the first one may be any. Rollouts of other
         tasks that a snapshot has of this step are dropped, with a warning. Raises ValueError for a
-        second batch of a step, Refused("gave_up") when a rollout started over too often.
+        second batch of a step and for a task that is not JSON, before anything is changed;
+        Refused("gave_up") when a rollout started over too often or its result cannot be sent.
 
         To be called again with the same tasks after it was cancelled, after a time-out and after a
         refusal: it goes on with what there is, and begins anew what was given up.
         """
+        for number, task in enumerate(tasks):
+            as_json(task, "task", f"task {number} of step {step} is not JSON")
         await self._drop(step, self._loader.outdated(step, tasks))
         async with self.rl.mutation("draw") as slot:  # all of them or none
             if self._loader.drawn == 0:
@@ -160,10 +168,11 @@ class StepRollouts:
         if await self.rl.claim(step, groups) is None:
             if incarnation != self.rl.incarnation:
                 raise Refused(RESTORED, f"step {step} began before a restore: play it again")
+            why = self._pump.last_refusal or "a rollout started over too often; see the log"
             raise Refused(
                 GAVE_UP,
-                f"step {step}: a rollout started over too often; see the log. Play the step again "
-                "when that is repaired: it keeps what is finished",
+                f"step {step}: {why}. Play the step again when that is repaired: it keeps what is "
+                "finished",
             )
         rows = await self.rl.rows(step)
         return [rows[entry.rollout_id] for group in groups for entry in self.rl.ledger.group(group)]

@@ -5,10 +5,13 @@ from __future__ import annotations
 import hashlib
 import json
 import re
+import sys
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
+from quiesce.fsm.ports.outcome import BadValue
 from quiesce.participants.data_plane.participant import Row
+from quiesce.participants.gym.protocol.values import as_json
 from quiesce.participants.gym.protocol.wire import RunReply
 
 # `p7_g2/call-0`, `p7_g2-a1/call-4`: capture key, slash, model call (wire.capture_key).
@@ -39,6 +42,14 @@ def digest(value: Any) -> str:
     return hashlib.sha256(text.encode()).hexdigest()
 
 
+def digest_by_value(value: Any, name: str) -> str:
+    """`digest`, also of types that only `as_json` knows. Raises `BadValue` for other types."""
+    try:
+        return digest(value)
+    except TypeError:
+        return digest(as_json(value, name))
+
+
 def assemble(calls: Sequence[Row], reply: RunReply) -> dict[str, Any]:
     """One training row: list columns joined in the order of the calls, numbers as one list item
     a call, texts as a JSON list of them (a row has no list of texts); `result` as JSON text.
@@ -63,8 +74,13 @@ def _joined(values: Sequence[Any]) -> Any:
 
 
 def reward(reply: RunReply) -> float:
-    """Raises ValueError rather than to take a failure for a reward of 0."""
-    value = reply.result.get("reward") if isinstance(reply.result, Mapping) else None
-    if isinstance(value, bool) or not isinstance(value, int | float):
-        raise ValueError(f"{reply.rollout_id}: the result has no numeric `reward`: {value!r}")
-    return float(value)
+    """Raises ValueError rather than to take a failure for a reward of 0. None or a text may be a
+    grader's failure, which passes; anything else that is no number raises `BadValue` (W45)."""
+    value: Any = reply.result.get("reward") if isinstance(reply.result, Mapping) else None
+    is_number = isinstance(value, int | float) and not isinstance(value, bool)
+    if is_number and abs(value) <= sys.float_info.max:
+        return float(value)
+    why = f"the result has no numeric `reward`: {value!r:.80}; return one finite float"
+    if isinstance(value, str | None):
+        raise ValueError(f"{reply.rollout_id}: {why}")
+    raise BadValue(reply.rollout_id, why)

@@ -18,6 +18,7 @@ from contextvars import Context, copy_context
 from typing import Any, ParamSpec, TypeVar
 
 from quiesce.participants.gym.protocol.reply import Reply
+from quiesce.participants.gym.protocol.values import dumps
 from quiesce.participants.replay.context import CURRENT, current_run
 from quiesce.participants.replay.journal import Failure
 
@@ -33,10 +34,10 @@ class StepFailed(Exception):
 def step(work: Callable[P, T]) -> Callable[P, T]:
     """A function that does `work` once per call and run: `@step`, or `step(work)(arguments)`.
 
-    Its result goes into the journal as JSON and is what JSON makes of it (a tuple is a list). A
-    coroutine function stays one; what is not holds up the event loop, or its thread. Outside a run
-    the work is just done. Raises StepFailed for what the work raised, TypeError or ValueError for
-    a result that is not JSON. The work sees the real clock and real randomness.
+    Its result goes into the journal as JSON and is what JSON makes of it (a tuple or an array is a
+    list). A coroutine function stays one; what is not holds up the event loop, or its thread.
+    Outside a run the work is just done. Raises StepFailed for what the work raised, and for a
+    result that is not JSON. The work sees the real clock and real randomness.
     """
     name = f"{work.__module__}.{getattr(work, '__qualname__', type(work).__name__)}"
 
@@ -87,7 +88,7 @@ def _ran(bound: Callable[[], Any]) -> Reply | Failure:
 
 
 def _reply(result: Any) -> Reply:
-    return Reply(200, (), json.dumps(result).encode())
+    return Reply(200, (), dumps(result, "result").encode())
 
 
 def _failure(error: Exception) -> Failure:

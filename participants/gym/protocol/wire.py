@@ -13,6 +13,7 @@ from attrs import field, frozen
 
 from quiesce.fsm.ports.store import Fence, FileEntry
 from quiesce.fsm.tables import hold
+from quiesce.participants.gym.protocol.values import as_json
 
 SCHEMA_VERSION = 1
 PREFIX = "/ng-control/v1"
@@ -54,6 +55,8 @@ IO_ERROR = "io_error"  # 500: the disk failed, or the capture sink did
 LOST = frozenset({STALE_ATTEMPT, LINEAGE_LOST, REVISION_MISMATCH, CONFLICT, UNCERTAIN})
 NO_ROUTE, TOO_LARGE, UNREACHABLE = "no_route", "too_large", "upstream_unreachable"  # 404, 413, 502
 FOREIGN, NOT_JSON = "foreign", "not_json"  # 403: a web page calls; 415: another content type
+# How `RunReply.error` begins where the loop ended well, with a result that cannot be sent (W45).
+UNSENDABLE = "the loop's result is not JSON"
 
 
 # Why a rollout starts over (`Restart.reason`), for people who know neither the source nor the
@@ -290,6 +293,12 @@ class Report:
     instance: str = ""
 
 
+def _task(given: Mapping[str, Any]) -> dict[str, Any]:
+    """Here, so that every sender's task is converted, or refused by key (W45)."""
+    task: dict[str, Any] = as_json(given, "task")
+    return task
+
+
 @frozen(kw_only=True)
 class RunRequest:
     """POST /run. expect: what the sender believes the agent server has of this rollout (R7);
@@ -302,7 +311,7 @@ class RunRequest:
     lineage: int
     expect: Literal["fresh", "continuation", "finished"]
     expect_call: str | None = None
-    task: dict[str, Any] = field(factory=dict)
+    task: dict[str, Any] = field(factory=dict, converter=_task)
 
     @property
     def run(self) -> RunId:

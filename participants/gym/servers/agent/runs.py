@@ -13,10 +13,10 @@ from typing import Any
 import httpx
 from attrs import asdict, define, field, frozen
 
-from quiesce.fsm.ports import strict
-from quiesce.fsm.ports.outcome import Refused
+from quiesce.fsm.ports.outcome import BadValue, Refused
 from quiesce.fsm.tables.run import CANCEL, FINISH
 from quiesce.participants.gym.protocol import wire
+from quiesce.participants.gym.protocol.values import as_json
 from quiesce.participants.gym.servers.hold.gate import Gate
 from quiesce.participants.replay.event_loop import parking
 from quiesce.participants.replay.journal import Entry, Journal, Record
@@ -185,17 +185,14 @@ def result_of(run: Run, result: Any, error: str | None) -> wire.RunReply:
     """The answer to /run. A result that no snapshot could hold becomes an error; any other is kept
     as the caller gets it (lists for tuples), so that it is the same after a restore."""
     try:
-        result = json.loads(canonical(result))
-        strict.encoded({"result": result}, "/run")  # as in its record
-        digest = digest_of({"result": result, "error": error})
-    except Exception as problem:  # noqa: BLE001  its values may be of somebody's classes
-        result, error = None, f"the loop's result is not JSON: {problem}"
-        digest = digest_of({"result": None, "error": error})
+        result = json.loads(canonical(as_json(result, "result", wire.UNSENDABLE)))
+    except BadValue as problem:
+        result, error = None, str(problem)
     return wire.RunReply(
         rollout_id=run.rollout_id,
         attempt_index=run.run.attempt_index,
         result=result,
-        result_digest=digest,
+        result_digest=digest_of({"result": result, "error": error}),
         rows=run.journal.rows(),
         turns=len(run.journal.committed()),
         replayed=run.journal.replayed_turns,

@@ -1,0 +1,122 @@
+"""What can never be sent costs its own group, at once, and is named (W45)."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import math
+
+import numpy as np
+import pytest
+from attrs import evolve
+
+from quiesce.fsm.ports.outcome import Refused
+from quiesce.participants.controller.loader import ListLoader
+from quiesce.participants.controller.pumps import BAD_TASK, MAX_BAD_TASKS
+from quiesce.participants.controller.restoring import GAVE_UP
+from quiesce.participants.data_plane.participant import TRAIN
+from quiesce.participants.gym.protocol import wire
+from tests.controller_support import World, settle, until, world
+from tests.unit.participants.controller.test_answers import Server, http, job, play, result
+from tests.unit.participants.controller.test_pumps import rollout_pump
+from tests.unit.participants.controller.test_steps import asked, opened, tasks
+
+NAN_REWARD = f"{wire.UNSENDABLE}: result.reward: nan"
+TOO_LARGE = json.dumps({"error": {"code": wire.TOO_LARGE, "detail": "64 MiB"}}).encode()
+HOPELESS = {  # by what the log says
+    "result.reward: nan": lambda request: http(result(request, result=None, error=NAN_REWARD)),
+    "`reward`: [0.5]": lambda request: http(result(request, result={"reward": [0.5]})),
+    "`reward`: True": lambda request: http(result(request, result={"reward": True})),
+    "`reward`: 1000": lambda request: http(result(request, result={"reward": 10**400})),
+    "the task is too large": lambda _: http(TOO_LARGE, "413 Payload Too Large"),
+}
+
+
+def with_values(*values: object, epochs: int | None = 1, **options: object) -> World:
+    trainer = world(**options)
+    trainer.gym.auto = True
+    trainer.rl.loader = ListLoader([{"value": value} for value in values], epochs)
+    return trainer
+
+
+async def test_a_prompt_without_json_is_named_once_and_the_others_go_on(caplog):
+    trainer = with_values(math.nan, np.int64(3))
+    await rollout_pump(trainer).run()
+    assert asked(trainer) == ["p1_g0", "p1_g1"]
+    assert trainer.rl.ledger.totals.dropped == {BAD_TASK: 1}
+    (said,) = caplog.messages
+    assert said.startswith("p0 (prompt 0) is dropped: the task is not JSON: task.value: nan")
+
+
+@pytest.mark.parametrize("epochs", [1, None])
+async def test_a_data_set_of_which_nothing_can_be_sent_is_raised(epochs):
+    with pytest.raises(ExceptionGroup) as raised:
+        await rollout_pump(with_values(b"", b"", epochs=epochs)).run()
+    assert raised.group_contains(ValueError, match="repair the data set.*task.value")
+
+
+async def test_bad_prompts_among_good_ones_end_nothing_however_many():
+    trainer = with_values(0, *[math.nan] * (MAX_BAD_TASKS // 2), epochs=3)
+    await rollout_pump(trainer, max_open_groups=9).run()
+    assert trainer.rl.conservation()["buffered"] == 3
+
+
+@pytest.mark.parametrize("said", HOPELESS)
+async def test_what_can_never_be_sent_is_not_generated_again(said, caplog):
+    server = Server(HOPELESS[said], times=1_000)
+    async with job(server) as rl:
+        await play(rl)
+        assert (rl.ledger.totals.dropped, rl.conservation()["buffered"]) == ({GAVE_UP: 1}, 2)
+    assert server.asked.count("p1_g0") == 1
+    assert said in caplog.text
+
+
+async def test_no_sibling_begins_anew_while_its_group_is_dropped():
+    trainer = world(tasks=1)
+
+    async def retire(*_):
+        trainer.gym.auto = True
+        trainer.gym.runs["p0_g1"].waiting.pop().set_exception(Refused(wire.STALE_ATTEMPT))
+        await settle(100)  # other servers take longer
+
+    trainer.gym.retire = retire
+    pump = asyncio.create_task(rollout_pump(trainer).run())
+    await until(lambda: len(trainer.gym.runs) == 2)
+    trainer.gym.end("p0_g0", reward=[])
+    await pump
+    assert asked(trainer) == ["p0_g0", "p0_g1"]
+
+
+async def test_a_trainers_own_loader_and_rows_may_use_numpy():
+    trainer = with_values(0, assemble=lambda *_: {"mask": np.ones(2, int)})
+    draw = trainer.rl.loader.draw
+    trainer.rl.loader.draw = lambda: np.int64(draw())
+    await rollout_pump(trainer).run()
+    assert (await trainer.plane.get_rows(TRAIN, ["p0_g0"]))["p0_g0"]["mask"] == [1, 1]
+    assert trainer.save().records["ledger"][0]["prompt"] == 0
+
+
+async def test_an_assemble_that_fails_costs_its_own_group():
+    trainer = with_values(0, assemble=lambda _, reply: reply.result["score"], max_start_overs=0)
+    await rollout_pump(trainer).run()
+    assert trainer.rl.ledger.totals.dropped == {GAVE_UP: 1}
+
+
+async def test_a_step_refuses_a_task_by_key_before_anything_is_drawn():
+    trainer, steps = opened()
+    with pytest.raises(ValueError, match=r"task 1 of step 1 is not JSON: task\.n: inf"):
+        await steps.play(1, [{"n": 0}, {"n": math.inf}])
+    assert trainer.rl.loader.drawn == 0
+    rows = await steps.play(np.int64(1), [{"n": np.int64(0)}])
+    assert await steps.play(1, [{"n": 0}]) == rows
+    assert trainer.save().records["totals"][0]["trained_step"] == 0
+
+
+async def test_a_step_says_which_value_of_a_result_cannot_be_sent(monkeypatch):
+    trainer, steps = opened()
+    reply = trainer.gym.reply
+    with monkeypatch.context() as patch:
+        patch.setattr(trainer.gym, "reply", lambda run: evolve(reply(run), error=NAN_REWARD))
+        with pytest.raises(Refused, match=r"step 1: .*result\.reward: nan"):
+            await steps.play(1, tasks(1))
+    assert len(await steps.play(1, tasks(1))) == 4
