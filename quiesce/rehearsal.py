@@ -9,8 +9,6 @@ import sys
 from collections.abc import Mapping
 from typing import Any
 
-from attrs import fields_dict
-
 from quiesce.fsm.ports.outcome import InvariantError, SnapshotRejected
 from quiesce.participants.controller import restoring
 from quiesce.participants.controller.loader import Place
@@ -78,6 +76,6 @@ def _controller(
         rows_saved=has is not None,
     )
     # What a loader of the trainer's own has saved only that one can judge.
-    if after.loader is not None and after.loader.keys() == fields_dict(Place).keys():
+    if after.loader is not None and Place.is_one(after.loader):
         restoring.balance(after.ledger, after.replay, Place.read(after.loader).drawn)
     return loaded.started_over

@@ -82,6 +82,8 @@ class ListLoader:
     the same prompts after an edit.
     """
 
+    _if_other: IfOther = "raise"  # of a subclass with an `__init__` of its own
+
     def __init__(
         self,
         tasks: Sequence[Mapping[str, Any]],
@@ -175,7 +177,7 @@ class ListLoader:
 
 def starts_anew(loader: Loader, state: Mapping[str, Any] | None) -> bool:
     """Will the indexes of the prompts drawn so far mean nothing once this state is loaded?"""
-    if not isinstance(loader, ListLoader) or loader._if_other != "start" or state is None:
+    if not isinstance(loader, ListLoader) or state is None or loader._if_other != "start":
         return False
     ours = {key: state[key] for key in fields_dict(Place) if key in state}  # a subclass may add
     return bool(loader._difference(Place.read(ours)))

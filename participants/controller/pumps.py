@@ -42,7 +42,7 @@ class RolloutPump:
     anything but a result, is asked again `send_attempts` times, `retry_delay_s` apart and doubling;
     then the rollout starts over on the next one. One whose loop fails starts over too, after a
     pause that doubles with each start-over. A repeat of a running run joins it, so asking again is
-    safe. A prompt or a result that cannot be sent costs its group at once (W45); `last_refusal`
+    safe. A prompt or a result that cannot be sent costs its group at once (W39); `last_refusal`
     says why the last group of this `run` was dropped so. Cancel `run` to stop; restore only after
     that; `run` again goes on with what is unfinished.
     """

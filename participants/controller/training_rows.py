@@ -75,7 +75,7 @@ def _joined(values: Sequence[Any]) -> Any:
 
 def reward(reply: RunReply) -> float:
     """Raises ValueError rather than to take a failure for a reward of 0. None or a text may be a
-    grader's failure, which passes; anything else that is no number raises `BadValue` (W45)."""
+    grader's failure, which passes; anything else that is no number raises `BadValue` (W39)."""
     value: Any = reply.result.get("reward") if isinstance(reply.result, Mapping) else None
     is_number = isinstance(value, int | float) and not isinstance(value, bool)
     if is_number and abs(value) <= sys.float_info.max:

@@ -54,7 +54,7 @@ def _run(given: argparse.Namespace) -> int:
         raise Failed(
             f"no {watch.STATUS} in {root}: no quiesce.Engine has saved or restored there yet"
         ) from None
-    except (ValueError, RecursionError) as error:
+    except (ValueError, OverflowError, RecursionError) as error:
         # For people, written without fsync: a power cut may leave anything in it.
         raise Failed(
             f"{path} cannot be read ({error!r}): the next engine of this root writes it anew, "

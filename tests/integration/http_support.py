@@ -48,8 +48,10 @@ class Servers:
     async def serve(self) -> None:
         pairs = zip(self._servers, self._sockets, strict=True)
         await asyncio.gather(*(server.serve([sock]) for server, sock in pairs))
-        for server in self._servers:  # whose request did not end in time
-            for connection in list(server.server_state.connections):
+        for server in self._servers:
+            for listener in server.servers:  # uvicorn 0.34 leaves them open if stopped as it starts
+                listener.close()
+            for connection in list(server.server_state.connections):  # requests that are late
                 connection.transport.abort()
         await asyncio.sleep(0)  # they are closed here, and not by somebody else's garbage collector
 

@@ -8,7 +8,8 @@ A folder for each release:
     agents/         programs that need an agents' framework
     demos/          the same of demos
 
-`python -m tests.released NAME` adds the folder of a new one, written by the present code.
+`python -m tests.released NAME` adds the folder of a new one, written by the present code. Without a
+name it writes only `unreleased`: one root in the form that snapshots have now.
 """
 
 from __future__ import annotations
@@ -19,6 +20,7 @@ from pathlib import Path
 
 HERE = Path(__file__).parent
 RELEASES = ["e2608ce"]  # the oldest first
+UNRELEASED = HERE / "unreleased" / "roots" / "whole"
 # Of processes and of the disk that they had; the next ones have others.
 GONE = {
     *("__pycache__", "lock", "staging", "status.json"),

@@ -19,7 +19,7 @@ from attrs import evolve
 
 from quiesce.demo.options import NEMO_GYM, Options
 from tests.nemo_gym.conftest import GYM_PYTHON
-from tests.released import GONE, HERE, RELEASES, pack, unpack
+from tests.released import GONE, HERE, RELEASES, UNRELEASED, pack, unpack
 from tests.released.demos import OPTIONS, RESTORED, between
 from tests.released.programs import Job, play
 from tests.released.roots import JOBS, write
@@ -63,5 +63,14 @@ def main(name: str) -> None:
     print(f"{release}: add {name!r} to RELEASES, and commit it")
 
 
+def write_unreleased() -> None:
+    shutil.rmtree(UNRELEASED, ignore_errors=True)
+    with tempfile.TemporaryDirectory() as folder:
+        write(UNRELEASED.name, UNRELEASED, Path(folder))
+
+
 if __name__ == "__main__":
-    main(sys.argv[1])
+    if sys.argv[1:]:
+        main(sys.argv[1])
+    else:
+        write_unreleased()

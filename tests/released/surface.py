@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+import enum
 import functools
 import importlib
 import inspect
@@ -15,7 +16,7 @@ import textwrap
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import redirect_stdout, suppress
 from pathlib import Path
-from typing import Any
+from typing import Any, get_origin
 from unittest import mock
 
 from attrs import asdict
@@ -26,6 +27,8 @@ from quiesce.cli import main
 
 OPENAPI = Path(quiesce.__file__).parents[1] / "specs" / "openapi.json"
 INSIDE = ("fsm", "participants", "storage")  # for no program
+# Every Python describes the call of an enumeration in its own way; this is that of 3.11.
+ENUM_CALL = "(value, names=..., *, module=..., qualname=..., type=..., start=..., boundary=...)"
 Names = dict[str, Any]  # a function's: its signature; a class's: its members; else None
 
 
@@ -77,11 +80,13 @@ def _public(module: Any) -> set[str]:
 def _told(thing: Any) -> Any:
     if inspect.isclass(thing):
         return {"()": _signature(thing), **{name: _member(thing, name) for name in _members(thing)}}
-    return _signature(thing) if callable(thing) else None
+    return _signature(thing) if callable(thing) and get_origin(thing) is None else None
 
 
 def _signature(function: Callable[..., Any]) -> str | None:
     """As it is called: without types, and `...` for each default."""
+    if isinstance(function, enum.EnumType):
+        return ENUM_CALL
     try:
         signature = inspect.signature(function)
     except (TypeError, ValueError):  # written in C

@@ -10,11 +10,11 @@ import pytest
 from quiesce import Restored, inspection
 from tests.crashes.whole import simulated
 from tests.http_faults.scenarios import finish
-from tests.released import RELEASES, kept, named
+from tests.released import UNRELEASED, kept, named
 from tests.released.roots import JOBS, form, write
 
 
-@pytest.mark.parametrize("released", kept("roots/*"), ids=named)
+@pytest.mark.parametrize("released", [*kept("roots/*"), UNRELEASED], ids=named)
 def test_a_released_root_is_restored(released: Path, tmp_path: Path) -> None:
     root = tmp_path / "root"
     shutil.copytree(released, root)
@@ -35,9 +35,9 @@ def test_a_released_root_is_restored(released: Path, tmp_path: Path) -> None:
 
 def test_a_change_of_what_is_written_needs_a_new_one(tmp_path: Path) -> None:
     write("whole", tmp_path / "now", tmp_path)
-    now, known = form(tmp_path / "now"), form(kept("roots/whole")[-1])
+    now, known = form(tmp_path / "now"), form(UNRELEASED)
     assert now == known, (
-        f"the form of snapshots changed since {RELEASES[-1]}: {sorted(now ^ known)}. "
+        f"the form of snapshots changed: {sorted(now ^ known)}. "
         "Run python -m tests.released; where "
         "old ones cannot be read any more, raise format_version, and say so in CHANGELOG.md"
     )

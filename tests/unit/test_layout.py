@@ -39,7 +39,7 @@ MAY_IMPORT = {
     "participants/replay": (
         *("fsm/ports/logs", "fsm/tables/run", "fsm/running/machine"),
         *("participants/gym/protocol/reply", "participants/gym/protocol/growing"),
-        "participants/gym/protocol/credentials",
+        *("participants/gym/protocol/credentials", "participants/gym/protocol/values"),
     ),
     f"{SERVERS}/http": ("fsm/ports", "storage/format", "participants/gym/protocol"),
     f"{SERVERS}/hold": (

@@ -1,4 +1,4 @@
-"""How a user's value becomes JSON: a task, a loop's result, a step's result, a training row (W45).
+"""How a user's value becomes JSON: a task, a loop's result, a step's result, a training row (W39).
 
 These go one way, so an array may arrive as a list. Saved state has to come back as it was, and has
 the stricter rule of `strict.encoded` (S12).

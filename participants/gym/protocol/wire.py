@@ -55,7 +55,7 @@ IO_ERROR = "io_error"  # 500: the disk failed, or the capture sink did
 LOST = frozenset({STALE_ATTEMPT, LINEAGE_LOST, REVISION_MISMATCH, CONFLICT, UNCERTAIN})
 NO_ROUTE, TOO_LARGE, UNREACHABLE = "no_route", "too_large", "upstream_unreachable"  # 404, 413, 502
 FOREIGN, NOT_JSON = "foreign", "not_json"  # 403: a web page calls; 415: another content type
-# How `RunReply.error` begins where the loop ended well, with a result that cannot be sent (W45).
+# How `RunReply.error` begins where the loop ended well, with a result that cannot be sent (W39).
 UNSENDABLE = "the loop's result is not JSON"
 
 
@@ -294,7 +294,7 @@ class Report:
 
 
 def _task(given: Mapping[str, Any]) -> dict[str, Any]:
-    """Here, so that every sender's task is converted, or refused by key (W45)."""
+    """Here, so that every sender's task is converted, or refused by key (W39)."""
     task: dict[str, Any] = as_json(given, "task")
     return task
 

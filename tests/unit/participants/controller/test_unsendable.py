@@ -1,4 +1,4 @@
-"""What can never be sent costs its own group, at once, and is named (W45)."""
+"""What can never be sent costs its own group, at once, and is named (W39)."""
 
 from __future__ import annotations
 

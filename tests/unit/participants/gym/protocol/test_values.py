@@ -1,4 +1,4 @@
-"""One rule for tasks, results and steps (W45): what JSON has a meaning for is taken."""
+"""One rule for tasks, results and steps (W39): what JSON has a meaning for is taken."""
 
 from __future__ import annotations
 
