@@ -9,7 +9,7 @@ import inspect
 import json
 import os
 import sys
-from collections.abc import Callable, Iterator, MutableMapping, MutableSequence, MutableSet
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
@@ -19,6 +19,8 @@ from omegaconf import OmegaConf
 from omegaconf.errors import OmegaConfBaseException
 
 from quiesce.participants.gym.servers.http.asgi import App
+from quiesce.participants.gym.servers.nemo.inventory import Inventory
+from quiesce.participants.gym.servers.nemo.places import reads_sessions
 from quiesce.participants.gym.servers.nemo.settings import Settings
 from quiesce.participants.gym.servers.nemo.wrapping import resource_server
 from quiesce.participants.gym.servers.policy.formats import chat, responses
@@ -28,7 +30,6 @@ from quiesce.participants.gym.servers.resource.server import ResourceServer
 # In the folder of the check: which server, and how its sessions are saved; what it raised last.
 CASE, RAISED = "case.json", "raised"
 KEPT = "kept"  # names of what grew in the server while it was played with
-DICTIONARIES = "dictionaries"  # all of the server's, by session id
 # For what only a user's configuration has: a text, which is a file's path, too.
 FILLED_IN = str(Path(__file__).with_name("filled_in.json"))
 NO_GPUS = {"compute_comet": False}  # wmt_translation's
@@ -134,12 +135,9 @@ def make(root: Path, token: str) -> ResourceServer:
     """For `quiesce.participants.testing.session_check`."""
     case = json.loads((root / CASE).read_text())
     server = made(case["name"])
-    saves = case["sessions"]
-    if saves == DICTIONARIES:
-        saves = dictionaries(server)
     app = _told(server.setup_webserver(), (root / RAISED).write_text)
     app = _watched(app, server, (root / KEPT).write_text)
-    return resource_server(server, app, Settings(root, token, None, None), saves)
+    return resource_server(server, app, Settings(root, token, None, None), case["sessions"])
 
 
 def _told(app: App, write: Callable[[str], Any]) -> App:
@@ -155,23 +153,14 @@ def _told(app: App, write: Callable[[str], Any]) -> App:
 
 def _watched(app: App, server: Any, write: Callable[[str], Any]) -> App:
     """A recorded rollout may be too short to show that something is kept."""
-    before = {name: len(held) for name, held in _held(server).items()}
+    inventory = Inventory(server)  # it is told of no session: whatever grows is a stray
+    if reads_sessions(type(server)):
+        write("request.session")
 
     async def watches(scope: Any, receive: Any, send: Any) -> None:
-        await app(scope, receive, send)
-        after = _held(server).items()
-        if grown := [name for name, held in after if len(held) != before.get(name)]:
+        with inventory.call() if scope["type"] == "http" else contextlib.nullcontext():
+            await app(scope, receive, send)
+        if grown := inventory.strays():
             write(", ".join(grown))
 
     return watches
-
-
-def _held(server: Any) -> dict[str, Any]:
-    held = {**vars(server), **(server.__pydantic_private__ or {})}
-    kinds = MutableMapping | MutableSequence | MutableSet
-    return {name: value for name, value in held.items() if isinstance(value, kinds)}
-
-
-def dictionaries(server: Any) -> list[str]:
-    """Names of all attributes that could hold sessions."""
-    return sorted(k for k, held in _held(server).items() if isinstance(held, MutableMapping))

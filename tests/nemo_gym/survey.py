@@ -1,4 +1,4 @@
-"""Which stock resources servers of NeMo Gym can be restored, and how: docs/nemo-gym-servers.md.
+"""Which stock resources servers of NeMo Gym can be restored, and how: docs/nemo-gym-servers*.md.
 
     python -m tests.nemo_gym.survey [NAME...]
 
@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import importlib.metadata
 import itertools
 import json
 import sys
@@ -17,17 +18,19 @@ import tempfile
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import httpx
 from attrs import asdict
 
+from quiesce.participants.gym.servers.nemo.known import DICTIONARIES, MADE_AGAIN
 from quiesce.participants.gym.servers.policy.formats import responses
 from quiesce.participants.gym.servers.policy.formats.reply_format import Generation
 from quiesce.participants.testing.session_check import _Check
 from quiesce.participants.testing.session_check.life import Broke, Lives
 from quiesce.participants.testing.session_check.rollout import Rollout
-from tests.nemo_gym.stock import CASE, DICTIONARIES, KEPT, RAISED, folder_of, make
-from tests.nemo_gym.survey_page import GIVEN_UP, NOT_HERE, PAGE, Found, page
+from tests.nemo_gym.stock import CASE, KEPT, RAISED, folder_of, make
+from tests.nemo_gym.survey_page import GIVEN_UP, NOT_HERE, PAGES, Found, page
 
 STATE = Path(sys.prefix) / "survey.json"
 ROLLOUTS, MAX_CALLS, LIMIT_S = 1, 6, 120.0
@@ -43,8 +46,19 @@ WAYS: tuple[tuple[Any, str], ...] = (
 ANSWER = responses.reply(Generation(1, "policy", "The answer is \\boxed{1}."))
 TOO_SLOW = "does not answer within"  # it may be the machine: for the next survey
 NO_ROUTE = '{"detail":"Not Found"}'
-# What a rollout cannot show, or would tell after minutes only: read, not tried.
+IN_SANDBOXES = """
+    deepswe denovo_swe job_bench litmus_agent scale_swe swe_next swe_rebench swebench swebench_pro
+    swemer_oml swemer_v1 swemer_v2 terminal_bench_2_1 terminal_bench_4 workspace_bench
+"""
+ONLINE = """
+    arena bigcodebench bird_sql finance_agent_v2 iheval image_tools instruction_following
+    legal_agent_bench newton_bench rolemrc vlm_eval_kit
+"""
+# What a rollout cannot show, would tell after minutes only, or would ask of other hosts: read, not
+# tried.
 READ = {
+    **dict.fromkeys(IN_SANDBOXES.split(), (NOT_HERE, "keeps sessions in a provider's sandboxes")),
+    **dict.fromkeys(ONLINE.split(), (NOT_HERE, "uses the network")),
     "aviary": (NOT_HERE, "needs its tasks, a data set of Hugging Face"),
     "browsecomp_advanced_harness": ("dictionaries", ""),  # of its searches: nobody recorded one
     "code_gen": (NOT_HERE, "needs a running Ray"),
@@ -56,8 +70,13 @@ READ = {
     "finance_sec_search": (NOT_HERE, "needs the network"),
     "gdpval": (NOT_HERE, "needs a running judge model"),
     "genrm_compare": (GIVEN_UP, "`POST /verify` waits for the other rollouts of its prompt"),
+    "google_search": ("keeps nothing", ""),
     "ifbench": (NOT_HERE, "needs the network: its setup clones IFBench"),
+    "interactive_browser": (NOT_HERE, "needs a browser"),
     "longmt_eval": (NOT_HERE, "needs a running Ray, and its models"),
+    "nemo_user_sim": (NOT_HERE, "its episodes are run by an environment server"),
+    "openair_congestion": (GIVEN_UP, "its backend keeps episodes under ids of its own"),
+    "osworld": (NOT_HERE, "needs virtual machines"),
     "scicode": (NOT_HERE, "needs SciCode's `test_data.h5`, and a running Ray"),
     "speed_bench": (NOT_HERE, "needs the `/metrics` of a real vLLM or SGLang"),
     "spider2_lite": (NOT_HERE, "needs the network: its setup loads the databases"),
@@ -65,6 +84,8 @@ READ = {
     "tales": (NOT_HERE, "needs the package `tales`"),
     "tavily_search": ("dictionaries", ""),
     "verifif": (NOT_HERE, "needs a running judge model"),
+    "vibench": (NOT_HERE, "needs containers, and a browser"),
+    "wmt_translation": ("keeps nothing", ""),  # in 0.7 it downloads a tokenizer
     "xstest": (NOT_HERE, "needs a running judge model"),
 }
 
@@ -125,7 +146,7 @@ def _requests(row: dict[str, Any]) -> Iterator[tuple[str, Any]]:
 
 
 def _is_end(reply: httpx.Response) -> bool:
-    step = reply.json() if reply.is_success else {}
+    step = reply.json() if reply.is_success and reply.text.startswith("{") else {}
     return bool(step.get("terminated") or step.get("truncated"))
 
 
@@ -149,8 +170,10 @@ def look(name: str, lives: Lives, folder: Path) -> Found:
         return Found(name, NOT_HERE, 0, raised.read_text() if raised.exists() else problem)
     if not recorded.good:
         return Found(name, NOT_HERE, 0, f"none of {recorded.asked} recorded requests fits")
-    keeps = (folder / KEPT).exists()
-    for sessions, how in WAYS[keeps:]:
+    if keeps := (folder / KEPT).exists():
+        print(name, "keeps", (folder / KEPT).read_text())
+    # Snapshots have these as requests already: another way could not read them.
+    for sessions, how in WAYS[-1 if name in MADE_AGAIN.split() else keeps :]:
         problem = _tried(lives, folder, name, sessions, lambda: _Check(lives).run(recorded.play))
         if not problem:
             return Found(name, how, recorded.good)
@@ -186,14 +209,17 @@ def main() -> None:
     known = json.loads(STATE.read_text()) if STATE.exists() else {}
     known = {name: found for name, found in known.items() if found["how"] != Found(name).how}
     names = sorted(path.parent.name for path in folder_of("blackjack").parent.glob("*/app.py"))
-    with tempfile.TemporaryDirectory() as folder:
+    # Equal sessions need not have equal pickles: only answers are compared.
+    with tempfile.TemporaryDirectory() as folder, patch(f"{_Check.__module__}._state", bool):
         lives = Lives(make, Path(folder), LIMIT_S)
         for name in sys.argv[1:] or [name for name in names if name not in known]:
             known[name] = asdict(look(name, lives, Path(folder)))
             print(known[name], flush=True)
             STATE.write_text(json.dumps(known))
         lives.end()
-    PAGE.write_text(page([Found(**known.get(name, {"name": name})) for name in names]))
+    version = importlib.metadata.version("nemo-gym")
+    found = [Found(**known.get(name, {"name": name})) for name in names]
+    PAGES[version].write_text(page(found, version))
 
 
 if __name__ == "__main__":

@@ -1,8 +1,7 @@
-"""docs/nemo-gym-servers.md, from what the survey found."""
+"""docs/nemo-gym-servers*.md, from what the survey found."""
 
 from __future__ import annotations
 
-import importlib.metadata
 import re
 import textwrap
 from collections import Counter
@@ -10,22 +9,23 @@ from pathlib import Path
 
 from attrs import frozen
 
-PAGE = Path(__file__).parents[2] / "docs" / "nemo-gym-servers.md"
+DOCS = Path(__file__).parents[2] / "docs"
+PAGES = {"0.4.0": DOCS / "nemo-gym-servers.md", "0.7.0": DOCS / "nemo-gym-servers-0.7.md"}
 GIVEN_UP, NOT_HERE = "starts over", "not run"
-HEAD = """# The environments of NeMo Gym
+HEAD = """# The environments of NeMo Gym {release}
 
 All {count} resources servers of nemo-gym {version}, wrapped by `checkpointed`, each played with one
 rollout that the package has recorded. Before each request the session moved into a new process, as
 after a crash, and every answer was compared. What the recorded rollout never asks for is not; what
 it could not show was read in the server's code.
-`make survey-nemo-gym` writes this page, without a network and a GPU.
+`make survey-nemo-gym GYM={release}` writes this page, without a network and a GPU.
 
 | | servers |
 |---|---|
 """
 WORDS = {
     "keeps nothing": "keep nothing between calls: `sessions=()`",
-    "dictionaries": "keep dictionaries by session id, which are saved: `sessions=(names,)`",
+    "dictionaries": 'keep dictionaries by session id, which are saved: `sessions="dictionaries"`',
     "made again": 'are made again from their requests: `sessions="replay"`',
     GIVEN_UP: "start over after a crash, unless somebody writes a codec",
     NOT_HERE: "could not be run where this page was made",
@@ -37,6 +37,7 @@ MEANINGS = (
     (r"(\w+)\n +Field required", "needs `{}` in its configuration"),
     (r"Name or service not known|name resolution|'git', 'clone'", "needs the network"),
     (r"No such file or directory: '(?:\S*/site-packages/)?([^']+)'", "needs the file `{}`"),
+    (r"/site-packages/(\S+) not found", "needs the file `{}`"),
     (r"(\w+) is required .* not found on PATH", "needs the program `{}`"),
     (r", (\w+ /\S*) .*, is answered otherwise (.*)", "`{}` is answered otherwise {}"),
     (r", (\w+ /\S*) .*, is answered with (\d+)", "`{}` is answered with {}"),
@@ -55,10 +56,10 @@ class Found:
     why: str = ""
 
 
-def page(found: list[Found]) -> str:
+def page(found: list[Found], version: str) -> str:
     counts = Counter(server.how for server in found)
-    version = importlib.metadata.version("nemo-gym")
-    lines = [HEAD.format(count=len(found), version=version).rstrip("\n")]
+    release = version.rpartition(".")[0]
+    lines = [HEAD.format(count=len(found), version=version, release=release).rstrip("\n")]
     lines += [f"| {words} | {counts[how]} |" for how, words in WORDS.items() if counts[how]]
     for how, words in WORDS.items():
         these = [server for server in found if server.how == how]

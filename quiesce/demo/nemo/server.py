@@ -41,7 +41,7 @@ def main(arguments: list[str] | None = None) -> None:
     if given.sink:
         server = checkpointed(stock, sink=sink_at(given.sink, os.environ[TOKEN]))
     elif given.effects:
-        sessions = RESTART_ONLY if given.restart_only else (*sessions_of(stock), "marks")
+        sessions = RESTART_ONLY if given.restart_only else sessions_of(stock)
         server = checkpointed(witnessed(stock, given.effects), sessions=sessions)
     else:
         server = checkpointed(stock)

@@ -1,7 +1,7 @@
 """Servers of NVIDIA NeMo Gym, unmodified: `checkpointed(StockClass)`.
 
-Written against what nemo-gym 0.4.0 to 0.7.0 share: `setup_webserver()`, `run_webserver()`,
-`server_client`, and the session of a request.
+Tested with nemo-gym 0.4.0 and 0.7.0, and uses what they share: `setup_webserver()`,
+`run_webserver()`, `server_client`, and the session of a request.
 """
 
 from quiesce.participants.gym.servers.nemo.known import sessions_of

@@ -7,89 +7,176 @@ which is in its journal, finds it.
 
 from __future__ import annotations
 
-import base64
-import io
-import pickle
-from collections.abc import Iterable
+import contextlib
+import itertools
+from collections.abc import Iterable, MutableSet
 from typing import Any
 
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.servers.http.asgi import App
-from quiesce.participants.gym.servers.nemo.moved import Unpickler
+from quiesce.participants.gym.servers.nemo.inventory import Inventory, Keyed
+from quiesce.participants.gym.servers.nemo.pickling import pickled, unpickled
 from quiesce.participants.gym.servers.resource.sessions import SessionCodec
 
 SESSION_ID = "session_id"  # nemo_gym.server_utils.SESSION_ID_KEY
 _MARK = wire.ROLLOUT.encode()
+_REPORT = "quiesce.report_session"  # in the scope of a call
+
+
+def report_sessions(app: Any) -> None:
+    """Let the router of a FastAPI app tell `StockSessions` the session of each call. From outside
+    it is not visible behind middleware that copies the scope, as that of NeMo Gym 0.7 does."""
+    routes = app.router.middleware_stack
+
+    async def reporting(scope: Any, receive: Any, send: Any) -> None:
+        report = scope.get(_REPORT, lambda _: None)
+        report(scope)
+        try:
+            await routes(scope, receive, send)
+        finally:
+            report(scope)  # a tool may have given it another id
+
+    app.router.middleware_stack = reporting
+
+
+def expecting_no_state(app: App, inventory: Inventory) -> App:
+    """Warns if a server that is said to keep nothing keeps something."""
+    numbers = itertools.count(1)
+
+    async def watched(scope: Any, receive: Any, send: Any) -> None:
+        if _MARK not in dict(scope.get("headers", ())):
+            await app(scope, receive, send)
+            return
+        with inventory.call():
+            await app(scope, receive, send)
+        if next(numbers).bit_count() == 1:  # after 1, 2, 4, ... calls: it costs next to nothing
+            inventory.warn_once(
+                inventory.strays(),
+                "changes between calls, and nothing of this server is saved. If rollouts depend "
+                "on it, give `checkpointed` other `sessions` or a `codec`",
+            )
+
+    return watched
 
 
 class StockSessions:
     """ASGI app around a stock one, and the `SessionCodec` of the sessions in it. It remembers which
     session ids a rollout's calls had: there may be several.
 
-    codec: by session id; None: nobody will ask for sessions, and nobody drops them.
+    codec: by session id. inventory: of the codec, if it has one.
     """
 
-    def __init__(self, app: App, codec: SessionCodec | None) -> None:
-        self._app, self._codec = app, codec
+    def __init__(self, app: App, codec: SessionCodec, inventory: Inventory | None = None) -> None:
+        self._app, self._codec, self._inventory = app, codec, inventory
         self._ids: dict[str, list[str]] = {}
 
     async def __call__(self, scope: Any, receive: Any, send: Any) -> None:
+        inventory = None if scope["type"] == "lifespan" else self._inventory
+        had: dict[str, None] = {}
+
+        def report(inner: Any) -> None:
+            if session_id := inner.get("session", {}).get(SESSION_ID):
+                had[session_id] = None
+                if inventory:
+                    inventory.session_ids.add(session_id)
+
         rollout_id = dict(scope.get("headers", ())).get(_MARK, b"").decode("latin-1")
+        scope[_REPORT] = report
         try:
-            await self._app(scope, receive, send)
+            with inventory.call() if inventory else contextlib.nullcontext():
+                await self._app(scope, receive, send)
         finally:
-            session_id = scope.get("session", {}).get(SESSION_ID)
-            if self._codec is not None and rollout_id and session_id:
-                ids = self._ids.setdefault(rollout_id, [])
-                ids += [session_id] * (session_id not in ids)
+            report(scope)
+            for session_id in had:
+                if rollout_id:
+                    ids = self._ids.setdefault(rollout_id, [])
+                    ids += [session_id] * (session_id not in ids)
+                elif inventory:
+                    inventory.forget_unless_held(session_id)
 
     def export_session(self, rollout_id: str) -> Any:
-        assert self._codec is not None
         ids = self._ids.get(rollout_id, ())
         return {session_id: self._codec.export_session(session_id) for session_id in ids}
 
     def import_session(self, rollout_id: str, state: Any) -> None:
-        assert self._codec is not None
         self.drop_session(rollout_id)
         self._ids[rollout_id] = list(state)
         for session_id, session_state in state.items():
             self._codec.import_session(session_id, session_state)
 
     def drop_session(self, rollout_id: str) -> None:
-        assert self._codec is not None
         for session_id in self._ids.pop(rollout_id, ()):
             self._codec.drop_session(session_id)
 
 
 class Dictionaries:
-    """The codec, by session id, of a server whose state is in dictionaries by session id.
+    """The codec, by session id, of a server whose state is in dictionaries or sets by session id.
 
-    names: the attributes of `server` that hold them. Values are Python objects and are pickled:
-    attrs, dataclasses, pydantic models, random generators, data frames. What they have in common
-    they have in common again; the server itself is not copied.
+    names: of those that are saved; None: all that are found. app: the server's FastAPI app. Values
+    are Python objects and are pickled: attrs, dataclasses, pydantic models, random generators, data
+    frames. What they have in common they have in common again; the server itself is not copied.
     """
 
-    def __init__(self, server: Any, names: Iterable[str]) -> None:
-        self._server, self._names = server, tuple(names)
+    def __init__(self, server: Any, names: Iterable[str] | None = None, app: Any = None) -> None:
+        self._server, self._names = server, None if names is None else tuple(names)
+        self.inventory = Inventory(server, app)
 
     def export_session(self, session_id: str) -> str:
-        held = {name: getattr(self._server, name) for name in self._names}
-        values = {name: found[session_id] for name, found in held.items() if session_id in found}
-        out = io.BytesIO()
-        pickler = pickle.Pickler(out, protocol=5)
-        pickler.persistent_id = self._name_of  # type: ignore[method-assign]
-        pickler.dump(values)
-        return base64.b64encode(out.getvalue()).decode()
+        if self._names is None:
+            self._refuse_strays()
+        else:
+            self.inventory.warn_once(
+                self.inventory.holding(session_id).keys() - self._names,
+                "has entries by session id, and is not saved. If rollouts depend on it, add its "
+                "name to the `sessions` of `checkpointed`",
+            )
+        values = {
+            name: None if isinstance(held, MutableSet) else held[session_id]
+            for name, held in self._holding(session_id).items()
+        }
+        return pickled(values, self._server)
 
     def import_session(self, session_id: str, state: Any) -> None:
-        unpickler = Unpickler(io.BytesIO(base64.b64decode(state)))
-        unpickler.persistent_load = lambda _: self._server  # type: ignore[method-assign]
-        for name, value in unpickler.load().items():
-            getattr(self._server, name)[session_id] = value
+        self.inventory.session_ids.add(session_id)
+        for name, value in unpickled(state, self._server).items():
+            held = self._named(name)
+            if isinstance(held, MutableSet):
+                held.add(session_id)
+            else:
+                held[session_id] = value
 
     def drop_session(self, session_id: str) -> None:
-        for name in self._names:
-            getattr(self._server, name).pop(session_id, None)
+        for held in self._holding(session_id).values():
+            if isinstance(held, MutableSet):
+                held.discard(session_id)
+            else:
+                held.pop(session_id, None)
+        self.inventory.session_ids.discard(session_id)
 
-    def _name_of(self, thing: Any) -> str | None:
-        return "server" if thing is self._server else None
+    def _refuse_strays(self) -> None:
+        if strays := self.inventory.strays():
+            raise ValueError(
+                f"cannot tell which session owns what changed in `{'`, `'.join(strays)}`. Keep it "
+                "in a dictionary by session id; or give `checkpointed` the names of all that must "
+                'be saved as `sessions`, `sessions="replay"`, or a `codec`'
+            )
+        self.inventory.warn_once(
+            self.inventory.counters(),
+            "is a number that all sessions share, and is not saved. If rollouts depend on it, "
+            "keep it in a dictionary by session id",
+        )
+
+    def _holding(self, session_id: str) -> dict[str, Keyed]:
+        if self._names is None:
+            return self.inventory.holding(session_id)
+        return {name: held for name in self._names if session_id in (held := self._named(name))}
+
+    def _named(self, name: str) -> Keyed:
+        found = self.inventory.keyed().get(name)
+        held: Keyed | None = getattr(self._server, name, found)
+        if held is None:
+            raise ValueError(
+                f"{type(self._server).__name__} has no dictionary `{name}`: check the name, and "
+                "create it when the server starts"
+            )
+        return held

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Awaitable, Callable, Iterable
-from typing import Any, TypeVar
+from typing import Any, TypeVar, get_args
 
 import httpx
 
@@ -15,8 +15,19 @@ from quiesce.participants.gym.servers.agent.server import AgentServer
 from quiesce.participants.gym.servers.http.asgi import App, is_loopback
 from quiesce.participants.gym.servers.http.pages import SameOrigin
 from quiesce.participants.gym.servers.nemo.addresses import addresses_of, policy_of
-from quiesce.participants.gym.servers.nemo.known import RESTART_ONLY, Sessions, sessions_of
-from quiesce.participants.gym.servers.nemo.sessions import Dictionaries, StockSessions
+from quiesce.participants.gym.servers.nemo.inventory import Inventory
+from quiesce.participants.gym.servers.nemo.known import (
+    DICTIONARIES,
+    RESTART_ONLY,
+    Sessions,
+    sessions_of,
+)
+from quiesce.participants.gym.servers.nemo.sessions import (
+    Dictionaries,
+    StockSessions,
+    expecting_no_state,
+    report_sessions,
+)
 from quiesce.participants.gym.servers.nemo.settings import CAPTURE, Settings
 from quiesce.participants.gym.servers.policy.server import PolicyServer
 from quiesce.participants.gym.servers.policy.sink import HttpSink
@@ -42,19 +53,20 @@ def checkpointed(
     is in the session cookies.
 
     sessions: of a resources server: how they are saved. "replay": as the requests that made them,
-    for a server that is a function of these; names of the attributes that hold them, dictionaries
-    by session id; () if nothing is kept between calls. None: as known for the package's own
-    (known.py), else "restart_only". codec: in place of that; `codec(server)` is a `SessionCodec`
-    that is given session ids instead of rollouts. sink: of a model server: where token-capture rows
-    go, if not where the environment says. names: as `serve` has them. Where
-    snapshots are, and the tokens, is in the environment, too (settings.py).
+    for a server that is a function of these; "dictionaries": all dictionaries by session id that
+    are found in it; or the names of those to save; () if nothing is kept between calls. None: as
+    known for the package's own (known.py), else "restart_only". codec: in place of that;
+    `codec(server)` is a `SessionCodec` that is given session ids instead of rollouts. sink: of a
+    model server: where token-capture rows go, if not where the environment says. names: as `serve`
+    has them. Where snapshots are, and the tokens, is in the environment, too (settings.py).
     """
-    saves = sessions_of(stock) if sessions is None else sessions
+    saves = sessions_of(stock) if sessions is None else _checked(sessions)
     made = functools.partial(_front, saves=saves, codec=codec, sink=sink)
 
     def setup_webserver(self: Any) -> Any:
-        def front(app: App) -> App:
-            return SameOrigin(made(self, app), names, loopback=is_loopback(str(self.config.host)))
+        def front(inner: App) -> App:
+            loopback = is_loopback(str(self.config.host))
+            return SameOrigin(made(self, inner, app), names, loopback=loopback)
 
         app = stock.setup_webserver(self)  # type: ignore[attr-defined]
         surround(app, front)
@@ -66,10 +78,12 @@ def checkpointed(
         its own setup, finds no token; `Settings` does."""
         from nemo_gym.server_utils import uvicorn
 
-        from quiesce.participants.gym.servers.http.heads import PROTOCOL
-
         real = uvicorn.run
-        uvicorn.run = functools.partial(real, loop=PARKING_LOOP, http=PROTOCOL)
+
+        def run(*args: Any, http: Any = None, **options: Any) -> Any:
+            return real(*args, **options | {"loop": PARKING_LOOP, "http": _with_limits(http)})
+
+        uvicorn.run = run
         try:
             with hidden_from_children():
                 return stock.run_webserver.__func__(cls)  # type: ignore[attr-defined]
@@ -81,6 +95,28 @@ def checkpointed(
     metaclass: Any = type(stock)
     subclass: type[S] = metaclass(stock.__name__, (stock,), own | kept)
     return subclass
+
+
+def _checked(sessions: Iterable[str]) -> str | tuple[str, ...]:
+    if not isinstance(sessions, str):
+        return tuple(sessions)
+    if sessions not in (*get_args(Sessions), "stateless"):  # ResourceServer's word for ()
+        raise ValueError(
+            f"sessions={sessions!r} is none of {', '.join(get_args(Sessions))}: for an attribute "
+            f"of that name, write sessions=({sessions!r},)"
+        )
+    return sessions
+
+
+def _with_limits(protocol: Any) -> Any:
+    """Our HTTP protocol. NeMo Gym 0.7 has one of its own, for TCP keepalive: then both."""
+    from quiesce.participants.gym.servers.http.heads import PROTOCOL
+
+    if not isinstance(protocol, functools.partial):
+        return PROTOCOL
+    theirs: Any = protocol.func
+    both = type(theirs.__name__, (PROTOCOL, theirs), {})
+    return functools.partial(both, *protocol.args, **protocol.keywords)
 
 
 def surround(app: Any, front: Callable[[App], App]) -> None:
@@ -101,7 +137,9 @@ def surround(app: Any, front: Callable[[App], App]) -> None:
     app.build_middleware_stack = built
 
 
-def _front(server: Any, app: App, *, saves: Any, codec: Any, sink: CaptureSink | None) -> App:
+def _front(
+    server: Any, app: App, fastapi: Any, *, saves: Any, codec: Any, sink: CaptureSink | None
+) -> App:
     if workers := (server.config.num_workers or 1) - 1:
         raise ValueError(
             f"{server.config.name}: num_workers is {workers + 1}, and a snapshot would see one of "
@@ -115,7 +153,13 @@ def _front(server: Any, app: App, *, saves: Any, codec: Any, sink: CaptureSink |
     if "nemo_gym.base_responses_api_model" in bases:
         return _model(server, app, settings, sink)
     if "nemo_gym.base_resources_server" in bases:
-        return resource_server(server, app, settings, saves, codec).app
+        report_sessions(fastapi)
+        return resource_server(server, app, settings, saves, codec, fastapi=fastapi).app
+    if "nemo_gym.base_environment_server" in bases:
+        raise TypeError(
+            f"{server.config.name} is an environment server, which takes no part in snapshots: "
+            "leave it unwrapped, wrap its agent, and give the trainer the agent's address"
+        )
     raise TypeError(f"{type(server).__name__} is no agent, model or resources server of NeMo Gym")
 
 
@@ -156,25 +200,29 @@ def _model(server: Any, app: App, settings: Settings, sink: CaptureSink | None) 
 
 
 def resource_server(
-    server: Any, app: App, settings: Settings, saves: Any, codec: Any = None
+    server: Any, app: App, settings: Settings, saves: Any, codec: Any = None, *, fastapi: Any = None
 ) -> ResourceServer:
-    """Around the app of a stock resources server; saves, codec: as `checkpointed` has them."""
-    name = server.config.name
-    if codec is None and not isinstance(saves, str) and (names := tuple(saves)):
-        codec = functools.partial(Dictionaries, names=names)
-    if codec is None and saves == RESTART_ONLY:
+    """Around the app of a stock resources server; saves, codec: as `checkpointed` has them.
+    fastapi: the app that has its routes, if `app` only leads there."""
+    name, fastapi = server.config.name, fastapi or app
+    around = functools.partial(ResourceServer, name, root=settings.root, token=settings.token)
+    if codec is not None:
+        sessions = StockSessions(app, codec(server))
+        return around(sessions, sessions)
+    if not saves:
+        return around(expecting_no_state(app, Inventory(server, fastapi)), mode="stateless")
+    if saves == DICTIONARIES or not isinstance(saves, str):
+        found = Dictionaries(server, None if saves == DICTIONARIES else saves, fastapi)
+        sessions = StockSessions(app, found, found.inventory)
+        return around(sessions, sessions)
+    if saves == RESTART_ONLY:
         log.warning(
             "%s: nobody said how its sessions are saved, so that its rollouts start over after a "
-            "crash: give `checkpointed` its `sessions`",
+            'crash: give `checkpointed` its `sessions`, such as "dictionaries" or "replay"',
             name,
         )
-    by_session = None if codec is None else codec(server)
-    sessions = StockSessions(app, by_session)
-    saved = None if by_session is None else sessions
-    mode: Any = None if saved is not None else saves or "stateless"
-    return ResourceServer(
-        name, sessions, saved, root=settings.root, token=settings.token, mode=mode
-    )
+    mode: Any = saves
+    return around(app, mode=mode)
 
 
 def _with_lifespan_of(stock: App, ours: App, close: Callable[[], Awaitable[None]]) -> App:

@@ -7,7 +7,7 @@ import re
 import pytest
 
 from quiesce.participants.gym.servers.nemo.known import KNOWN
-from tests.nemo_gym.survey_page import PAGE, reason
+from tests.nemo_gym.survey_page import PAGES, reason
 
 SITE = "/home/somebody/.venv/lib/python3.12/site-packages/"
 ASKED = 'request 4, POST /verify {"input":[{"content":"You are | a physicist, and'
@@ -40,18 +40,22 @@ def test_a_reason_is_one_short_sentence(raised: str, told: str) -> None:
 
 
 def test_the_page_has_no_place_of_the_machine_that_made_it() -> None:
-    assert not re.search(r"site-packages|/tmp/|/home/|/root/", PAGE.read_text())
+    for page in PAGES.values():
+        assert not re.search(r"site-packages|/tmp/|/home/|/root/", page.read_text())
 
 
 def test_checkpointed_knows_what_the_page_says_can_be_restored() -> None:
-    """And nothing else. Where names are known, nothing has to be made again."""
+    """And nothing else. A server is saved in the same way in every release."""
     nothing, held, again = map(_listed, ("Keeps nothing", "Dictionaries", "Made again"))
     assert KNOWN.keys() == nothing | held | again
     assert {KNOWN[name] for name in nothing} == {()}
-    assert all(isinstance(KNOWN[name], tuple) and KNOWN[name] for name in held)
-    assert all(KNOWN[name] for name in again)
+    assert {KNOWN[name] for name in held} == {"dictionaries"}
+    assert {KNOWN[name] for name in again} == {"replay"}
 
 
 def _listed(title: str) -> set[str]:
-    section = PAGE.read_text().partition(f"## {title}\n")[2].partition("\n## ")[0]
-    return set(re.findall(r"\w+", section.rpartition("\n\n")[2]))
+    found: set[str] = set()
+    for page in PAGES.values():
+        section = page.read_text().partition(f"## {title}\n")[2].partition("\n## ")[0]
+        found.update(re.findall(r"\w+", section.rpartition("\n\n")[2]))
+    return found

@@ -1,0 +1,76 @@
+"""A session's values as text, and back. The server that they refer to is not copied."""
+
+from __future__ import annotations
+
+import base64
+import io
+import pickle
+from types import MethodType
+from typing import Any
+
+from quiesce.participants.gym.servers.nemo.moved import Unpickler
+from quiesce.participants.gym.servers.nemo.places import attributes, items
+
+MAX_STEPS = 16  # of the path in an error
+
+
+def pickled(values: dict[str, Any], server: Any) -> str:
+    """values: by the name of their dictionary. Raises ValueError naming what can't be pickled."""
+    try:
+        return base64.b64encode(_dumps(values, [server])).decode()
+    except Exception as error:
+        named = {f"{name}[session_id]": value for name, value in values.items()}
+        raise ValueError(
+            f"`{_path_to_fault(named, [server])}` cannot be pickled ({error}). Leave it out in "
+            "`__getstate__` and make it again in `__setstate__`; or give `checkpointed` the names "
+            'of the other dictionaries as `sessions`, `sessions="replay"`, or a `codec`'
+        ) from error
+
+
+def unpickled(text: str, server: Any) -> dict[str, Any]:
+    values: dict[str, Any] = _Unpickler(base64.b64decode(text), server).load()
+    return values
+
+
+# Subclasses, because Python 3.13.0 refuses these hooks as attributes of an instance.
+class _Pickler(pickle.Pickler):
+    def __init__(self, out: io.BytesIO, left_out: list[Any]) -> None:
+        super().__init__(out, protocol=5)
+        self._left_out = set(map(id, left_out))
+
+    def persistent_id(self, thing: Any) -> str | None:
+        return "server" if id(thing) in self._left_out else None
+
+
+class _Unpickler(Unpickler):
+    def __init__(self, data: bytes, server: Any) -> None:
+        super().__init__(io.BytesIO(data))
+        self._server = server
+
+    def persistent_load(self, _: Any) -> Any:
+        return self._server
+
+
+def _dumps(value: Any, left_out: list[Any]) -> bytes:
+    out = io.BytesIO()
+    _Pickler(out, left_out).dump(value)
+    return out.getvalue()
+
+
+def _path_to_fault(parts: dict[str, Any], passed: list[Any]) -> str:
+    """To the innermost part that fails. passed: what it is inside of, and may refer back to."""
+    for step, part in parts.items():
+        try:
+            _dumps(part, passed)
+        except Exception:  # noqa: BLE001  whatever its class raises
+            inner = _parts(part) if len(passed) < MAX_STEPS else {}
+            return step + _path_to_fault(inner, [*passed, part])
+    return ""
+
+
+def _parts(value: Any) -> dict[str, Any]:
+    if isinstance(value, dict | list | tuple):
+        return {f"[{key!r}]": item for key, item in items(value)}
+    if isinstance(value, MethodType):
+        return {".__self__": value.__self__}
+    return {f".{name}": part for name, part in attributes(value)}

@@ -1,0 +1,25 @@
+"""Safeguards of the sessions of NeMo Gym's servers."""
+
+from __future__ import annotations
+
+from tests.mutants.safeguard import Safeguard
+
+NEMO = "participants/gym/servers/nemo"
+OF_SESSIONS = f"tests/unit/{NEMO}/test_sessions.py"
+
+# fmt: off
+ROWS = (
+    Safeguard(f"{NEMO}/sessions.py", "if strays := self.inventory.strays():", "if strays := ():",
+              "W40: no rollout continues without state that may be its own",
+              f"{OF_SESSIONS}::test_state_of_no_session_is_refused_by_name"),
+    Safeguard(f"{NEMO}/sessions.py", "scope[_REPORT] = report", "pass",
+              "W40: a session is seen behind middleware that copies the scope",
+              f"{OF_SESSIONS}::test_a_set_of_session_ids_is_saved"),
+    Safeguard(f"{NEMO}/known.py", "and reads_sessions(stock)", "and False",
+              "W40: a name does not prove that a server keeps nothing",
+              f"{OF_SESSIONS}::test_a_stateless_server_that_was_given_sessions_saves_them"),
+    Safeguard(f"{NEMO}/inventory.py", "if not self._stale:", "if self._at_start is not None:",
+              "W40: a server is looked at again after a call",
+              f"{OF_SESSIONS}::test_a_dictionary_that_is_replaced_is_saved_as_it_is_now"),
+)
+# fmt: on
