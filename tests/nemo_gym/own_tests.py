@@ -25,6 +25,9 @@ FOLDERS = {
 # Outside of our own configuration: warnings are theirs, and their modules all have one name.
 AS_THEIRS = ["-c", os.devnull, "--import-mode=importlib", "-o", "asyncio_mode=auto", "-q"]
 PLUGINS = ["-p", "no:cacheprovider", "-p", "tests.nemo_gym.wrapped", "--disable-warnings"]
+# Of 0.7. The first reads a file that the wheel lacks. The second wants both an exception and a 500
+# of an app without the exception middleware that every running server has.
+LEFT_OUT = "not test_documented_tool_count and not test_response_preparation_failure"
 
 
 def main() -> None:
@@ -36,7 +39,7 @@ def main() -> None:
         (root,) = (Path(folder) for folder in folders if "site-pack" in folder)
         found += [str(root / name) for name in names]
     command = [sys.executable, "-m", "pytest", *AS_THEIRS, *PLUGINS, "--rootdir", "/", *found]
-    os.execv(sys.executable, command)
+    os.execv(sys.executable, [*command, "-k", LEFT_OUT])
 
 
 if __name__ == "__main__":

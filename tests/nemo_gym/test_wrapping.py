@@ -3,8 +3,16 @@
 from __future__ import annotations
 
 import asyncio
+import inspect
+import json
+import os
 import random
+import socket
+import subprocess
+import sys
+import time
 from pathlib import Path
+from types import ModuleType
 from typing import Any
 from unittest.mock import MagicMock
 
@@ -13,18 +21,24 @@ import pytest
 
 pytest.importorskip("nemo_gym")
 
+from nemo_gym import __version__ as release
 from nemo_gym.server_utils import ServerClient
 from resources_servers.blackjack.app import BlackjackEnv
 from resources_servers.example_session_state_mgmt.app import StatefulCounterResourcesServer
+from resources_servers.workplace_assistant import app as workplace
 from responses_api_models.openai_model.app import SimpleModelServer
 
+from quiesce.demo.nemo.tasks import STOCK
+from quiesce.demo.processes import free_ports
 from quiesce.participants.gym.protocol import wire
-from quiesce.participants.gym.servers.nemo import checkpointed
+from quiesce.participants.gym.servers.http import limits
+from quiesce.participants.gym.servers.nemo import checkpointed, wrapping
 from quiesce.participants.gym.servers.nemo.sessions import Dictionaries
 from quiesce.participants.gym.servers.nemo.settings import CAPTURE, ROOT, TOKEN
 from tests.gym_world import drain, fence, prepare, send
 
 MARKS = {wire.ROLLOUT: "p0_g0", wire.RUN: "1.0", wire.LINEAGE: "0"}
+OLDEST = release.startswith("0.4.")
 
 
 @pytest.fixture(autouse=True)
@@ -37,7 +51,8 @@ def settings(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
 def served(stock: type[Any], **config: Any) -> httpx.AsyncClient:
     given = {"host": "127.0.0.1", "port": 1, "entrypoint": "app.py", "name": "tools", **config}
     kind = stock.model_fields["config"].annotation
-    server = stock(config=kind(**given), server_client=MagicMock(spec=ServerClient))
+    client = MagicMock(spec=ServerClient, global_config_dict={})
+    server = stock(config=kind(**given), server_client=client)
     return httpx.AsyncClient(
         transport=httpx.ASGITransport(server.setup_webserver()), base_url="http://tools"
     )
@@ -144,3 +159,73 @@ def test_a_judge_that_is_the_policy_answers_while_a_turn_has_to_end() -> None:
         assert (await send(model, "drain", drain(fence(1)))).json()["quiet"]
 
     asyncio.run(main())
+
+
+def edited_workplace(monkeypatch: pytest.MonkeyPatch) -> type[Any]:
+    """With a second dictionary by session, which numbers the calls."""
+    source = inspect.getsource(workplace)
+    for old, new in {
+        "    session_id_to_tool_env:": "    _calls: dict = {}\n    session_id_to_tool_env:",
+        "= function(**args)": "= self._calls[session_id] = self._calls.get(session_id, 0) + 1",
+    }.items():
+        source = source.replace(old, new)
+    module = ModuleType(workplace.__name__)
+    monkeypatch.setitem(sys.modules, module.__name__, module)
+    exec(source, vars(module))
+    return module.WorkbenchResourcesServer
+
+
+# With `observability_enabled`, later releases put a prefix before each path.
+@pytest.mark.parametrize("prefix", [""] if OLDEST else ["", "/ng-rollout/r1"])
+def test_an_edited_workplace_assistant_goes_on_with_all_its_state(monkeypatch, prefix) -> None:
+    made = MagicMock(wraps=wrapping.ResourceServer)
+    monkeypatch.setattr(wrapping, "ResourceServer", made)
+    stock = edited_workplace(monkeypatch)
+
+    async def ask(tools: httpx.AsyncClient, tool: str, request: str) -> Any:
+        headers = {**MARKS, wire.REQUEST: request}
+        return (await tools.post(f"{prefix}/{tool}", json={}, headers=headers)).json()
+
+    async def main() -> None:
+        old, new = served(checkpointed(stock)), served(checkpointed(stock))
+        old_codec, new_codec = (call.args[2] for call in made.call_args_list)
+        await ask(old, "seed_session", "1")
+        assert await ask(old, "email_search_emails", "2") == {"output": 1}
+        new_codec.import_session("restored", old_codec.export_session("p0_g0"))
+        new.cookies = old.cookies
+        assert await ask(new, "email_search_emails", "3") == {"output": 2}
+
+    asyncio.run(main())
+
+
+@pytest.mark.skipif(OLDEST, reason="nemo_gym 0.4 has no environment servers")
+def test_an_environment_server_is_refused_with_what_to_do() -> None:
+    from environment_servers.legacy_agent.app import LegacyAgentEnvironmentServer
+
+    agent = {"type": "responses_api_agents", "name": "agent"}
+    with pytest.raises(TypeError, match="leave it unwrapped, wrap its agent"):
+        served(checkpointed(LegacyAgentEnvironmentServer), agent_server=agent)
+
+
+def test_a_running_server_limits_the_heads_of_requests(tmp_path: Path) -> None:
+    """NeMo Gym 0.7 hands uvicorn an HTTP protocol of its own, which has no limits."""
+    (port,) = free_ports(1)
+    address = {"host": "127.0.0.1", "port": port}
+    tools = {"resources_servers": {"mine": {"entrypoint": "app.py", "domain": "agent", **address}}}
+    whole = {"head_server": address, "dry_run": False, "tools": tools}
+    told = {"NEMO_GYM_CONFIG_DICT": json.dumps(whole), "NEMO_GYM_CONFIG_PATH": "tools"}
+    command = [sys.executable, "-m", "quiesce.demo.nemo.server", STOCK["counter"].server]
+    with subprocess.Popen(command, env=os.environ | told, cwd=tmp_path) as server:
+        try:
+            while server.poll() is None and not listens(port):
+                time.sleep(0.1)
+            many = {f"x-{number}": "1" for number in range(limits.HEADERS)}
+            with httpx.Client(base_url=f"http://127.0.0.1:{port}", timeout=None) as http:
+                assert [http.get("/", headers=one).status_code for one in ({}, many)] == [200, 431]
+        finally:
+            server.kill()
+
+
+def listens(port: int) -> bool:
+    with socket.socket() as probe:
+        return probe.connect_ex(("127.0.0.1", port)) == 0

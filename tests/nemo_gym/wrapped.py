@@ -13,6 +13,7 @@ import itertools
 import os
 import tempfile
 from typing import Any
+from unittest.mock import AsyncMock
 
 import tests.nemo_gym.without_httpx2  # isort: skip  # noqa: F401
 import pytest
@@ -23,6 +24,7 @@ from starlette.testclient import TestClient
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.servers.nemo import checkpointed
 from quiesce.participants.gym.servers.nemo.settings import CAPTURE, ROOT, TOKEN
+from quiesce.participants.gym.servers.policy.server import PolicyServer
 
 served: list[str] = []
 _numbers = itertools.count(1)
@@ -31,6 +33,7 @@ _numbers = itertools.count(1)
 def pytest_configure() -> None:
     os.environ |= {ROOT: tempfile.mkdtemp(prefix="quiesce-gym-tests-"), TOKEN: "secret"}
     os.environ[CAPTURE] = "http://127.0.0.1:9"  # nothing of these tests is captured
+    PolicyServer.aclose = AsyncMock()  # type: ignore[method-assign]  # they start one app twice
 
 
 def pytest_collection_modifyitems(items: list[Any]) -> None:
