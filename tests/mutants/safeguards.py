@@ -14,6 +14,7 @@ from tests.mutants import (
     going_back,
     gym,
     leaving,
+    nemo,
     pumping,
     reading,
     running,
@@ -25,6 +26,7 @@ from tests.mutants import (
 
 SAFEGUARDS = (
     *gym.ROWS,
+    *nemo.ROWS,
     *callers.ROWS,
     *costs.ROWS,
     *edges.ROWS,
