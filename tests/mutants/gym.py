@@ -302,7 +302,7 @@ ROWS = (
               "H3: a restore waits for calls that take longer than a lease",
               f"{OF_PARTICIPANT}::test_a_restore_waits_for_a_call_that_outlasts_a_lease"),
 
-    Safeguard(REQUEST_LOG, "if _digest(reply) != asked.answer:", "if False:",
+    Safeguard(REQUEST_LOG, "if not _is_as_before(reply, scope, asked):", "if False:",
               "W23: a session is never continued on another state than it had",
               f"{OF_REQUEST_LOG}::test_an_app_that_answers_otherwise_starts_over_by_name"),
     Safeguard(REQUEST_LOG, "if name not in _OF_THE_CALL", "if True",

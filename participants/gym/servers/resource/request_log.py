@@ -157,7 +157,7 @@ class RequestLog:
         self._sources = self._made(saved.reads)
         for number, asked in enumerate(saved.asked, start=1):
             reply, _ = await self._handle(app, _scope(scope, asked), asked)
-            if _digest(reply) != asked.answer:
+            if not _is_as_before(reply, scope, asked):
                 raise AnsweredOtherwise(
                     f"{asked.method} {asked.path}, request {number} of {len(saved.asked)}, is "
                     f"answered with {reply.status}, and not as before: {_why(scope, asked)}",
@@ -242,6 +242,15 @@ def _scope(present: Mapping[str, Any], asked: LoggedRequest) -> dict[str, Any]:
         "query_string": query.encode("latin-1"),
         "headers": headers + given,
     }
+
+
+def _is_as_before(reply: Reply, present: Mapping[str, Any], asked: LoggedRequest) -> bool:
+    """But for its own address, which an app may know from its configuration (W38)."""
+    if _digest(reply) == asked.answer:
+        return True
+    now, then = dict(present["headers"]).get(b"host", b""), dict(asked.headers).get("host", "")
+    moved_back = reply.body.replace(now, then.encode("latin-1"))
+    return _digest(evolve(reply, body=moved_back)) == asked.answer
 
 
 def _why(present: Mapping[str, Any], asked: LoggedRequest) -> str:

@@ -80,6 +80,11 @@ async def test_links_and_redirects_of_earlier_lives_lead_to_their_server(tmp_pat
     assert (reply.result, reply.error, reply.replayed) == (["a page"] * 6, None, 2)
 
 
+async def test_a_session_is_made_again_by_an_app_that_names_its_new_address(tmp_path):
+    reply = await through(tmp_path, [(A, B), (A, C), (A, D)], browse, codec=None, mode="replay")
+    assert (reply.result, reply.replayed) == (["a page"] * 6, 2)
+
+
 async def test_a_loop_that_is_given_the_present_address_reaches_its_present_owner(tmp_path):
     lives = LIVES["ports change owners"]
     given = iter(lives)
