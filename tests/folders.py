@@ -52,6 +52,18 @@ async def save(store: Store, step: int | None = 0) -> str:
     return draft.id
 
 
+async def save_turns(store: Store, turns: dict[str, int]) -> str:
+    """A snapshot of records that are too many to be written anew each time (F8)."""
+    draft = await store.begin(await store.fence())
+    async with draft.part("tq") as part:
+        keys, write = part.keyed("rows", turns)
+        for key in keys:
+            write(key, {"key": key, "turn": turns[key], "text": "x" * 1000})
+    await store.seal(draft, body())
+    assert await store.publish(draft) == Publication(True, True)
+    return draft.id
+
+
 async def newest(store: Store, *, if_bad: str = "raise") -> SavedSnapshot | None:
     return await store.newest(TOPOLOGY, FORMATS, if_bad=if_bad)
 

@@ -15,24 +15,30 @@ import secrets
 import signal
 import stat
 from collections.abc import Iterator
+from functools import cache
 from pathlib import Path
 
 from quiesce.fsm.ports.logs import logger
 from quiesce.storage.disk.renameat2 import renameat2 as _renameat2
 
 log = logger("quiesce.storage")
-_UNSUPPORTED = (errno.EINVAL, errno.ENOSYS, errno.EOPNOTSUPP)
+_ENOTSUPP = 524  # the kernel's own code, which network file systems let through
+_UNSUPPORTED = (errno.EINVAL, errno.ENOSYS, errno.EOPNOTSUPP, _ENOTSUPP)
 DIRECTORY = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
 _NEW = os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC
 # O_NONBLOCK: a FIFO in the place of a file must be refused, not waited for.
 _READ = os.O_RDONLY | os.O_NOFOLLOW | os.O_CLOEXEC | os.O_NONBLOCK
 # What a file system answers that has no hard links, or none of this file (any more).
-_NO_LINK = (
-    errno.EACCES, errno.EINVAL, errno.EMLINK, errno.ENOENT, errno.ENOSYS, errno.EOPNOTSUPP,
-    errno.EPERM, errno.EXDEV,
-)  # fmt: skip
-_NO_UNNAMED = (errno.EOPNOTSUPP, errno.EISDIR, errno.EINVAL, errno.ENOENT)
-_NO_MODES = (errno.EPERM, errno.EOPNOTSUPP, errno.ENOSYS)
+_NO_LINK = (*_UNSUPPORTED, errno.EACCES, errno.EMLINK, errno.ENOENT, errno.EPERM, errno.EXDEV)
+_NO_UNNAMED = (*_UNSUPPORTED, errno.EISDIR, errno.ENOENT)
+_NO_ATTRIBUTES = (*_UNSUPPORTED, errno.EPERM)
+_NO_NOREPLACE = (*_UNSUPPORTED, errno.EPERM)  # EPERM: from the seccomp filter of an old container
+_NO_LOCKS = (*_UNSUPPORTED, errno.ENOLCK)
+_HOW_TO_LOCK = (
+    "this file system gives no locks (flock). Mount Lustre with -o flock or -o localflock; for NFS "
+    "start its lock daemon (rpc.statd), or mount with -o vers=4 or -o local_lock=flock; or put the "
+    "root on another file system"
+)
 SHARED = 0o660  # of a folder's mode, what its files have too
 
 
@@ -50,6 +56,20 @@ def step(what: str, path: object) -> Iterator[None]:
     except OSError as error:
         why = error.strerror or str(error)
         raise OSError(error.errno or errno.EIO, f"{what}: {why}", str(path)) from error
+
+
+@contextlib.contextmanager
+def _ignoring(codes: tuple[int, ...]) -> Iterator[None]:
+    try:
+        yield
+    except OSError as error:
+        if error.errno not in codes:
+            raise
+
+
+@cache
+def _warn_once(message: str) -> None:
+    log.warning("%s", message)
 
 
 # -- directories -------------------------------------------------------------------------------
@@ -88,11 +108,8 @@ def set_mode_of(fd: int, mode: int) -> None:
     status = os.fstat(fd)
     wanted = mode | status.st_mode & stat.S_ISGID
     if status.st_uid == os.geteuid() and stat.S_IMODE(status.st_mode) != wanted:
-        try:
+        with _ignoring(_NO_ATTRIBUTES):
             os.fchmod(fd, wanted)
-        except OSError as error:
-            if error.errno not in _NO_MODES:
-                raise
 
 
 def names_in(path: Path) -> list[str]:
@@ -103,14 +120,25 @@ def names_in(path: Path) -> list[str]:
 def fsync_directory(path: Path) -> None:
     """Make the entries of a directory durable. Raises OSError; never call it again then (F1)."""
     with step("fsync directory", path), opened(os.open(path, DIRECTORY)) as fd:
-        os.fsync(fd)
+        _fsync_entries(fd)
 
 
 def fsync_root(path: Path) -> None:
     """As `fsync_directory`, of a root or its parent: the operator's, which may be links (F5.2)."""
     fd = open_below(path, ())
     with step("fsync directory", path), opened(fd):
+        _fsync_entries(fd)
+
+
+def _fsync_entries(fd: int) -> None:
+    """Some file systems (SMB, folders shared with a virtual machine) have no such call (F1.7)."""
+    with _ignoring(_UNSUPPORTED):
         os.fsync(fd)
+        return
+    _warn_once(
+        "the file system of the snapshot root cannot fsync directories: whether a snapshot "
+        "survives a power cut is up to its server"
+    )
 
 
 def open_below(root: Path, parts: tuple[str, ...], *, make_from: int | None = None) -> int:
@@ -159,14 +187,11 @@ def append_to(path: Path | str, directory_fd: int) -> int:
 
 def unnamed_file(directory_fd: int, path: Path) -> int:
     """A descriptor of a new file without a name, in the file system of this folder. It is gone
-    with its last descriptor, whatever ends the process. Where that is not known (NFS), it had a
-    name for a moment, and cannot be linked."""
+    with its last descriptor, whatever ends the process. Where that is not known (NFS), it has a
+    hidden name in this folder until then."""
     with step("create a file in", path):
-        try:
+        with _ignoring(_NO_UNNAMED):
             return os.open(".", os.O_RDWR | os.O_TMPFILE | os.O_CLOEXEC, 0o600, dir_fd=directory_fd)
-        except OSError as error:
-            if error.errno not in _NO_UNNAMED:
-                raise
         name = f"unnamed_{secrets.token_hex(8)}"
         fd = os.open(name, _NEW, 0o600, dir_fd=directory_fd)
         with or_closed(fd):
@@ -289,8 +314,8 @@ def exists(path: Path) -> bool:
 
 
 def set_modified(path: Path, since_epoch_s: float) -> None:
-    """Of a copy: when the original was written."""
-    with step("set time", path):
+    """Of a copy: when the original was written, where the file system lets us say so."""
+    with step("set time", path), _ignoring(_NO_ATTRIBUTES):
         os.utime(path, (since_epoch_s, since_epoch_s), follow_symlinks=False)
 
 
@@ -300,14 +325,14 @@ def set_modified(path: Path, since_epoch_s: float) -> None:
 def rename_noreplace(source: Path, target: Path) -> None:
     """Rename, never over something. Raises FileExistsError (or OSError ENOTEMPTY).
 
-    Where the file system does not know RENAME_NOREPLACE (NFS, some FUSE), the fallback is to
+    Where libc or the file system (NFS, some FUSE) lacks RENAME_NOREPLACE, the fallback is to
     look first and rename then, with a warning: nobody else makes that name, since a root has
     one writer and ids are never used twice (F6).
     """
     with step("rename", f"{source} -> {target}"):
         code = _renameat2(os.fspath(source), os.fspath(target))
-        if code in _UNSUPPORTED:
-            log.warning("%s: no RENAME_NOREPLACE here; looking first instead", target.parent)
+        if code in _NO_NOREPLACE:
+            _warn_once(f"{target.parent}: no RENAME_NOREPLACE here; looking first instead")
             if exists(target):
                 raise OSError(errno.EEXIST, os.strerror(errno.EEXIST))
             os.rename(source, target)
@@ -327,7 +352,14 @@ def lock_file(path: Path, mode: int) -> int:
     with step("lock", path):
         fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC, mode)
         with or_closed(fd):
-            fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            try:
+                fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            except OSError as error:
+                if error.errno in _NO_LOCKS:
+                    raise OSError(error.errno, f"{error.strerror}: {_HOW_TO_LOCK}") from error
+                if error.errno == errno.EACCES:  # how SMB says that it is taken
+                    raise BlockingIOError(errno.EAGAIN, error.strerror) from error
+                raise
             set_mode_of(fd, mode)
     return fd
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import os
 import shutil
@@ -83,3 +84,11 @@ def remove_tree(path: Path) -> None:
             shutil.rmtree(path)
         except RecursionError:
             raise OSError(errno.ELOOP, "folders are nested too deep: rm -rf it") from None
+
+
+def try_remove_tree(path: Path) -> bool:
+    """As `remove_tree`, but past what cannot be deleted. Is all of it gone?"""
+    with contextlib.suppress(OSError, RecursionError):
+        shutil.rmtree(path, ignore_errors=True)
+        return not durable.exists(path)
+    return False

@@ -14,6 +14,7 @@ from __future__ import annotations
 import contextlib
 import errno
 import json
+import logging
 import os
 import re
 import uuid
@@ -42,6 +43,8 @@ _INCARNATION = re.compile("incarnation_([0-9]{6,12})")
 _RESTORED = re.compile("restored_([0-9]{6,12})-([0-9]{6,12})_([0-9]{6,12}-[0-9]{6,12}|nothing)")
 _UUID = re.compile("[0-9A-Za-z_.-]{1,128}")  # it gets into messages, and to servers
 _LIMIT_BYTES = 4096
+_NOT_WRITABLE = (errno.EACCES, errno.EPERM, errno.EROFS, errno.ENOENT, errno.ENOTDIR)
+_STILL_OPEN = (errno.EBUSY, errno.ENOTEMPTY)
 _ON_PURPOSE = b"chosen\n"  # for people: the name alone decides
 
 
@@ -63,6 +66,7 @@ class Root(BaseRoot):
         self._lineage = path / "lineage"
         self._lock = Lock(path / "lock")
         self._read: dict[str, Record] = {}
+        self._undeleted: list[Path] = []
 
     @contextlib.contextmanager
     def locked_as_it_is(self) -> Iterator[None]:
@@ -101,6 +105,8 @@ class Root(BaseRoot):
             return "; a root has one writer"
         if self.path.is_symlink() and not self.path.exists():
             return f"; it is a link to {os.readlink(self.path)}, which is not there: is it mounted?"
+        if error.errno not in _NOT_WRITABLE:
+            return ""
         return "; it must be writable, and its parent must exist" + self._owner(error)
 
     def _owner(self, error: OSError) -> str:
@@ -194,7 +200,7 @@ class Root(BaseRoot):
 
     def claim(self, name: str, *, durably: bool = False) -> bool:
         """Rename to trash, then delete. durably: fsync the rename before anything is deleted. What
-        cannot be deleted now is swept at the next start."""
+        cannot be deleted now goes with a later one, or at the next start."""
         trash = self._to_trash(name)
         if trash is None:
             return False
@@ -214,10 +220,14 @@ class Root(BaseRoot):
         return trash
 
     def _delete(self, trash: Path) -> None:
+        """On NFS a file that is open keeps its folders there (F8.6)."""
         try:
             tree.remove_tree(trash)
         except OSError as error:
-            log.warning("%s stays until the next start: %s", trash, error)
+            level = logging.INFO if error.errno in _STILL_OPEN else logging.WARNING
+            log.log(level, "%s will be deleted later: %s", trash, error)
+            self._undeleted.append(trash)
+        self._undeleted = [left for left in self._undeleted if not tree.try_remove_tree(left)]
 
     def _identify(self) -> None:
         path, new = self.path / "root.json", self.path / "root.json.new"
@@ -245,7 +255,7 @@ class Root(BaseRoot):
                 *(self.path, known, self._lineage.name, found + 1),
             )
         self.incarnation = 1 + max(begun, found)
-        self._enter(f"incarnation_{self.incarnation:06}")
+        self._enter(incarnation_name(self.incarnation))
 
     def _try_rename(self) -> None:
         """Publishing is one rename of a folder: say at once where that cannot be done (F1)."""
@@ -275,6 +285,11 @@ class Root(BaseRoot):
             durable.fsync_root(self.path)
             for name in trash:
                 self._delete(self.path / name)
+
+
+def incarnation_name(incarnation: int) -> str:
+    """Its file in `lineage`."""
+    return f"incarnation_{incarnation:06}"
 
 
 def is_lineage(name: str) -> bool:

@@ -111,9 +111,10 @@ class PartFolder:
         self.create(f"{name}.json").write(data)
 
     def unnamed(self) -> int:
-        """A descriptor of a new file in this part's file system, for `carry`."""
-        with self._lock:
-            return durable.unnamed_file(self._fd, self.path)
+        """A descriptor of a new file in this part's file system, for `carry`. It is made in the
+        root: on NFS it has a hidden name, which must not be in a snapshot (F8.6)."""
+        with self._lock, durable.opened(durable.open_below(self._root, ())) as root_fd:
+            return durable.unnamed_file(root_fd, self._root)
 
     def carry(self, name: str, fd: int, written: FileEntry) -> int | None:
         """Enter a file that is whole and fsynced already, by a hard link; where links are not to

@@ -34,7 +34,7 @@ ROWS = (
     Safeguard(DURABLE, "os.fsync(fd)\n        finally", "pass\n        finally",
               "F1.1: each file is fsynced",
               f"{OF_FOLDER}::test_order_of_publish"),
-    Safeguard(DURABLE, "as fd:\n        os.fsync(fd)", "as fd:\n        pass",
+    Safeguard(DURABLE, "as fd:\n        _fsync_entries(fd)", "as fd:\n        pass",
               "F1.2: each directory is fsynced",
               f"{OF_FOLDER}::test_order_of_publish"),
     Safeguard(DURABLE, "if exists(target):", "if False:",
