@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import os
 import re
 import threading
 from collections.abc import Callable, Iterator
@@ -10,32 +11,46 @@ from contextlib import contextmanager
 from datetime import timedelta
 from email.utils import formatdate
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
-from typing import Literal
+from pathlib import Path
+from typing import Any, Literal
+from unittest.mock import patch
 from urllib.parse import parse_qs, unquote, urlsplit
 from xml.sax.saxutils import escape
 
 from attrs import define, field
 from obstore.store import S3Store
 
-# What the network does with a request: cut the line before or after it was done, or answer 503.
-Fault = Literal["cut before", "cut after", "slow down"]
+# What the network does with a request: cut the line before or after it was done.
+Fault = Literal["cut before", "cut after"]
 NOW = "2026-01-01T00:00:00.000Z"
+_AT_ONCE = timedelta(milliseconds=1)
+# Options of a client that asks again up to three times, at once.
+QUICK_CLIENT: dict[str, Any] = {
+    "client_options": {"allow_http": True},
+    "retry_config": {
+        "max_retries": 3,
+        "backoff": {"init_backoff": _AT_ONCE, "max_backoff": _AT_ONCE, "base": 2},
+    },
+}
 
 
 @define
 class Bucket:
-    """fault: asked for each request, by its method and path."""
+    """fault: asked for each request, by its method and path. conditions: does it honour those of
+    a put? locked: keys that cannot be deleted. signature: of the last request."""
 
     objects: dict[str, bytes] = field(factory=dict)
     pieces: dict[str, dict[int, bytes]] = field(factory=dict)
     requests: list[str] = field(factory=list)
-    fault: Callable[[str, str], Fault | None] = lambda method, path: None
+    fault: Callable[[str, str], Fault | Refused | None] = lambda method, path: None
+    conditions: bool = True
+    locked: set[str] = field(factory=set)
+    signature: str = ""
     lock: threading.Lock = field(factory=threading.Lock)
     endpoint: str = ""
 
-    def store(self) -> S3Store:
-        """A client of it, which asks again up to three times, at once."""
-        at_once = timedelta(milliseconds=1)
+    def store(self, **config: Any) -> S3Store:
+        """A client of it."""
         return S3Store(
             "b",
             prefix="run7",
@@ -43,22 +58,25 @@ class Bucket:
             region="us-east-1",
             access_key_id="id",
             secret_access_key="secret",
-            client_options={"allow_http": True},
-            retry_config={
-                "max_retries": 3,
-                "backoff": {"init_backoff": at_once, "max_backoff": at_once, "base": 2},
-            },
+            **QUICK_CLIENT,
+            **config,
         )
 
 
 class Refused(Exception):
     """An answer that is an error: status and S3's code."""
 
+    @property
+    def answer(self) -> tuple[int, bytes]:
+        status, code = self.args
+        said = f"<Error><Code>{code}</Code><Token-0>the caller's token</Token-0></Error>"
+        return status, f'<?xml version="1.0"?>\n{said}'.encode()
+
 
 def put(bucket: Bucket, key: str, asked: dict[str, str], data: bytes, new: bool) -> bytes:
     if "uploadId" in asked:
         bucket.pieces[asked["uploadId"]][int(asked["partNumber"])] = data
-    elif new and key in bucket.objects:
+    elif new and bucket.conditions and key in bucket.objects:
         raise Refused(412, "PreconditionFailed")
     else:
         bucket.objects[key] = data
@@ -67,11 +85,13 @@ def put(bucket: Bucket, key: str, asked: dict[str, str], data: bytes, new: bool)
 
 def post(bucket: Bucket, key: str, asked: dict[str, str], data: bytes) -> bytes:
     if "delete" in asked:
-        gone = list(map(unquote, re.findall("<Key>(.*?)</Key>", data.decode())))
+        names = set(map(unquote, re.findall("<Key>(.*?)</Key>", data.decode())))
+        gone, why = names - bucket.locked, "<Code>AccessDenied</Code><Message>locked</Message>"
         for name in gone:
             bucket.objects.pop(name, None)
-        deleted = "".join(f"<Deleted><Key>{escape(name)}</Key></Deleted>" for name in gone)
-        return f"<DeleteResult>{deleted}</DeleteResult>".encode()
+        said = [f"<Deleted><Key>{escape(name)}</Key></Deleted>" for name in gone]
+        said += [f"<Error><Key>{escape(name)}</Key>{why}</Error>" for name in names - gone]
+        return f"<DeleteResult>{''.join(said)}</DeleteResult>".encode()
     if "uploads" in asked:
         upload = f"upload{len(bucket.pieces)}"
         bucket.pieces[upload] = {}
@@ -84,17 +104,23 @@ def post(bucket: Bucket, key: str, asked: dict[str, str], data: bytes) -> bytes:
 
 
 def listed(bucket: Bucket, prefix: str) -> bytes:
+    return listing(
+        {key: len(data) for key, data in bucket.objects.items() if key.startswith(prefix)}
+    )
+
+
+def listing(sizes: dict[str, int]) -> bytes:
     found = "".join(
         f"<Contents><Key>{escape(key)}</Key><LastModified>{NOW}</LastModified>"
-        f'<ETag>"1"</ETag><Size>{len(data)}</Size></Contents>'
-        for key, data in sorted(bucket.objects.items())
-        if key.startswith(prefix)
+        f'<ETag>"1"</ETag><Size>{size_bytes}</Size></Contents>'
+        for key, size_bytes in sorted(sizes.items())
     )
     return f"<ListBucketResult><IsTruncated>false</IsTruncated>{found}</ListBucketResult>".encode()
 
 
 class Handler(BaseHTTPRequestHandler):
     protocol_version = "HTTP/1.1"
+    disable_nagle_algorithm = True
     bucket: Bucket
 
     def log_message(self, *arguments: object) -> None:
@@ -108,8 +134,9 @@ class Handler(BaseHTTPRequestHandler):
         with self.bucket.lock:
             self.bucket.requests.append(f"{self.command} {key}")
             fault = self.bucket.fault(self.command, key)
-            if fault == "slow down":
-                self._send(503, b"<Error><Code>SlowDown</Code></Error>")
+            self.bucket.signature = self.headers.get("authorization", "")
+            if isinstance(fault, Refused):
+                self._send(*fault.answer)
             elif fault == "cut before":
                 self.close_connection = True
             else:
@@ -130,6 +157,8 @@ class Handler(BaseHTTPRequestHandler):
             if self.command == "POST":
                 return 200, post(self.bucket, key, asked, data)
             if self.command == "DELETE":
+                if key in self.bucket.locked:
+                    raise Refused(403, "AccessDenied")
                 self.bucket.pieces.pop(asked.get("uploadId", ""), None)
                 objects.pop(key, None)
                 return 204, b""
@@ -138,8 +167,7 @@ class Handler(BaseHTTPRequestHandler):
             if key not in objects:
                 raise Refused(404, "NoSuchKey")
         except Refused as refused:
-            status, code = refused.args
-            return status, f"<Error><Code>{code}</Code></Error>".encode()
+            return refused.answer
         if piece := re.fullmatch(r"bytes=(\d+)-(\d+)", self.headers.get("range", "")):
             self._range = f"bytes {piece[1]}-{piece[2]}/{len(objects[key])}"
             return 206, objects[key][int(piece[1]) : int(piece[2]) + 1]
@@ -160,13 +188,33 @@ class Handler(BaseHTTPRequestHandler):
 def served() -> Iterator[Bucket]:
     """A bucket "b", empty."""
     bucket = Bucket()
-    handler = type("BucketHandler", (Handler,), {"bucket": bucket})
-    server = ThreadingHTTPServer(("127.0.0.1", 0), handler)
-    bucket.endpoint = f"http://127.0.0.1:{server.server_port}"
+    with listening(type("BucketHandler", (Handler,), {"bucket": bucket})) as port:
+        bucket.endpoint = f"http://127.0.0.1:{port}"
+        yield bucket
+
+
+@contextmanager
+def own_environment(home: Path, **variables: str) -> Iterator[None]:
+    """Clients find no credentials, endpoints or proxies of whoever runs the tests."""
+    theirs = re.compile("(AWS|AZURE|AZURITE|BOTO|GOOGLE)_.*|.*_PROXY", re.IGNORECASE)
+    kept = {name: value for name, value in os.environ.items() if not theirs.fullmatch(name)}
+    own = {"HOME": str(home), "BOTO_CONFIG": os.devnull, "AWS_EC2_METADATA_DISABLED": "true"}
+    with patch.dict(os.environ, kept | own | variables, clear=True):
+        yield
+
+
+class Server(ThreadingHTTPServer):
+    request_queue_size = 128  # a store opens many connections at once
+
+
+@contextmanager
+def listening(handler: type[BaseHTTPRequestHandler]) -> Iterator[int]:
+    """The port of a server in a thread."""
+    server = Server(("127.0.0.1", 0), handler)
     thread = threading.Thread(target=server.serve_forever, kwargs={"poll_interval": 0.01})
     thread.start()
     try:
-        yield bucket
+        yield server.server_port
     finally:
         server.shutdown()
         thread.join()

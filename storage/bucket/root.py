@@ -28,7 +28,7 @@ from quiesce.storage.disk.parallel import run_parallel
 from quiesce.storage.folder.access import Access
 from quiesce.storage.folder.draft import FolderDraft
 from quiesce.storage.folder.reader import manifest_in
-from quiesce.storage.folder.root import Root, is_lineage
+from quiesce.storage.folder.root import Root, incarnation_name, is_lineage
 from quiesce.storage.format import names
 from quiesce.storage.format.manifest import LIMIT_BYTES, Manifest
 from quiesce.storage.parts.new_file import NewFile
@@ -62,11 +62,15 @@ class BucketRoot(Root):
     # -- the copy ------------------------------------------------------------------------------
 
     def look(self) -> None:
-        """Bring the copy up to date, without taking the root. Raises FileNotFoundError."""
-        if self.bucket.read("root.json") is None:
-            raise FileNotFoundError(errno.ENOENT, "no snapshot root there", self.bucket.name)
+        """Bring the copy up to date, without writing to the bucket. Raises FileNotFoundError."""
+        self._identity()
         self._furnish()
         self._identify()
+
+    def _identity(self) -> bytes:
+        if (identity := self.bucket.read("root.json")) is None:
+            raise FileNotFoundError(errno.ENOENT, "no snapshot root there", self.bucket.name)
+        return identity
 
     def pull(self) -> None:
         """Copy the manifests that the bucket has and the folder has not."""
@@ -109,10 +113,27 @@ class BucketRoot(Root):
 
     # -- what a root does ----------------------------------------------------------------------
 
+    def _prepare(self) -> None:
+        """The store is tried at every start: a root may have been copied here from another."""
+        super()._prepare()
+        identity = durable.read_file(self.path / "root.json", LIMIT_BYTES)
+        self.bucket.check_conditions("root.json", identity)
+
+    def _begin_incarnation(self) -> None:
+        super()._begin_incarnation()
+        if incarnation_name(self.incarnation) not in self.bucket.names("lineage"):
+            why = (
+                "this store does not list what was just written, so a restore could miss the "
+                "newest snapshot: use a store with consistent listings, and no cache before it"
+            )
+            raise OSError(errno.EOPNOTSUPP, why, self.bucket.name)
+
     def _identify(self) -> None:
         self._let_go = False
-        super()._identify()
         file = self.path / "root.json"
+        if durable.exists(file) and not (durable.status_of(file).st_size or self.snapshots()):
+            durable.remove_file(file)  # a copy of nothing
+        super()._identify()
         if self.bucket.read("root.json") != durable.read_file(file, LIMIT_BYTES):
             why = f"this folder is the copy of another root than {self.bucket.name}: name a new one"
             raise OSError(errno.EEXIST, why, str(self.path))
@@ -120,9 +141,12 @@ class BucketRoot(Root):
         self.pull()
 
     def _new_identity(self) -> bytes:
-        """The bucket's, which is that of whoever was there first."""
+        """The bucket's, which is that of whoever was there first. It is read first: nobody knows
+        yet whether a put would replace it (F9.7)."""
+        if (identity := self.bucket.read("root.json")) is not None:
+            return identity
         self.bucket.create("root.json", super()._new_identity())
-        return self.bucket.read("root.json") or b""
+        return self._identity()
 
     def _enter(self, name: str, data: bytes = b"") -> None:
         if not self.bucket.create(f"lineage/{name}", data or self._me):

@@ -66,8 +66,9 @@ class BucketPublisher(Publisher):
 class BucketStore(FolderStore):
     """Snapshots in an object store, for jobs whose next machine has an empty disk.
 
-    bucket: a URL such as "s3://bucket/run7", "gs://..." or "az://..."; credentials come from where
-    the provider's own tools have them. Or a store of `obstore.store`, made as you need it.
+    bucket: a URL such as "s3://bucket/run7", "gs://..." or "az://..."; credentials come from the
+    environment, an AWS profile or the machine's role (docs/operations.md). Or a store of
+    `obstore.store`, made as you need it. A store without conditional puts is refused at the start.
     staging: a folder where snapshots are written first, and restored from: reachable by all who
     take part, as a FolderStore's. It may be empty at each start.
     The rest as for `FolderStore`. A controller that starts elsewhere takes the root over: the one

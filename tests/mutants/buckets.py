@@ -8,16 +8,26 @@ BUCKET = "storage/bucket/requests.py"
 ROOT = "storage/bucket/root.py"
 STORE = "storage/bucket/store.py"
 OF_BUCKET = "tests/unit/storage/bucket/test_store.py"
+OF_REQUESTS = "tests/unit/storage/bucket/test_requests.py"
 OF_FAULTS = "tests/crashes/test_buckets.py"
 
 # fmt: off
 ROWS = (
-    Safeguard(BUCKET, "return self.read(name) == data", "return False",
+    Safeguard(BUCKET, "return found == data", "return False",
               "F9.3: a put that was sent twice is ours all the same",
               f"{OF_FAULTS}::test_every_request_may_fail"),
     Safeguard(BUCKET, ', mode="create")', ")",
               "F9.1: a commit object replaces nothing",
               f"{OF_BUCKET}::test_a_commit_that_arrives_late_is_too_late"),
+    Safeguard(BUCKET, "self.read(name)) is not None:", "self.read(name)) or True:",
+              "F9.3: a conflict does not say that the object is there",
+              f"{OF_REQUESTS}::test_a_commit_that_is_under_way_is_never_called_unpublished"),
+    Safeguard(BUCKET, "if last not in self.names(folder):", "if True:",
+              "F9.9: what may not be read is not absent",
+              f"{OF_REQUESTS}::test_a_denied_read_means_absent_only_if_the_listing_agrees"),
+    Safeguard(BUCKET, "self._delete_each(gone)", "pass",
+              "F9.8: a bulk delete that failed is finished, or reported",
+              f"{OF_REQUESTS}::test_what_cannot_be_deleted_is_counted_and_named"),
 
     Safeguard(STORE, 'self.bucket.create(commit_of(draft.id), b"")', "True",
               "F9.3: not published is what can't be published any more",
@@ -35,6 +45,12 @@ ROWS = (
               "F9.6: a restore that changes its host has its files there",
               f"{OF_BUCKET}::test_a_restore_goes_on_on_another_host"),
 
+    Safeguard(ROOT, 'self.bucket.check_conditions("root.json", identity)', "pass",
+              "F9.7: a store that ignores conditions is refused",
+              f"{OF_REQUESTS}::test_a_root_on_a_store_that_ignores_conditions_stays_whole"),
+    Safeguard(ROOT, '("root.json")) is not None:', '("root.json")) and False:',
+              "F9.7: an identity that is there is never replaced",
+              f"{OF_REQUESTS}::test_a_root_on_a_store_that_ignores_conditions_stays_whole"),
     Safeguard(ROOT, "data or self._me", "data",
               "F9.4: no two starts have one incarnation",
               f"{OF_BUCKET}::test_of_two_that_begin_at_once_one_is_refused"),

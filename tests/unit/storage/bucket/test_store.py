@@ -18,23 +18,17 @@ from quiesce.fsm.ports.outcome import SnapshotRejected
 from quiesce.fsm.ports.store import Publication, SavedSnapshot
 from quiesce.storage.bucket import requests as bucket
 from quiesce.storage.bucket.store import BucketStore
-from quiesce.storage.folder import publish
 from quiesce.storage.folder.catalog import read_catalog
 from quiesce.storage.folder.reader import list_snapshots
 from quiesce.storage.folder.store import FolderStore
 from quiesce.storage.format.manifest import encode
 from tests import s3
-from tests.folders import body, folders, newest, save, sealed
+from tests.folders import body, folders, newest, save, save_turns, sealed
 
 
 @pytest.fixture
 def objects() -> Objects:
     return Objects()
-
-
-@pytest.fixture(autouse=True)
-def _look_again_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(publish, "LOOK_AGAIN_S", 0.0)
 
 
 def names(objects: Any, folder: str) -> list[str]:
@@ -56,18 +50,6 @@ async def another_machine(objects: Any, disk: Path) -> tuple[BucketStore, SavedS
     saved = await newest(store)
     assert saved is not None
     return store, saved
-
-
-async def save_turns(store: BucketStore, turns: dict[str, int]) -> str:
-    """A snapshot of records that are too many to be written anew each time (F8)."""
-    draft = await store.begin(await store.fence())
-    async with draft.part("tq") as part:
-        keys, write = part.keyed("rows", turns)
-        for key in keys:
-            write(key, {"key": key, "turn": turns[key], "text": "x" * 1000})
-    await store.seal(draft, body())
-    assert await store.publish(draft) == Publication(True, True)
-    return draft.id
 
 
 # -- another machine -------------------------------------------------------------------------------

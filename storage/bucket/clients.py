@@ -1,0 +1,100 @@
+"""The obstore client for a URL. obstore reads environment variables; the profiles of AWS's own
+tools (~/.aws, with SSO, roles and credential processes) are read by botocore (F9.9)."""
+
+from __future__ import annotations
+
+import os
+from datetime import UTC, datetime, timedelta
+from functools import partial
+from typing import TYPE_CHECKING, Any
+from urllib.parse import urlsplit
+
+from obstore.store import ObjectStore, S3Store, from_url
+
+from quiesce.fsm.ports.logs import logger
+
+if TYPE_CHECKING:
+    from botocore.session import Session
+    from obstore.store import S3Credential
+
+log = logger("quiesce.storage")
+
+# botocore renews credentials ten minutes before they expire at the latest, and obstore asks again
+# five minutes before the time given here. Its Boto3CredentialProvider would keep them for 25.
+_CREDENTIALS_LAST = timedelta(minutes=6)
+_FILES = {"AWS_CONFIG_FILE": "~/.aws/config", "AWS_SHARED_CREDENTIALS_FILE": "~/.aws/credentials"}
+_ENDPOINT = ("AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT")
+
+
+def client_of(url: str) -> ObjectStore:
+    """Makes no request. Raises ValueError, and obstore's errors."""
+    if not url.startswith(("s3://", "s3a://")):
+        return from_url(url)
+    options = _profile_options(urlsplit(url).netloc) if _has_profile() else {}
+    endpoint = options.get("endpoint") or _variable(*_ENDPOINT)
+    if endpoint.startswith("http://") and not _variable("AWS_ALLOW_HTTP"):
+        options["client_options"] = {"allow_http": True}
+    return S3Store.from_url(url, **options)
+
+
+def without_bulk_delete(store: ObjectStore) -> ObjectStore:
+    """On S3 obstore deletes even one object by a bulk request, which not every look-alike has."""
+    if not isinstance(store, S3Store):
+        return store
+    return S3Store(
+        prefix=store.prefix,
+        config={**store.config, "disable_bulk_delete": True},
+        client_options=store.client_options,
+        retry_config=store.retry_config,
+        credential_provider=store.credential_provider,
+    )
+
+
+def _variable(*names: str) -> str:
+    return next(filter(None, map(os.environ.get, names)), "")
+
+
+def _has_profile() -> bool:
+    files = [os.path.expanduser(_variable(name) or default) for name, default in _FILES.items()]
+    return bool(_variable("AWS_PROFILE", "AWS_DEFAULT_PROFILE")) or any(map(os.path.exists, files))
+
+
+def _profile_options(bucket: str) -> dict[str, Any]:
+    """What the profile says, as far as no environment variable says it."""
+    from botocore.exceptions import BotoCoreError
+    from botocore.session import Session
+
+    session, has_keys = Session(), _variable("AWS_ACCESS_KEY_ID")
+    try:
+        profile = session.get_scoped_config()
+    except BotoCoreError as error:
+        if not has_keys:
+            raise ValueError(f"{error}: check AWS_PROFILE and ~/.aws") from None
+        log.warning("%s; using the environment variables alone", error)
+        return {}
+    options: dict[str, Any] = {}
+    if not has_keys:
+        options["credential_provider"] = partial(_credentials, session)
+    if profile.get("region") and not _variable("AWS_REGION", "AWS_DEFAULT_REGION"):
+        options["region"] = profile["region"]
+    services = session.full_config.get("services", {}).get(profile.get("services"), {})
+    endpoint = (services.get("s3") or {}).get("endpoint_url") or profile.get("endpoint_url")
+    if endpoint and not _variable(*_ENDPOINT):
+        if (profile.get("s3") or {}).get("addressing_style") == "virtual":
+            options["virtual_hosted_style_request"] = True
+            endpoint = endpoint.rstrip("/").replace("://", f"://{bucket}.", 1)
+        options["endpoint"] = endpoint
+    return options
+
+
+def _credentials(session: Session) -> S3Credential:
+    found = session.get_credentials()
+    if found is None:
+        raise LookupError("no credentials were found")
+    keys = found.get_frozen_credentials()
+    return {
+        "access_key_id": keys.access_key,
+        "secret_access_key": keys.secret_key,
+        "token": keys.token,
+        "expires_at": datetime.now(UTC) + _CREDENTIALS_LAST,
+    }
