@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import errno
 import os
 import shutil
@@ -78,17 +77,12 @@ def _below(path: Path, fd: int, levels: int) -> Iterator[tuple[list[tuple[Path, 
 
 
 def remove_tree(path: Path) -> None:
-    """Delete a folder. Only what was renamed to trash first may be deleted (F4)."""
+    """Delete as much of a folder as possible; raises OSError if something stays. Only what was
+    renamed to trash first may be deleted (F4)."""
     with durable.step("delete", path):
         try:
-            shutil.rmtree(path)
+            shutil.rmtree(path, ignore_errors=True)
+            if durable.exists(path):
+                shutil.rmtree(path)  # says why
         except RecursionError:
             raise OSError(errno.ELOOP, "folders are nested too deep: rm -rf it") from None
-
-
-def try_remove_tree(path: Path) -> bool:
-    """As `remove_tree`, but past what cannot be deleted. Is all of it gone?"""
-    with contextlib.suppress(OSError, RecursionError):
-        shutil.rmtree(path, ignore_errors=True)
-        return not durable.exists(path)
-    return False

@@ -14,7 +14,6 @@ from __future__ import annotations
 import contextlib
 import errno
 import json
-import logging
 import os
 import re
 import uuid
@@ -66,7 +65,7 @@ class Root(BaseRoot):
         self._lineage = path / "lineage"
         self._lock = Lock(path / "lock")
         self._read: dict[str, Record] = {}
-        self._undeleted: list[Path] = []
+        self._undeleted: set[Path] = set()
 
     @contextlib.contextmanager
     def locked_as_it_is(self) -> Iterator[None]:
@@ -200,7 +199,7 @@ class Root(BaseRoot):
 
     def claim(self, name: str, *, durably: bool = False) -> bool:
         """Rename to trash, then delete. durably: fsync the rename before anything is deleted. What
-        cannot be deleted now goes with a later one, or at the next start."""
+        cannot be deleted now goes with `empty_trash`, or at the next start."""
         trash = self._to_trash(name)
         if trash is None:
             return False
@@ -220,14 +219,19 @@ class Root(BaseRoot):
         return trash
 
     def _delete(self, trash: Path) -> None:
-        """On NFS a file that is open keeps its folders there (F8.6)."""
         try:
             tree.remove_tree(trash)
         except OSError as error:
-            level = logging.INFO if error.errno in _STILL_OPEN else logging.WARNING
-            log.log(level, "%s will be deleted later: %s", trash, error)
-            self._undeleted.append(trash)
-        self._undeleted = [left for left in self._undeleted if not tree.try_remove_tree(left)]
+            self._undeleted.add(trash)
+            say = log.debug if error.errno in _STILL_OPEN else log.warning
+            say("%s will be deleted later: %s", trash, error)
+
+    def empty_trash(self) -> None:
+        """Try again what could not be deleted: on NFS an open file keeps its folders (F8.6)."""
+        for trash in sorted(self._undeleted):
+            with contextlib.suppress(OSError):
+                tree.remove_tree(trash)
+                self._undeleted.remove(trash)
 
     def _identify(self) -> None:
         path, new = self.path / "root.json", self.path / "root.json.new"

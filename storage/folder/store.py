@@ -112,6 +112,10 @@ class FolderStore(BaseStore[FolderDraft]):
     async def _rename(self, draft: FolderDraft) -> Publication:
         return await self._publisher.publish(draft)
 
+    def _prune(self, kept_anchors: frozenset[int], keep: int) -> None:
+        self._root.empty_trash()
+        super()._prune(kept_anchors, keep)
+
     def _begin_restore(self, chosen: str | None) -> None:
         self._logs.clear()  # what comes back may have the keys and versions of what is left
         super()._begin_restore(chosen)

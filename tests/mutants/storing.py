@@ -22,6 +22,7 @@ OF_STORE = "tests/unit/storage/test_every_store.py"
 OF_PART = "tests/unit/storage/parts/test_part.py"
 OF_LOG = "tests/unit/storage/parts/test_log.py"
 OF_DURABLE = "tests/unit/storage/disk/test_durable.py"
+OF_SYSTEMS = "tests/unit/storage/folder/test_file_systems.py"
 OF_CHOICE = "tests/unit/storage/format/test_selection.py"
 OF_MANIFEST = "tests/unit/storage/format/test_manifest.py"
 OF_PUBLISH = "tests/faults/test_publish_faults.py"
@@ -37,6 +38,9 @@ ROWS = (
     Safeguard(DURABLE, "as fd:\n        _fsync_entries(fd)", "as fd:\n        pass",
               "F1.2: each directory is fsynced",
               f"{OF_FOLDER}::test_order_of_publish"),
+    Safeguard(DURABLE, "if error.errno in _NO_LOCKS:", "if False:",
+              "F6.1: without locks, the error says what to mount",
+              f"{OF_SYSTEMS}::test_without_locks_the_error_says_what_to_mount"),
     Safeguard(DURABLE, "if exists(target):", "if False:",
               "F1.3: a rename replaces nothing, whatever the file system knows",
               f"{OF_DURABLE}::test_rename_never_replaces"),
