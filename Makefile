@@ -31,7 +31,7 @@ PYTHONS = $(or $(strip $(foreach v,3.11 3.12 3.13,$(shell \
 	|| python$v -c 'import sys; print(sys.executable)' 2>/dev/null))),$(PYTHON))
 
 .PHONY: demo look test test-all test-agents test-nemo-gym survey-nemo-gym test-trl test-vllm \
-	test-http-faults test-faults test-security mutants check types slow soak bench bench-full clean
+	test-http-faults test-faults test-stores test-security mutants check types slow soak bench bench-full clean
 
 demo: .venv/demo
 	$(BIN)/quiesce demo $(ARGS)
@@ -54,7 +54,7 @@ test-lowest test-newest: test-%:
 test-all: export SAMPLE = all
 test-all:
 	$(MAKE) --no-print-directory test test-faults test-http-faults test-agents mutants check types \
-		test-nemo-gym slow test-trl soak
+		test-stores test-nemo-gym slow test-trl soak
 	$(MAKE) --no-print-directory test-nemo-gym GYM=0.7
 
 # Other people's agents and environments, in an environment of their own: frameworks have many
@@ -103,6 +103,10 @@ test-http-faults: .venv/test
 # Power cuts, failing disks, killed processes, damaged folders: prints what was done, by kind.
 test-faults: .venv/test
 	$(BIN)/pytest -n 2 --dist loadgroup tests/crashes -m "not slow" --counts $(ARGS)
+
+# A job on Azurite, moto's S3 and a GCS emulator, killed at each request and restored. Needs npm.
+test-stores: .venv-stores/ready
+	.venv-stores/bin/pytest tests/stores --counts $(ARGS)
 
 # Who may call, and with what: SECURITY.md. Prints what was tried, by kind. Part of `make test`.
 test-security: .venv/test
@@ -182,6 +186,14 @@ FRAMEWORKS := $(wildcard examples/agents/requirements.txt examples/environments/
 	$(BIN)/uv venv --quiet --clear --python $(PYTHON) .venv-agents
 	$(BIN)/uv pip install --quiet --python .venv-agents/bin/python -e '.[dev]' \
 		$(addprefix -r ,$(FRAMEWORKS))
+	touch $@
+
+.venv-stores/ready: .venv/bin/uv pyproject.toml tests/stores/requirements.txt
+	$(BIN)/uv venv --quiet --clear --python $(PYTHON) .venv-stores
+	$(BIN)/uv pip install --quiet --python .venv-stores/bin/python -e '.[dev]' \
+		-r tests/stores/requirements.txt
+	npm install --prefix .venv-stores --ignore-scripts --no-audit --no-fund --loglevel error \
+		azurite@3.37.0
 	touch $@
 
 # As above: torch first and by pip, and nothing may replace it; the model's file without the rest.

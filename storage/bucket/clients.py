@@ -61,9 +61,12 @@ def _has_profile() -> bool:
 
 def _profile_options(bucket: str) -> dict[str, Any]:
     """What the profile says, as far as no environment variable says it."""
-    from botocore.exceptions import BotoCoreError
-    from botocore.session import Session
-
+    try:
+        from botocore.exceptions import BotoCoreError
+        from botocore.session import Session
+    except ImportError:
+        log.warning("AWS profiles are not read without botocore: install quiesce[object-store]")
+        return {}
     session, has_keys = Session(), _variable("AWS_ACCESS_KEY_ID")
     try:
         profile = session.get_scoped_config()

@@ -70,6 +70,7 @@ MAY_IMPORT = {
 }
 # Of packages outside: where each may be imported. Optional extras, and what has one place.
 PLACES = {
+    "botocore": ("storage/bucket/clients",),
     "cloudpickle": ("participants/transfer_queue",),
     "obstore": ("storage/bucket",),
     "ray": ("participants/transfer_queue", "participants/gym/client", "quiesce/demo"),
