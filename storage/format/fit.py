@@ -22,9 +22,19 @@ def check_fit(
     """Raises `SnapshotRejected`, for versions with both numbers."""
     check_root(manifest, root)
     check_formats(manifest, formats, sorted(manifest.formats.keys() | formats.keys()))
+    topology = _as_far_as_saved(topology, manifest.topology)
     if manifest.fingerprint != fingerprint(topology):
         why = difference(manifest.topology, topology)
         raise SnapshotRejected(manifest.id, "topology", why, OTHER_TOPOLOGY)
+
+
+def _as_far_as_saved(now: Any, saved: Any) -> Any:
+    """Of what was `restart_only` the snapshot has nothing, so it may have any mode now (R10)."""
+    if not (isinstance(now, Mapping) and isinstance(saved, Mapping)):
+        return now
+    if saved.get("mode") == "restart_only":
+        return {**now, "mode": saved["mode"]}
+    return {name: _as_far_as_saved(facts, saved.get(name)) for name, facts in now.items()}
 
 
 def check_root(manifest: Manifest, root: str) -> None:

@@ -81,6 +81,19 @@ def test_every_rollout_goes_on_where_it_stood(tmp_path: Path, before: Names, aft
     asyncio.run(second_life())
 
 
+def test_a_service_that_saved_nothing_may_come_back_as_one_that_is_saved(tmp_path: Path) -> None:
+    first_life(tmp_path, ONE_OF_EACH, tools={"codec": None, "mode": "restart_only"})
+
+    async def second_life() -> None:
+        cluster = Cluster(tmp_path, ONE_OF_EACH)
+        assert (await cluster.engine.restore()).facts["controller"]["started_over"]
+        await cluster.play()
+        assert Counter(cluster.applied()) == dict.fromkeys(ROLLOUTS, TURNS)
+        await cluster.engine.close()
+
+    asyncio.run(second_life())
+
+
 def test_a_server_that_lives_on_gets_its_share(tmp_path: Path) -> None:
     """Its sessions are replaced, and the agents of before, which still run, are refused there."""
 
