@@ -10,11 +10,15 @@ import json
 from collections.abc import Iterator
 from typing import Any
 
-from attrs import frozen
+from attrs import Factory, frozen
 
 from quiesce.participants.gym.servers.http.sse import event_of
 from quiesce.participants.gym.servers.policy.formats import FORMATS, format_of
-from quiesce.participants.gym.servers.policy.formats.reply_format import DONE, Generation
+from quiesce.participants.gym.servers.policy.formats.reply_format import (
+    DONE,
+    Generation,
+    ReplyFormat,
+)
 
 IDS, LOGPROBS = [11, 12], [-0.25, -0.5]
 PROMPT = [1, 2, 3]
@@ -35,6 +39,7 @@ class Sample:
     ids: list[int] = IDS
     logprobs: list[float] = LOGPROBS
     prompt_ids: list[int] = PROMPT
+    format: ReplyFormat = Factory(lambda self: format_of(self.path), takes_self=True)
 
     @property
     def body(self) -> bytes:
@@ -45,7 +50,10 @@ class Sample:
     @property
     def request(self) -> dict[str, Any]:
         messages = [{"role": "user", "content": "abc"}]
-        return {format_of(self.path).prompt: messages} | ({"stream": True} if self.streamed else {})
+        options = {name: {} for name, ask in self.format.asks[0].items() if isinstance(ask, dict)}
+        return {self.format.prompt: messages, **options} | (
+            {"stream": True} if self.streamed else {}
+        )
 
 
 def _chat(**choice: Any) -> dict[str, Any]:
@@ -90,6 +98,8 @@ RESPONSES, MESSAGES = "/v1/responses", "/v1/messages"
 
 def _examples(*, streamed: bool) -> Iterator[Sample]:
     for known in FORMATS:
+        if known.always_streams and not streamed:
+            continue
         reply = [*known.events(GENERATION)] if streamed else known.reply(GENERATION)
         yield Sample(
             f"{known.name}{', streamed' * streamed}",
@@ -100,6 +110,7 @@ def _examples(*, streamed: bool) -> Iterator[Sample]:
             ids=GENERATION.ids,
             logprobs=GENERATION.logprobs,
             prompt_ids=GENERATION.prompt_ids,
+            format=known,
         )
 
 
@@ -110,6 +121,13 @@ PLAIN = (
     }, prompt=False),
     Sample("chat, SGLang", CHAT, {
         "choices": [_chat(prompt_token_ids=PROMPT, meta_info=_META, logprobs=_BARE)],
+    }),
+    Sample("chat, SGLang, without meta_info", CHAT, {
+        "choices": [_chat(prompt_token_ids=PROMPT, response_token_ids=IDS, logprobs=_BARE)],
+    }),
+    Sample("chat, vLLM behind LiteLLM", CHAT, {
+        "prompt_token_ids": PROMPT,
+        "choices": [_chat(provider_specific_fields={"token_ids": IDS}, logprobs=_BARE)],
     }),
     Sample("chat, llama.cpp", CHAT, {
         "choices": [_chat(logprobs=_logprobs({"id": 11}, {"id": 12}))],
@@ -180,6 +198,10 @@ STREAMED = tuple(
         ("chat, SGLang, meta_info at the end", CHAT, True, 1, [
             {"choices": [_delta("Hi!", prompt_token_ids=PROMPT)]},
             {"choices": [_delta("", finish_reason="stop", meta_info=_META)]}, DONE,
+        ]),
+        ("chat, SGLang, ids in sglext", CHAT, True, 2, [
+            {"choices": [_delta("Hi!", n, logprobs=_BARE) for n in range(2)]},
+            {"choices": [], "sglext": {"input_ids": PROMPT, "output_ids": [IDS, IDS]}}, DONE,
         ]),
         ("chat, two choices in turn", CHAT, True, 2, [
             {"prompt_token_ids": PROMPT, "choices": [_delta("", 1), _delta("", 0)]},

@@ -19,7 +19,7 @@ log = logger("quiesce.gym.policy")
 T = TypeVar("T")
 # In the last part of a path. An unknown one may generate: a marked row is better than a lost turn.
 _GENERATES_NOTHING = re.compile(
-    r"(?<![a-z])((de)?tokenize|count_?tokens|input_tokens|token_counter|(en|de)code|render|template"
+    r"(?<![a-z])((de)?tokenize|count_?tokens|input_tokens|token_counter|(en|de)code|(de)?render|template"
     r"|(batch)?embed[a-z]*|rerank(ing)?|score|similarity|classify|pooling|moderations|parse"
     r"|health[a-z]*|ping|ready|metrics|version|info|props|show|models|files|conversations"
     r"|abort|cancel|cache|lora|weights|profile|session|sleep|wake)(?![a-z])"
@@ -53,18 +53,31 @@ class ModelRequest:
     extra: frozenset[str] = frozenset()
     added: frozenset[str] = frozenset()
 
-    def stripped(self, reply: bytes) -> bytes:
+    def stripped(self, reply: bytes, first: Any = None) -> bytes:
         """A reply, or what an event says, without these fields, and spelled as its server spells
-        JSON; as it came if it has none."""
-        data = json_of(reply) if self.extra else None
-        if data is None:
-            return reply
+        JSON; as it came if it has none; empty if it came only for them. first: what the first event
+        of its stream said."""
+        less = beside(partial(self._stripped, reply, first)) if self.extra else None
+        return reply if less is None else less
+
+    def _stripped(self, reply: bytes, first: Any) -> bytes:
+        valid = decodable(reply)
+        data = json_of(valid)
         separators = None if _SPACED.match(reply) else (",", ":")
         written = partial(json.dumps, data, separators=separators, ensure_ascii=reply.isascii())
         before = written()
-        beside(partial(self.format.strip, data, self.extra))
-        after = written()
-        return reply if after == before else after.encode(errors="backslashreplace")
+        self.format.strip(data, self.extra, first or data)
+        if (after := written()) == before:
+            return reply
+        errors = "backslashreplace" if valid == reply else "surrogateescape"
+        return b"" if first and not data else after.encode(errors=errors)
+
+
+def decodable(said: bytes) -> bytes:
+    """For `json_of`: a token may be half a character, and some servers write it as it is."""
+    if said.isascii():
+        return said
+    return said.decode(errors="surrogateescape").encode(errors="surrogatepass")
 
 
 def asked_for(body: bytes, known: ReplyFormat, wanted: Mapping[str, Any]) -> ModelRequest:
@@ -73,24 +86,38 @@ def asked_for(body: bytes, known: ReplyFormat, wanted: Mapping[str, Any]) -> Mod
     request = json_of(body)
     if not isinstance(request, dict):
         return ModelRequest(body, known)
-    own = frozenset(_asks_in(request))
-    more = {name: value for name, value in wanted.items() if name not in own}
-    for name, value in wanted.items():
-        if isinstance(value, list):
-            had = request.get(name)
-            kept = had if isinstance(had, list) else []
-            more[name] = [*kept, *(item for item in value if item not in kept)]
+    own, more = frozenset(_asks_in(request)), _merged(request, wanted)
     if not (added := frozenset(_asks_in(more)) - own):
         return ModelRequest(body, known)
     brought = known.brought.items()
     extra = frozenset(name for name, asks in brought if asks & added and not asks & own)
-    return ModelRequest(json.dumps(request | more).encode(), known, extra, frozenset(more))
+    names = frozenset(name for ask in added for name in ask.split(":"))
+    return ModelRequest(json.dumps(more).encode(), known, extra, names)
+
+
+def _merged(own: Any, wanted: Any) -> Any:
+    """What the loop has set stays, even if it is wrong. No object is made: TGI samples without
+    `parameters`, and is greedy with them."""
+    if isinstance(wanted, dict):
+        if not isinstance(own, dict):
+            return own
+        more = {name: _merged(own.get(name), value) for name, value in wanted.items()}
+        return own | {name: value for name, value in more.items() if _is_set(value)}
+    if isinstance(wanted, list) and isinstance(own, list):
+        return [*own, *(item for item in wanted if item not in own)]
+    return own if _is_set(own) else wanted
 
 
 def _asks_in(request: Mapping[str, Any]) -> Iterator[str]:
-    """Names of what is asked for, and `name:item` for those of lists."""
+    """Names of what is asked for, and `name:item` for those of lists and objects."""
     for name, value in request.items():
         if isinstance(value, list):
             yield from (f"{name}:{item}" for item in value if isinstance(item, str))
-        elif value is not None and value is not False:
+        elif isinstance(value, dict):
+            yield from (f"{name}:{item}" for item in value if _is_set(value[item]))
+        elif _is_set(value):
             yield name
+
+
+def _is_set(value: Any) -> bool:
+    return value is not None and value is not False

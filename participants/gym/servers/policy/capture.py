@@ -11,6 +11,8 @@ import math
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from attrs import evolve
+
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import Refused
 from quiesce.participants.data_plane.participant import CaptureSink, Row
@@ -19,7 +21,7 @@ from quiesce.participants.gym.protocol.loose_json import json_of, mapping
 from quiesce.participants.gym.protocol.offload import offload_if_long
 from quiesce.participants.gym.protocol.reply import whole_number
 from quiesce.participants.gym.servers.policy.asking import beside
-from quiesce.participants.gym.servers.policy.formats import format_of
+from quiesce.participants.gym.servers.policy.formats import gaps
 from quiesce.participants.gym.servers.policy.formats.fields import first_ids, text_length
 from quiesce.participants.gym.servers.policy.formats.reply_format import Output, ReplyFormat
 from quiesce.participants.gym.servers.policy.reading import ModelReply
@@ -33,7 +35,8 @@ NO_IDS, NO_LOGPROBS, NO_PROMPT = "token_ids", "logprobs", "prompt_token_ids"
 NO_END = "end"
 POLICY_VERSION = "x-policy-version"  # reply header of an upstream that knows which weights it has
 STAND_IN = -9999.0  # in place of a logprob that is no finite number
-_PROMPTS = ("prompt_token_ids", "input_ids", "prompt")  # of a request that has token ids itself
+# Of a request that has token ids itself.
+_PROMPTS = ("prompt_token_ids", "input_ids", "token_ids", "prompt")
 
 
 class Capture:
@@ -49,13 +52,16 @@ class Capture:
     async def row(self, path: str, request: bytes, answer: ModelReply, version: int) -> Row:
         """Counted; what it lacks is said once for each format. version: of the policy, if the reply
         says none. Raises Refused(tokens_missing)."""
-        reply_format = format_of(path)
-        said = whole_number(dict(answer.reply.headers).get(POLICY_VERSION, ""))
-        row = await offload_if_long(
-            {"asked": request, "said": answer.reply.body},
-            lambda: row_of(reply_format, request, answer.data, version if said is None else said),
-        )
-        hint = reply_format.hint
+        reply_format, headers = answer.format, dict(answer.reply.headers)
+        said = whole_number(headers.get(POLICY_VERSION, ""))
+        version = version if said is None else said
+
+        def read() -> tuple[Row, str]:
+            holed = bool(beside(lambda: gaps.has_gaps(answer.data, headers)))
+            row = row_of(reply_format, request, answer.data, version, has_gaps=holed)
+            return row, gaps.HINT if holed else reply_format.hint
+
+        row, hint = await offload_if_long({"asked": request, "said": answer.reply.body}, read)
         if answer.unfinished:
             row = {**row, "missing": f"{row['missing']} {NO_END}".lstrip()}
             hint = "the model server, or a gateway before it, ended the stream early; see its log"
@@ -88,8 +94,16 @@ class Capture:
                 return
 
 
-def row_of(reply_format: ReplyFormat, request: bytes, reply: Any, policy_version: int) -> Row:
-    """Columns of the row. reply: as JSON; a stream folded into one.
+def row_of(
+    reply_format: ReplyFormat,
+    request: bytes,
+    reply: Any,
+    policy_version: int,
+    *,
+    has_gaps: bool = False,
+) -> Row:
+    """Columns of the row. reply: as JSON; a stream folded into one. has_gaps: its tokens are
+    not all that were generated, and are left out.
 
     token_ids, logprobs: of all choices, one after the other; choice_lengths: how many tokens each
     has. prompt_token_ids: of the prompt that all choices share (one prompt_lengths), or one prompt
@@ -98,6 +112,8 @@ def row_of(reply_format: ReplyFormat, request: bytes, reply: Any, policy_version
     policy_version, prompt_chars, completion_chars.
     """
     asked, outputs = mapping(json_of(request)), beside(lambda: reply_format.outputs(reply)) or []
+    if has_gaps:
+        outputs = [evolve(output, ids=None, logprobs=None) for output in outputs]
     prompts = _prompts(asked, outputs)
     ids = [output.ids or [] for output in outputs]
     logprobs, lost = _logprobs(outputs)
@@ -146,7 +162,7 @@ def _logprobs(outputs: Sequence[Output]) -> tuple[list[float | None], bool]:
         for output, logprobs in zip(outputs, given, strict=True)
     )
     joined = [] if unfit else [number for numbers in given for number in numbers]
-    generated = any(output.ids or output.chars for output in outputs)
+    generated = any(output.ids != [] or output.chars for output in outputs)
     return joined, unfit or not outputs or (generated and not joined)
 
 

@@ -15,8 +15,9 @@ from quiesce.participants.gym.protocol.loose_json import json_of, mapping
 from quiesce.participants.gym.protocol.offload import offload_if_long
 from quiesce.participants.gym.protocol.reply import Reply
 from quiesce.participants.gym.servers.http import sse
-from quiesce.participants.gym.servers.policy.asking import ModelRequest, beside
+from quiesce.participants.gym.servers.policy.asking import ModelRequest, beside, decodable
 from quiesce.participants.gym.servers.policy.formats import UNKNOWN
+from quiesce.participants.gym.servers.policy.formats.reply_format import ReplyFormat
 from quiesce.participants.gym.servers.policy.reply_stream import ReplyStream
 
 LINGER_S = 2.0  # for a stream to end after its last event: clients stop reading there
@@ -29,6 +30,7 @@ class ModelReply:
     stream that its server ended before the generation's end."""
 
     reply: Reply
+    format: ReplyFormat
     data: Any = None
     error: str | None = None
     unfinished: bool = False
@@ -60,15 +62,15 @@ async def read(
 
 def _whole(reply: Reply, asked: ModelRequest) -> ModelReply:
     if not reply.good:
-        return ModelReply(reply, error=reply.body.decode(errors="replace"))
+        return ModelReply(reply, asked.format, error=reply.body.decode(errors="replace"))
     if sse.looks_like_a_stream(reply.body):
         events = _Events(asked, lambda _: None)
         for event in sse.cut(reply.body):
             events.take(event)
         return events.answer(reply)
-    data = json_of(reply.body)
+    data = json_of(decodable(reply.body))
     error = _words_of(data) if asked.format.has_failed(data) else None
-    return ModelReply(evolve(reply, body=asked.stripped(reply.body)), data, error)
+    return ModelReply(evolve(reply, body=asked.stripped(reply.body)), asked.format, data, error)
 
 
 async def _follow(response: httpx.Response, events: _Events) -> httpx.TransportError | None:
@@ -102,7 +104,7 @@ class _Events:
         self.ended = False
 
     def take(self, event: bytes) -> None:
-        data, text = sse.data_of(event), sse.text_of(event)
+        data, text = sse.data_of(decodable(event)), sse.text_of(event)
         if isinstance(data, str) and b"\n" in text:  # events without empty lines between them
             for line in event.splitlines(keepends=True):
                 self.take(line)
@@ -114,7 +116,9 @@ class _Events:
         if data is not None:
             self.said.append(data)
         self.ended = self.ended or self._error is not None or self._asked.format.is_last(data)
-        less = self._asked.stripped(text)
+        less = self._asked.stripped(text, next(iter(self.said), None))
+        if text and not less:
+            return
         self._for_the_loop.append(event if less == text else sse.with_text(event, less))
         if not self.ended:
             self._hand_on(self._for_the_loop[-1])
@@ -126,7 +130,7 @@ class _Events:
         known = self._asked.format
         folded = beside(partial(known.fold, self.said))
         finished = self.ended or known is UNKNOWN or known.finished(folded)
-        return ModelReply(evolve(head, body=self.body()), folded, self._error, not finished)
+        return ModelReply(evolve(head, body=self.body()), known, folded, self._error, not finished)
 
 
 def _words_of(failed: Any) -> str:

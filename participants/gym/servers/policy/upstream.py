@@ -93,10 +93,11 @@ class Upstream:
         """One call to its end, with the first of its format's asks that the upstream takes; the
         last is the loop's own request (W12). stream: gets a streamed reply as it comes, but for its
         end. Raises Refused(upstream_unreachable)."""
-        known = format_of(request.scope["path"]) if generates(request.scope) else UNKNOWN
-        asks = known.asks if self._asks else known.asks[-1:]
-        kind = await offload_if_long(body, lambda: refusals.kind_of(mapping(json_of(body))))
-        learned = self._learned(known.name, kind)
+        own = mapping(await offload_if_long(body, partial(json_of, body)))
+        known = format_of(request.scope["path"], own) if generates(request.scope) else UNKNOWN
+        asks = known.asks_for(own) if self._asks else [{}]
+        learned = self._learned(known.name, refusals.kind_of(own))
+        del own  # many times the size of its body, for as long as the model generates
         level, refused, doubted = learned.first_level(), False, False
         while True:
             asked = await offload_if_long(body, partial(asked_for, body, known, asks[level]))

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Container, Iterator, Mapping, Sequence
 from typing import Any
 
 from quiesce.participants.gym.protocol.loose_json import mapping, mappings
-from quiesce.participants.gym.servers.policy.formats import fields
+from quiesce.participants.gym.servers.policy.formats import fields, gaps
 from quiesce.participants.gym.servers.policy.formats.reply_format import (
     DONE,
     Generation,
@@ -15,52 +15,109 @@ from quiesce.participants.gym.servers.policy.formats.reply_format import (
 )
 
 IDS, META, PROMPT = "return_token_ids", "return_meta_info", "return_prompt_token_ids"
+MOST = dict.fromkeys(("logprobs", IDS, META, PROMPT), True)
 BROUGHT = {
     "logprobs": frozenset({"logprobs"}),
     "token_ids": frozenset({IDS}),
+    "response_token_ids": frozenset({IDS}),
     "prompt_token_ids": frozenset({IDS, PROMPT}),
     "meta_info": frozenset({META}),
 }
-NULLABLE = frozenset({"logprobs"})  # OpenAI's replies always have the field
+# SGLang refuses the others for streams; these bring an event of their own at the end.
+OF_SGLEXT = {name: f"return_{name}_in_sglext" for name in ("input_ids", "output_ids")}
+SGLEXT = dict.fromkeys(("logprobs", *OF_SGLEXT.values()), True)
+MOVED = "provider_specific_fields"  # where LiteLLM puts what OpenAI's choices do not have
 HINT = (
-    "vLLM gives ids from 0.10.2 on, SGLang where return_meta_info is known and the reply is not "
-    "streamed, llama.cpp with its logprobs; NeMo Gym's model server with "
-    "return_token_id_information: true"
+    "vLLM gives ids from 0.10.2 on; SGLang gives all logprobs of a stream only with "
+    "--tool-call-parser; llama.cpp none for streams with tools; NeMo Gym's model server needs "
+    "return_token_id_information: true; docs/model-servers.md has more"
 )
 
 
 def outputs(reply: Any) -> list[Output]:
     """Of completions, too, whose choices have a text instead of a message."""
     top = mapping(reply)
-    return [
-        fields.output(
-            (choice, choice.get("message"), top), [choice.get("message"), choice.get("text")]
-        )
-        for choice in mappings(top.get("choices"))
-    ]
+    sglext, found = mapping(top.get("sglext")), []
+    ids = dict(enumerate(sglext.get("output_ids") or ()))
+    for number, choice in enumerate(mappings(top.get("choices"))):
+        apart = {"token_ids": ids.get(number), "prompt_token_ids": sglext.get("input_ids")}
+        places = (choice, choice.get("message"), choice.get(MOVED), top, apart)
+        found.append(fields.output(places, [choice.get("message"), choice.get("text")]))
+    return found
 
 
 def fold(events: Sequence[Any]) -> Any:
     pieces = [piece for choices in fields.at(events, "choices") for piece in mappings(choices)]
+    once = ("prompt_token_ids", "sglext", "timings", "usage")
     return {
-        "prompt_token_ids": fields.last(events, "prompt_token_ids"),
+        **{name: fields.last(events, name) for name in once},
         "choices": list(map(_folded, fields.by_index(pieces))),
     }
 
 
 def _folded(pieces: list[dict[str, Any]]) -> dict[str, Any]:
     deltas = fields.at(pieces, "delta")
+    parsed = {name: fields.last(deltas, name) for name in gaps.PARSED}
     return fields.whole(pieces) | {
-        "message": fields.whole(deltas) | {"content": fields.text(deltas, "content")},
+        "message": fields.whole(deltas) | parsed | {"content": fields.text(deltas, "content")},
         "text": fields.text(pieces, "text"),
         "finish_reason": fields.last(pieces, "finish_reason"),
     }
 
 
-def strip(reply: Any, names: frozenset[str]) -> None:
-    fields.strip(reply, names - NULLABLE, NULLABLE)
-    for choice in mappings(mapping(reply).get("choices")):
-        fields.strip(choice, names, NULLABLE)
+def strip(reply: Any, names: frozenset[str], first: Any) -> None:
+    if not isinstance(reply, dict):
+        return
+    nullable, had_tokens = _always_written(first), _has_tokens(reply)
+    choices = mappings(reply.get("choices"))
+    if choices and "meta_info" in names:  # SGLang has moved them there
+        experts = mapping(choices[0].get("meta_info")).get("routed_experts")
+        if experts is not None:
+            reply["sglext"] = {"routed_experts": experts, **mapping(reply.get("sglext"))}
+    fields.strip(reply, names & {"token_ids", "prompt_token_ids", "meta_info"}, nullable)
+    fields.strip(reply.get("sglext"), names)
+    if reply.get("sglext") == {}:
+        del reply["sglext"]
+    for choice in choices:
+        fields.strip(choice, names, nullable)
+        fields.strip(choice.get(MOVED), names, names if _is_vllms(choice.get(MOVED)) else ())
+    if had_tokens and not _has_tokens(reply) and _says_nothing(reply):
+        reply.clear()
+
+
+def _always_written(first: Any) -> Container[str]:
+    """The fields that this server writes as null when nobody asks for them; it leaves others out.
+    A stream shows it by its first event, which has the role and no token yet."""
+    choice = next(iter(mappings(mapping(first).get("choices"))), {})
+    if "delta" in choice and not choice.get("logprobs"):
+        if "logprobs" not in choice:  # llama.cpp, LiteLLM
+            return ()
+        if "prompt_token_ids" in first:  # vLLM
+            return BROUGHT
+    if "message" in choice and "timings" in first:  # llama.cpp
+        return ()
+    return BROUGHT if _is_vllms(choice) else {"logprobs"}
+
+
+def _is_vllms(choice: Any) -> bool:
+    return "stop_reason" in mapping(choice)
+
+
+def _has_tokens(event: Mapping[str, Any]) -> bool:
+    choices = mappings(event.get("choices"))
+    places = event.get("sglext"), *fields.at(choices, "logprobs"), *fields.at(choices, "token_ids")
+    return any(places)
+
+
+def _says_nothing(event: Mapping[str, Any]) -> bool:
+    """While a parser holds text back, servers send an event only to those who want tokens."""
+    choices = mappings(event.get("choices"))
+    return bool(choices or not event.get("usage")) and all(
+        "delta" in choice
+        and not choice.get("finish_reason")
+        and all(value is None for value in mapping(choice["delta"]).values())
+        for choice in choices
+    )
 
 
 def finished(reply: Any) -> bool:
@@ -140,8 +197,10 @@ FORMAT = ReplyFormat(
     strip=strip,
     reply=reply,
     events=events,
-    asks=({"logprobs": True, IDS: True, META: True, PROMPT: True}, {"logprobs": True}, {}),
-    brought=BROUGHT,
+    asks=(MOST, {"logprobs": True}, {}),
+    stream_asks=(MOST | SGLEXT, SGLEXT, {"logprobs": True}, {}),
+    clashes={"top_logprobs": frozenset({"logprobs"})},  # alone it is an error, for most servers
+    brought=BROUGHT | {name: frozenset({ask}) for name, ask in OF_SGLEXT.items()},
     hint=HINT,
     finished=finished,
 )

@@ -35,5 +35,9 @@ FORMAT = evolve(
     reply=reply,
     events=at_once(reply),
     # A number here, of the most probable tokens: 0 is none at all for llama.cpp.
-    asks=({"logprobs": 1, chat.IDS: True, chat.META: True, chat.PROMPT: True}, {"logprobs": 1}, {}),
+    asks=(chat.MOST | {"logprobs": 1}, {"logprobs": 1}, {}),
+    stream_asks=(),
+    # vLLM would leave the prompt out of the text, and compute its logprobs.
+    clashes={"echo": frozenset(chat.MOST)},
+    brought=chat.BROUGHT,
 )

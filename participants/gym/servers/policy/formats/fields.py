@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Container, Iterable, Mapping, Sequence
 from typing import Any
 
 from quiesce.participants.gym.protocol.loose_json import mapping, mappings
@@ -22,6 +22,7 @@ def output(places: Iterable[Any], text: Any) -> Output:
         ids += [
             place.get("token_ids"),
             place.get("generation_token_ids"),  # NeMo Gym
+            place.get("response_token_ids"),  # SGLang's chat
             place.get("output_ids"),  # SGLang's /generate
             meta_ids,
             joined(mappings(place.get("output_messages")), "tokens"),  # vLLM's raw messages
@@ -152,7 +153,7 @@ def by_index(pieces: Iterable[dict[str, Any]]) -> list[list[dict[str, Any]]]:
 def whole(pieces: Sequence[Any]) -> dict[str, Any]:
     """One object with the tokens of all pieces: each has its own part of them, or all that there
     is to say."""
-    grown = ("token_ids", "generation_token_ids", "generation_log_probs")
+    grown = ("token_ids", "response_token_ids", "generation_token_ids", "generation_log_probs")
     tokens = [token for logprobs in at(pieces, "logprobs") for token in tokens_of(logprobs)]
     return {
         **{name: joined(pieces, name) for name in grown},
@@ -181,8 +182,8 @@ def text(pieces: Iterable[Any], name: str) -> str:
     return "".join(found for found in at(pieces, name) if isinstance(found, str))
 
 
-def strip(value: Any, names: frozenset[str], nullable: frozenset[str]) -> None:
-    """Take fields out of one object; those that APIs always have become null."""
+def strip(value: Any, names: frozenset[str], nullable: Container[str] = ()) -> None:
+    """Take fields out of one object; those that its server always writes become null."""
     for name in names & mapping(value).keys():
         if name in nullable:
             value[name] = None

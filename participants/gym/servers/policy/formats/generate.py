@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from itertools import chain, pairwise
 from typing import Any
 
 from quiesce.participants.gym.protocol.loose_json import mapping, mappings
@@ -19,6 +20,7 @@ OF_META = frozenset(
     {
         "output_token_logprobs", "input_token_logprobs", "output_top_logprobs",
         "input_top_logprobs", "output_token_ids_logprobs", "input_token_ids_logprobs",
+        "output_token_logprobs_length",
     }
 )  # fmt: skip
 
@@ -37,30 +39,32 @@ def fold(events: Sequence[Any]) -> Any:
 
 
 def _folded(pieces: list[dict[str, Any]]) -> dict[str, Any]:
-    whole: dict[str, Any] = {"text": "", "output_ids": [], "meta_info": {}}
-    for piece in pieces:
-        meta = mapping(piece.get("meta_info"))
-        tokens = _grown(whole["meta_info"].get("output_token_logprobs"), meta)
-        whole = {
-            "text": _longer(whole["text"], piece.get("text") or ""),
-            "output_ids": _longer(whole["output_ids"], piece.get("output_ids") or []),
-            "meta_info": {**meta, "output_token_logprobs": tokens},
-        }
-    return whole if whole["output_ids"] else {k: v for k, v in whole.items() if k != "output_ids"}
+    metas = fields.at(pieces, "meta_info")
+    count = fields.last(metas, "completion_tokens")
+    tokens = _whole(fields.at(metas, "output_token_logprobs"), count)
+    return {
+        "text": "".join(_whole(fields.at(pieces, "text"), None)),
+        "output_ids": _whole(fields.at(pieces, "output_ids"), count) or None,
+        "prompt_token_ids": fields.last(pieces, "prompt_token_ids"),
+        "meta_info": {**mapping(metas[-1]), "output_token_logprobs": tokens or None},
+    }
 
 
-def _grown(so_far: Any, meta: Any) -> Any:
-    new = meta.get("output_token_logprobs")
-    return _longer(so_far, new) if so_far and new else new or so_far
+def _whole(said: list[Any], count: int | None) -> list[Any]:
+    """Of one field: releases differ in which of them grow. count: of its items, if known."""
+    parts = list(filter(None, said))
+    grows = (
+        parts
+        and sum(map(len, parts)) != count
+        and (len(parts[-1]) == count or len(parts[-1]) > len(parts[0]))
+        and all(new[: len(old)] == old for old, new in pairwise(parts))
+    )
+    return list(parts[-1] if grows else chain.from_iterable(parts))
 
 
-def _longer(so_far: Any, new: Any) -> Any:
-    return new if new[: len(so_far)] == so_far else so_far + new
-
-
-def strip(reply: Any, names: frozenset[str]) -> None:
+def strip(reply: Any, names: frozenset[str], _first: Any) -> None:
     for found in mappings(reply if isinstance(reply, list) else [reply]):
-        fields.strip(found.get("meta_info"), names, frozenset())
+        fields.strip(found.get("meta_info"), names)
 
 
 def reply(generation: Generation) -> dict[str, Any]:

@@ -36,9 +36,9 @@ def _block(pieces: list[dict[str, Any]]) -> dict[str, Any]:
     return {**begun, "text": fields.text(fields.at(pieces, "delta"), "text")}
 
 
-def strip(reply: Any, names: frozenset[str]) -> None:
+def strip(reply: Any, names: frozenset[str], _first: Any) -> None:
     for place in (reply, mapping(reply).get("message"), mapping(reply).get("delta")):
-        fields.strip(place, names, frozenset())
+        fields.strip(place, names)
 
 
 # -- what a scripted model says --------------------------------------------------------------------
@@ -105,7 +105,7 @@ FORMAT = ReplyFormat(
     strip=strip,
     reply=reply,
     events=events,
-    asks=({"logprobs": True, chat.IDS: True, chat.META: True, chat.PROMPT: True}, {}),
+    asks=(chat.MOST, {}),
     brought=chat.BROUGHT,
     hint="few servers give token ids in this API: have the loop call /v1/chat/completions or "
     "/v1/responses of the same model",

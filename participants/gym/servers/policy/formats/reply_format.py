@@ -92,7 +92,7 @@ def is_event(*types: str) -> Callable[[Any], bool]:
 
 def has_error(event: Any) -> bool:
     found = mapping(event)
-    return found.get("type") == "error" or bool(found.get("error"))
+    return "error" in (found.get("type"), found.get("object")) or bool(found.get("error"))
 
 
 def at_once(reply: Callable[[Generation], Any]) -> Callable[[Generation], Iterable[Any]]:
@@ -105,12 +105,17 @@ class ReplyFormat:
     """One API of model servers.
 
     name: in messages. path: how the paths of its requests end; servers put prefixes before it.
-    prompt: the field of a request that has the prompt.
+    prompt: the field of a request that has the prompt. always_streams: without `stream`, too.
 
     asks: what is added to a request to get tokens and logprobs, from the most to the least; servers
-    refuse what they do not know, so the next one is tried after a 400. brought: fields of the reply
-    by what a request says to get them (`include:x`: x in the list `include`). strip: take the named
-    ones out of a reply or an event. hint: what to set if tokens are missing.
+    refuse what they do not know, and then the next one is tried. stream_asks: where those of
+    streams differ. clashes: by an option of a request, the fields that would change what it does.
+    hint: what to set if tokens are missing.
+
+    brought: fields of the reply by what a request says to get them (`include:x`: x in the list or
+    object `include`). strip: makes a reply or an event what it would be without the named ones, and
+    empties an event that would not have come. Servers differ in that, so it also gets the stream's
+    first event, or the reply itself.
 
     outputs: the generations in a reply. fold: the events of a stream as the reply that would have
     come at once. is_last: does a reader know after this event that the reply is whole? has_failed:
@@ -126,12 +131,24 @@ class ReplyFormat:
     prompt: str
     outputs: Callable[[Any], list[Output]]
     fold: Callable[[Sequence[Any]], Any]
-    strip: Callable[[Any, frozenset[str]], None]
+    strip: Callable[[Any, frozenset[str], Any], None]
     reply: Callable[[Generation], Any]
     events: Callable[[Generation], Iterable[Any]]
     asks: tuple[Mapping[str, Any], ...] = ({},)
+    stream_asks: tuple[Mapping[str, Any], ...] = ()
+    clashes: Mapping[str, frozenset[str]] = field(factory=dict)
     brought: Mapping[str, frozenset[str]] = field(factory=dict)
     hint: str = ""
     is_last: Callable[[Any], bool] = lambda event: event == DONE
     has_failed: Callable[[Any], bool] = has_error
     finished: Callable[[Any], bool] = lambda _reply: False
+    always_streams: bool = False
+
+    def streams(self, request: Mapping[str, Any]) -> bool:
+        return self.always_streams or bool(request.get("stream"))
+
+    def asks_for(self, request: Mapping[str, Any]) -> list[Mapping[str, Any]]:
+        """The asks that leave its meaning as it is."""
+        asks = self.stream_asks if self.stream_asks and self.streams(request) else self.asks
+        barred = {name for key, names in self.clashes.items() if request.get(key) for name in names}
+        return [{name: ask[name] for name in ask if name not in barred} for ask in asks]

@@ -19,6 +19,7 @@ from quiesce.participants.gym.servers.policy.formats.reply_format import (
 LOGPROBS, MESSAGES = "message.output_text.logprobs", "enable_response_messages"
 BROUGHT = {
     "logprobs": frozenset({f"include:{LOGPROBS}"}),
+    "top_logprobs": frozenset({f"include:{LOGPROBS}", "top_logprobs"}),
     "token_ids": frozenset({chat.IDS}),
     "prompt_token_ids": frozenset({chat.IDS}),
     "input_messages": frozenset({MESSAGES}),
@@ -31,8 +32,7 @@ def outputs(reply: Any) -> list[Output]:
     """NeMo Gym's items each are a generation; otherwise the whole reply is one."""
     top = mapping(reply)
     items = mappings(top.get("output"))
-    parts = [part for item in items for part in mappings(item.get("content"))]
-    places = (top, {"logprobs": fields.whole(parts)["logprobs"]})
+    places = (top, {"logprobs": fields.whole(_parts(items))["logprobs"]})
     said = items or top.get("token_ids") is not None
     return fields.trained_outputs(items) or ([fields.output(places, items)] if said else [])
 
@@ -53,19 +53,31 @@ def has_failed(event: Any) -> bool:
     return has_error(event) or mapping(event).get("type") == "response.failed"
 
 
-def strip(reply: Any, names: frozenset[str]) -> None:
+def strip(reply: Any, names: frozenset[str], first: Any) -> None:
     """A reply, or an event: with the response, an item, a part, or a delta in it."""
-    top = mapping(reply)
-    places = (reply, top.get("response"))
-    items = [top.get("item")]
-    items += [item for place in places for item in mappings(mapping(place).get("output"))]
-    parts: list[Any] = [reply, top.get("part")]
-    parts += [part for item in items for part in mappings(mapping(item).get("content"))]
-    for place in places:
-        fields.strip(place, names - {"logprobs"}, frozenset())
-    for part in parts:  # those of OpenAI's always have the list
-        if "logprobs" in names and isinstance(mapping(part).get("logprobs"), list):
+    top, head = mapping(reply), mapping(mapping(first).get("response", first))
+    # OpenAI's have `store` and `top_logprobs`, and [] and 0 where these servers have null.
+    is_vllms = {"top_logprobs", "truncation"} <= head.keys() and head.get("store") is None
+    is_sglangs = "store" in head and "top_logprobs" not in head
+    nullable = names if "instructions" in head else ()  # LiteLLM's events have nulls in items only
+    response, logprobs = mapping(top.get("response", reply)), names & {"logprobs"}
+    if is_vllms:
+        fields.strip(response, names - logprobs, nullable)
+    else:
+        for place in (reply, response):
+            fields.strip(place, names - {"logprobs", "top_logprobs"})
+    parts, of_item = [top.get("part"), *_parts(response.get("output"))], _parts([top.get("item")])
+    for some, written in ((parts, nullable), (of_item, names)):
+        for part in some:
+            if (is_vllms or is_sglangs) and mapping(part).get("logprobs"):
+                fields.strip(part, logprobs, written)
+    for part in (reply, *parts, *of_item):
+        if logprobs and isinstance(part, dict) and part.get("logprobs"):
             part["logprobs"] = []
+
+
+def _parts(items: Any) -> list[Any]:
+    return [part for item in mappings(items) for part in mappings(item.get("content"))]
 
 
 # -- what a scripted model says --------------------------------------------------------------------

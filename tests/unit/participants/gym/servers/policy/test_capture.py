@@ -117,7 +117,7 @@ def test_no_row_is_empty(tmp_path):
 
 @pytest.mark.parametrize("sample", ALL, ids=lambda sample: sample.name)
 def test_a_loop_that_asks_for_everything_gets_it_unchanged(tmp_path, sample):
-    policy, wanted = before(sample, tmp_path), format_of(sample.path).asks[0]
+    policy, wanted = before(sample, tmp_path), sample.format.asks_for(sample.request)[0]
     [answer] = policy.ask(sample.request | wanted, path=sample.path)
     assert answer.content == sample.body
     assert policy.upstream.asked == [sample.request | wanted]
@@ -132,6 +132,8 @@ def test_a_loop_that_asks_for_nothing_gets_none_of_it(tmp_path, sample):
     left = answer.text
     if "NeMo Gym" in sample.name:
         assert "generation_token_ids" in left
+    elif sample.format.prompt == "token_ids":  # they are what it answers with
+        assert "token_logprobs" not in left
     else:
         gone = ("token_ids", "0.25", "output_token_logprobs", "raw_message_tokens")
         assert [name for name in gone if name in left.replace("output_ids", "")] == []

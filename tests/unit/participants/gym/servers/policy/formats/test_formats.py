@@ -12,7 +12,7 @@ each = pytest.mark.parametrize("known", FORMATS, ids=lambda known: known.name)
 
 @each
 def test_a_format_is_found_by_its_path(known):
-    assert format_of(f"/behind/a/prefix{known.path}/") is known
+    assert format_of(f"/behind/a/prefix{known.path}/", {known.prompt: "a"}) is known
     assert format_of("/v1/embeddings") is UNKNOWN
 
 
@@ -37,11 +37,11 @@ def test_a_stream_ends_with_its_last_event_or_fails(known):
 @each
 def test_what_brings_a_field_can_be_asked_for(known):
     """A misspelt name would leave the field in replies to loops that did not ask for it."""
-    most = known.asks[0]
+    most = {**known.asks[0], **known.asks_for({"stream": True})[0]}
     names = {
         f"{name}:{item}"
         for name, value in most.items()
-        if isinstance(value, list)
+        if isinstance(value, list | dict)
         for item in value
     }
     for field, asks in known.brought.items():

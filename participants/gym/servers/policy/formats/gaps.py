@@ -1,0 +1,50 @@
+"""Replies that have some of their tokens, and look as if they had all.
+
+llama.cpp, and LiteLLM in streams, leave out tokens that add no text: all but the last of a
+character that takes several, and those that a parser of tool calls or reasoning holds back.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from quiesce.participants.gym.protocol.loose_json import mapping, mappings
+from quiesce.participants.gym.servers.policy.formats import fields
+
+PARSED = ("tool_calls", "reasoning_content")  # of a message
+HINT = (
+    "llama.cpp, and LiteLLM in streams, leave out tokens that add no text; do not stream through "
+    "LiteLLM, or put the policy server right before vLLM or SGLang"
+)
+
+
+def has_gaps(reply: Any, headers: Mapping[str, str]) -> bool:
+    """reply: of chat completions or completions; a stream folded into one."""
+    top, streamed = mapping(reply), "event-stream" in headers.get("content-type", "")
+    choices = mappings(top.get("choices"))
+    if generated := mapping(top.get("timings")).get("predicted_n"):  # llama.cpp's, of one choice
+        choices = choices[:1]
+    elif streamed and "x-litellm-call-id" in headers:
+        generated = mapping(top.get("usage")).get("completion_tokens")
+    else:
+        return False
+    told = sum(_told(choice, streamed) for choice in choices)
+    # A shortfall alone is none: the tokens of a stop text are cut off with it.
+    return (not generated or told < generated) and any(
+        _may_lack(choice, streamed) for choice in choices
+    )
+
+
+def _told(choice: Mapping[str, Any], streamed: bool) -> int:
+    """llama.cpp's streams of a chat never have the token that ends the text, which is no gap."""
+    ended = choice.get("finish_reason") != "length"
+    untold = streamed and ended and not (choice.get("token_ids") or choice.get("text"))
+    return len(fields.tokens_of(choice.get("logprobs"))) + untold
+
+
+def _may_lack(choice: Mapping[str, Any], streamed: bool) -> bool:
+    tokens, message = fields.tokens_of(choice.get("logprobs")), mapping(choice.get("message"))
+    text = fields.text(tokens, "token") + fields.text([message], "content")
+    held_back = streamed and any(map(message.get, PARSED))
+    return bool(tokens) and (held_back or not text.isascii())

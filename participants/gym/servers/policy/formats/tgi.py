@@ -1,0 +1,68 @@
+"""POST /generate and /generate_stream of Text Generation Inference, whose prompt is `inputs`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+from attrs import evolve
+
+from quiesce.participants.gym.protocol.loose_json import mapping, mappings
+from quiesce.participants.gym.servers.policy.formats import fields
+from quiesce.participants.gym.servers.policy.formats.reply_format import (
+    LOGPROB,
+    Generation,
+    Output,
+    ReplyFormat,
+)
+
+TEXT = "generated_text"
+
+
+def outputs(reply: Any) -> list[Output]:
+    details = mapping(mapping(reply).get("details"))
+    prompt_ids = fields.at(mappings(details.get("prefill")), "id")
+    tokens = {"logprobs": details.get("tokens"), "prompt_token_ids": prompt_ids}
+    return [fields.output([tokens], mapping(reply).get(TEXT))]
+
+
+def fold(events: Sequence[Any]) -> Any:
+    return {TEXT: fields.last(events, TEXT), "details": {"tokens": fields.at(events, "token")}}
+
+
+def strip(reply: Any, names: frozenset[str], _first: Any) -> None:
+    fields.strip(reply, names)
+
+
+def reply(generation: Generation) -> dict[str, Any]:
+    tokens = [
+        {"id": number, "text": text, "logprob": LOGPROB, "special": False}
+        for number, text in zip(generation.ids, generation.tokens, strict=True)
+    ]
+    details = {"finish_reason": "eos_token", "generated_tokens": len(tokens), "prefill": []}
+    return {TEXT: generation.only_text, "details": details | {"tokens": tokens}}
+
+
+def events(generation: Generation) -> Iterator[dict[str, Any]]:
+    tokens = reply(generation)["details"]["tokens"]
+    for count, token in enumerate(tokens, 1):
+        text = generation.text if count == len(tokens) else None
+        yield {"index": count, "token": token, TEXT: text, "details": None}
+
+
+FORMAT = ReplyFormat(
+    name="TGI's generate",
+    path="/generate",
+    prompt="inputs",
+    outputs=outputs,
+    fold=fold,
+    strip=strip,
+    reply=reply,
+    events=events,
+    asks=({"parameters": {"details": True}}, {}),
+    brought={"details": frozenset({"parameters:details", "parameters:decoder_input_details"})},
+    stream_asks=({},),  # each event has its token anyway
+    hint="TGI gives them for a request that has `parameters`",
+    is_last=lambda event: mapping(event).get(TEXT) is not None,
+)
+STREAM = evolve(FORMAT, name="TGI's generate_stream", path="/generate_stream", always_streams=True)

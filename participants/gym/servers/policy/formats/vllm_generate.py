@@ -1,0 +1,18 @@
+"""POST /inference/v1/generate, vLLM's own: token ids in, token ids out. Replies are read as those
+of completions."""
+
+from __future__ import annotations
+
+from attrs import evolve
+
+from quiesce.participants.gym.servers.policy.formats import completions
+
+FORMAT = evolve(
+    completions.FORMAT,
+    name="vLLM's generate",
+    path="/generate",
+    prompt="token_ids",
+    asks=({"sampling_params": {"logprobs": 1}}, {}),
+    brought={"logprobs": frozenset({"sampling_params:logprobs"})},
+    hint="vLLM gives them for a request that has `sampling_params`",
+)
