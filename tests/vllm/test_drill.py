@@ -6,11 +6,8 @@ probable each of its tokens is depends on all that came before.
 
 from __future__ import annotations
 
-import contextlib
 import json
 import os
-import signal
-import time
 from collections.abc import Iterator, Mapping
 from functools import partial
 from itertools import islice
@@ -24,68 +21,28 @@ from attrs import evolve
 pytest.importorskip("gymnasium", reason="the demo's lake is Gymnasium's (extra demo)")
 
 from quiesce.demo.options import GENERATIONS, Options
-from quiesce.demo.processes import Group, free_ports
 from quiesce.demo.supervisor import Supervisor
 from quiesce.participants.data_plane.participant import TRAIN
 from quiesce.storage.folder.catalog import read_catalog
 from quiesce.storage.folder.reader import opened, read_manifest
 from tests.drill import drill
+from tests.model_servers.servers import Servers, chosen
 from tests.nemo_gym.conftest import GYM_PYTHON
 
-VLLM_PYTHON = "QUIESCE_VLLM_PYTHON"
 LIMIT_S = 500.0  # for hangs
 COLUMNS = "prompt_token_ids", "token_ids", "logprobs"
 TOLERANCE = 1e-4  # of a logprob; one token less in the prompt moves most by thirty times that
 pytestmark = [
     pytest.mark.timeout(LIMIT_S + 60),
-    pytest.mark.skipif(VLLM_PYTHON not in os.environ, reason="run by make test-vllm"),
+    pytest.mark.skipif("vllm" not in chosen(), reason="run by make test-vllm"),
 ]
-SETTINGS = {
-    "served-model-name": "demo",
-    "dtype": "float32",
-    "max-model-len": "2048",
-    "max-num-seqs": "16",
-    # It would talk on until the context is full.
-    "override-generation-config": '{"max_new_tokens": 16}',
-    # vLLM's attention on a CPU wants heads of 32; the matrices stay as they are.
-    "hf-overrides": '{"num_attention_heads": 2, "num_key_value_heads": 2, "head_dim": 32}',
-}
-ENVIRONMENT = {
-    "HF_HUB_OFFLINE": "1",
-    "OMP_NUM_THREADS": "1",
-    "TORCHDYNAMO_DISABLE": "1",  # it would compile C++ for the first logprobs
-    "VLLM_CPU_KVCACHE_SPACE": "1",
-    "VLLM_CPU_OMP_THREADS_BIND": "nobind",
-    "VLLM_NO_USAGE_STATS": "1",
-}
 
 
 @pytest.fixture(scope="module")
 def vllm(tmp_path_factory: pytest.TempPathFactory) -> Iterator[int]:
     """Its port. It outlives the drills, as a fleet outlives a trainer."""
-    group, (port,) = Group(tmp_path_factory.mktemp("vllm")), free_ports(1)
-    python = os.environ[VLLM_PYTHON]
-    where = {"host": "127.0.0.1", "port": str(port), "model": Path(python).parents[1] / "model"}
-    given = [f"--{name}={value}" for name, value in {**where, **SETTINGS}.items()]
-    module = "vllm.entrypoints.openai.api_server"
-    group.start("vllm", module, "--enforce-eager", *given, env=ENVIRONMENT, python=python)
-    try:
-        while not _is_up(port):
-            assert not group.exited(), group.tail("vllm", 60)
-            time.sleep(0.5)
-        yield port
-    finally:
-        # Its engine writes its name over its environment, where we would look for our mark.
-        with contextlib.suppress(ProcessLookupError):
-            os.killpg(group.processes["vllm"].pid, signal.SIGKILL)
-        group.kill()
-
-
-def _is_up(port: int) -> bool:
-    try:
-        return httpx.get(f"http://127.0.0.1:{port}/health", timeout=2.0).is_success
-    except httpx.HTTPError:
-        return False
+    with Servers(tmp_path_factory.mktemp("vllm"), max_tokens=16) as servers:
+        yield servers.port("vllm")
 
 
 class OnVllm(Supervisor):

@@ -1,0 +1,27 @@
+"""Prints the table: a line for the calls of one server and API that ended alike."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+
+import pytest
+
+COLUMNS = ("server", "API", "answers", "status", "captured", "calls")
+SHOWN_AS = {"sglang": "sglang (scripted)", "tgi": "tgi (imitation)"}
+
+
+def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
+    reports = [*terminalreporter.getreports("passed"), *terminalreporter.getreports("failed")]
+    pairs = [pair for report in reports for name, pair in report.user_properties if name == "pair"]
+    if not pairs:
+        return
+    alike = defaultdict[tuple[str, ...], dict[str, None]](dict)
+    for server, *cells, variant in pairs:
+        alike[SHOWN_AS.get(server, server), *cells][variant] = None
+    rows = [COLUMNS, *sorted((*cells, ", ".join(variants)) for cells, variants in alike.items())]
+    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
+    terminalreporter.section("asked directly, and through the policy server")
+    for row in rows:
+        terminalreporter.write_line("  ".join(map(str.ljust, row, widths)).rstrip())
+    different = sum("same" not in pair for pair in pairs)
+    terminalreporter.write_line(f"{len(pairs)} pairs of answers, {different} different")

@@ -1,0 +1,105 @@
+"""SGLang's own HTTP server, tokenizer and parsers, with a script in place of its GPU processes.
+
+It takes the arguments of `sglang serve`. Whatever the prompt, the script says `GREETING`, or `CALL`
+if the prompt has tools.
+"""
+
+import asyncio
+import signal
+import sys
+from array import array
+from unittest.mock import MagicMock
+
+import msgspec
+from transformers.utils import is_torchvision_available
+
+GREETING = "Hello 🦀 there"  # the crab is several tokens, of which only the last gives a text
+CALL = '<tool_call>\n{"name": "look", "arguments": {"where": "left"}}\n</tool_call>'
+# Imported on the way to the HTTP server, but only images, sound and GPUs need them.
+UNUSED = (
+    "sglang.srt.entrypoints.openai.serving_transcription",
+    "sglang.srt.managers.data_parallel_controller",
+    "sglang.srt.managers.multimodal_processor",
+    "sglang.srt.managers.scheduler",
+    "sgl_kernel",
+    "torchvision",
+    "torchvision.io",
+    "torchvision.transforms",
+    "torchvision.transforms.functional",
+)
+
+is_torchvision_available()  # transformers remembers that it is not
+sys.modules.update({name: MagicMock() for name in UNUSED})
+
+from sglang.srt.entrypoints import engine, http_server  # noqa: E402
+from sglang.srt.managers import io_struct  # noqa: E402
+from sglang.srt.managers.tokenizer_manager import TokenizerManager  # noqa: E402
+from sglang.srt.server_args import PortArgs, prepare_server_args  # noqa: E402
+
+
+def filled(kind, blank, **given):
+    required = (field.name for field in msgspec.structs.fields(kind) if field.required)
+    return kind(**dict.fromkeys(required, blank) | given)
+
+
+class Scripted(TokenizerManager):
+    async def _send_one_request(self, request):
+        self.asyncio_tasks.add(asyncio.create_task(self._generate(request)))
+
+    async def sigterm_watchdog(self):
+        """There are no GPU processes to wait for."""
+        asyncio.get_running_loop().remove_signal_handler(signal.SIGTERM)
+
+    async def _generate(self, request):
+        state = self.rid_to_state[request.rid]
+        for step in self._steps(request):
+            state.output_ids = [*state.output_ids]  # an event on its way still has the old list
+            await self._handle_batch_output(step)
+            while state.out_list and not state.finished:  # noqa: ASYNC110
+                await asyncio.sleep(0.001)  # tokens that wait would be merged into one event
+
+    def _steps(self, request):
+        """What the detokenizer would send, token by token."""
+        tokenizer, end = self.tokenizer, self.tokenizer.eos_token_id
+        script = CALL if "<tools>" in tokenizer.decode(list(request.input_ids)) else GREETING
+        ids = [*tokenizer.encode(script), end][: request.sampling_params.max_new_tokens or 1]
+        stop, length = {"type": "stop", "matched": end}, {"type": "length", "length": len(ids)}
+        reason, said = stop if ids[-1] == end else length, ""
+        stats = filled(
+            io_struct.RequestOutputStats, 0,
+            prompt_tokens=len(request.input_ids), cached_tokens_details=None, time_stats=None,
+        )  # fmt: skip
+        for count, token in enumerate(ids, 1):
+            text = tokenizer.decode(ids[:count], skip_special_tokens=True).rstrip("\ufffd")
+            yield filled(
+                io_struct.BatchStrOutput,
+                None,
+                rids=[request.rid],
+                request_stats=[stats],
+                finished_reasons=[reason if count == len(ids) else None],
+                output_strs=[text.removeprefix(said)],
+                output_ids_flat=array("q", [token]),
+                output_ids_offsets=[0, 1],
+                completion_tokens=[count],
+                reasoning_tokens=[0],
+                output_token_logprobs_val=[[-1 / count]],
+                output_token_logprobs_idx=[[token]],
+                output_top_logprobs_val=[[[-1 / count]]],
+                output_top_logprobs_idx=[[[token]]],
+                routed_experts=["AAAA" if request.return_routed_experts else None],
+            )
+            said = text
+
+
+def main():
+    settings = prepare_server_args(sys.argv[1:])
+    settings.resolve_once()
+    engine.publish(settings, role="tokenizer")
+    ports = PortArgs.init_new(settings)
+    manager, templates = engine.init_tokenizer_manager(settings, ports, Scripted)
+    manager.max_req_len = manager.max_req_input_len = manager.model_config.context_len
+    http_server._setup_and_run_http_server(settings, manager, templates, ports, [{}], None)
+
+
+if __name__ == "__main__":
+    main()

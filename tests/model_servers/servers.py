@@ -1,0 +1,180 @@
+"""Starts model servers: on loopback, with one thread, without telemetry or remote look-ups."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
+
+import httpx
+from attrs import field, frozen
+
+from quiesce.demo.processes import Group, free_ports
+from tests.fresh import REPOSITORY
+
+HOST, MODEL, KEY, CONTEXT_TOKENS = "127.0.0.1", "demo", "sk-of-this-test", 2048
+PROGRAMS = "tests.model_servers.programs"
+TEMPLATE = Path(__file__).parent / "programs" / "chat_template.jinja"
+# The Makefile makes them. SGLang's HTTP layer needs little that vLLM does not.
+WITH_TORCH, WITH_LITELLM = REPOSITORY / ".venv-vllm", REPOSITORY / ".venv-litellm"
+ENVIRONMENT = {
+    "DO_NOT_TRACK": "1",
+    "HF_HUB_OFFLINE": "1",
+    "OMP_NUM_THREADS": "1",
+    "PYTHONPATH": str(REPOSITORY),
+    "TORCHDYNAMO_DISABLE": "1",  # it would compile C++ for the first logprobs
+}
+
+
+def chosen() -> list[str]:
+    """The servers that the Makefile has installed for this run."""
+    return os.environ.get("QUIESCE_MODEL_SERVERS", "").split()
+
+
+@frozen
+class Program:
+    module: str
+    arguments: Sequence[object]
+    env: Mapping[str, str] = field(factory=dict)
+    venv: Path = Path(sys.prefix)
+
+
+class Servers(contextlib.ExitStack):
+    """Each is started when it is first asked for, and runs until the end of the block.
+    max_tokens: of one reply of vLLM."""
+
+    def __init__(self, folder: Path, max_tokens: int) -> None:
+        super().__init__()
+        self._folder, self._max_tokens, self._ports = folder, max_tokens, dict[str, int]()
+
+    def url(self, name: str) -> str:
+        return f"http://{HOST}:{self.port(name)}"
+
+    def port(self, name: str) -> int:
+        if name not in self._ports:
+            [port] = free_ports(1)
+            self.enter_context(self._running(name, self._program(name, port), port))
+            self._ports[name] = port
+        return self._ports[name]
+
+    def _program(self, name: str, port: int) -> Program:
+        return {
+            "vllm": lambda: _vllm(port, self._max_tokens),
+            "litellm": lambda: _litellm(port, self.url("vllm"), self._folder / "litellm.yaml"),
+            "sglang": lambda: _sglang(port, self._folder),
+            "llama.cpp": lambda: _llama(port),
+            "tgi": lambda: _tgi(port),
+        }[name]()
+
+    @contextlib.contextmanager
+    def _running(self, name: str, program: Program, port: int) -> Iterator[None]:
+        group, python = Group(self._folder), str(program.venv / "bin" / "python")
+        env = {**ENVIRONMENT, **program.env}
+        arguments = map(str, program.arguments)
+        process = group.start(name, program.module, *arguments, env=env, python=python)
+        try:
+            while not _is_up(port):
+                assert not group.exited(), group.tail(name, 60)
+                time.sleep(0.5)
+            yield
+        finally:
+            process.terminate()  # killed, vLLM would leave its shared memory behind
+            with contextlib.suppress(subprocess.TimeoutExpired):
+                process.wait(30)
+            # vLLM's engine writes its name over its environment, where we would look for our mark.
+            with contextlib.suppress(ProcessLookupError):
+                os.killpg(process.pid, signal.SIGKILL)
+            group.kill()
+
+
+def _is_up(port: int) -> bool:
+    headers = {"authorization": f"Bearer {KEY}"}
+    try:
+        return httpx.get(f"http://{HOST}:{port}/health", headers=headers, timeout=60).is_success
+    except httpx.HTTPError:
+        return False
+
+
+def _serving(port: int) -> list[str]:
+    return [
+        f"--host={HOST}",
+        f"--port={port}",
+        f"--model={WITH_TORCH / 'model'}",
+        f"--served-model-name={MODEL}",
+        f"--chat-template={TEMPLATE}",
+    ]
+
+
+def _vllm(port: int, max_tokens: int) -> Program:
+    arguments = [
+        *_serving(port),
+        f"--max-model-len={CONTEXT_TOKENS}",
+        "--max-num-seqs=16",
+        "--dtype=float32",
+        "--enforce-eager",
+        "--no-enable-prefix-caching",  # a reply says how much of its prompt was cached
+        "--enable-scale-out",  # its own /generate
+        "--enable-auto-tool-choice",
+        "--tool-call-parser=hermes",
+        "--tool-strict-level=parameter",  # by a grammar: random weights call no tool otherwise
+        # Random weights would talk on until the context is full.
+        f'--override-generation-config={{"max_new_tokens": {max_tokens}}}',
+        # vLLM's attention on a CPU wants heads of 32; the matrices stay as they are.
+        '--hf-overrides={"num_attention_heads": 2, "num_key_value_heads": 2, "head_dim": 32}',
+    ]
+    env = {
+        "GLOO_SOCKET_IFNAME": "lo",
+        "VLLM_CPU_KVCACHE_SPACE": "1",
+        "VLLM_CPU_OMP_THREADS_BIND": "nobind",
+        "VLLM_HOST_IP": HOST,
+        "VLLM_NO_USAGE_STATS": "1",
+    }
+    return Program(f"{PROGRAMS}.vllm_server", arguments, env, WITH_TORCH)
+
+
+def _sglang(port: int, folder: Path) -> Program:
+    arguments = [
+        *_serving(port),
+        f"--context-length={CONTEXT_TOKENS}",
+        "--device=cpu",
+        "--skip-server-warmup",
+        "--tool-call-parser=qwen",
+    ]
+    env = {
+        "SGLANG_ENABLE_HEALTH_ENDPOINT_GENERATION": "0",
+        "SGLANG_HOST_IP": HOST,
+        "SGLANG_USE_CPU_ENGINE": "1",
+        "TMPDIR": str(folder),  # it leaves its sockets behind
+    }
+    return Program(f"{PROGRAMS}.sglang_server", arguments, env, WITH_TORCH)
+
+
+def _llama(port: int) -> Program:
+    return Program(f"{PROGRAMS}.llama_server", [port, CONTEXT_TOKENS, TEMPLATE])
+
+
+def _tgi(port: int) -> Program:
+    return Program(f"{PROGRAMS}.tgi_imitation", [port, CONTEXT_TOKENS])
+
+
+def _litellm(port: int, vllm: str, config: Path) -> Program:
+    behind = {"model": f"hosted_vllm/{MODEL}", "api_base": f"{vllm}/v1", "api_key": KEY}
+    settings = {
+        "model_list": [{"model_name": MODEL, "litellm_params": behind}],
+        "general_settings": {"master_key": KEY},
+        "litellm_settings": {"telemetry": False, "disable_hf_tokenizer_download": True},
+        "router_settings": {"num_retries": 0, "disable_cooldowns": True},
+    }
+    config.write_text(json.dumps(settings))
+    fetched = "MODEL_COST_MAP ANTHROPIC_BETA_HEADERS AUTOROUTER_PRESETS BLOG_POSTS POLICY_TEMPLATES"
+    env = {f"LITELLM_LOCAL_{name}": "True" for name in fetched.split()}
+    # Where it would turn for a model that it does not know.
+    env |= {"OPENAI_BASE_URL": f"{vllm}/v1", "ANTHROPIC_API_BASE": vllm}
+    arguments = [f"--host={HOST}", f"--port={port}", f"--config={config}"]
+    return Program("litellm.proxy.proxy_cli", arguments, env, WITH_LITELLM)

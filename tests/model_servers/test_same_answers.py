@@ -1,0 +1,166 @@
+"""A client hears through the policy server what it hears without it, while tokens are captured.
+
+`make test-model-servers` runs it; docs/model-servers.md has the method.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+import uuid
+from contextlib import AsyncExitStack, aclosing
+
+import pytest
+from attrs import evolve, frozen
+
+from quiesce.gym import AgentServer, GymServer, NemoGymActor, PolicyServer, RunRequest
+from quiesce.participants.gym.protocol import wire
+from quiesce.participants.gym.servers.http.listening import serving
+from tests.gym_world import TOKEN, Rows
+from tests.model_servers.calls import CALL_TOKENS, CALLS
+from tests.model_servers.expected import MARKED, NO_PROMPT, NO_ROW, expected
+from tests.model_servers.servers import Servers, chosen
+
+if not chosen():
+    pytest.skip("run by make test-model-servers", allow_module_level=True)
+assert set(chosen()) <= CALLS.keys(), f"SERVERS takes some of: {' '.join(CALLS)}"
+
+from tests.model_servers.clients import clients_of, with_httpx  # noqa: E402
+
+pytestmark = [
+    pytest.mark.timeout(900),  # for hangs; the first test starts the servers
+    pytest.mark.filterwarnings("ignore::DeprecationWarning"),  # openai's, of completions
+]
+COLUMNS = {"ids": "token_ids", "logprobs": "logprobs", "prompt": "prompt_token_ids"}
+IN_A_LOOP = ("health", "models", "plain", "too long")
+
+
+@frozen
+class Ways:
+    """To one model server. One policy server hears all calls: what it learns from one of them
+    must not cost another its tokens."""
+
+    direct: str
+    policy: str
+    rows: dict
+
+
+@pytest.fixture(scope="module")
+def anyio_backend():
+    return "asyncio"
+
+
+@pytest.fixture(scope="module")
+def servers(tmp_path_factory):
+    with Servers(tmp_path_factory.mktemp("servers"), CALL_TOKENS) as started:
+        yield started
+
+
+@pytest.fixture(scope="module")
+async def all_ways(servers, tmp_path_factory):
+    async with AsyncExitStack() as stack:
+        found = {}
+        for name in chosen():
+            direct, sink = servers.url(name), Rows()
+            policy = PolicyServer("policy", direct, sink, tmp_path_factory.mktemp("root"), TOKEN)
+            stack.push_async_callback(policy.aclose)
+            url = await stack.enter_async_context(serving(policy.app, 0))
+            found[name] = Ways(direct, url, sink.rows)
+        yield found
+
+
+@pytest.fixture
+def ways(all_ways, server):
+    return all_ways[server]
+
+
+def each_call(wanted=lambda server, call: True):
+    cases = [
+        pytest.param(server, call, id=f"{server}, {call.name}")
+        for server in chosen()
+        for call in CALLS[server]
+        if wanted(server, call)
+    ]
+    return pytest.mark.parametrize(("server", "call"), cases)
+
+
+async def through(ways, client, call):
+    """As the first call of a new rollout. Returns what was heard, and the row."""
+    rollout = uuid.uuid4().hex
+    marks = {wire.ROLLOUT: rollout, wire.RUN: "1.0", wire.LINEAGE: "0", wire.CALL: "call-1"}
+    return await client(ways.policy, call, marks), ways.rows.get(f"{rollout}/call-1")
+
+
+def captured(row):
+    if row is None:
+        return NO_ROW
+    whole = {name for name in COLUMNS.values() if row[name]} - {*row["missing"].split()}
+    return " ".join(word for word, name in COLUMNS.items() if name in whole) or MARKED
+
+
+def verdict(heard, direct):
+    return "same" if heard == direct else "DIFFERENT"
+
+
+@pytest.mark.sampled(100)
+@each_call()
+async def test_a_client_hears_the_same(ways, server, call, record_property):
+    status = None
+    for client in clients_of(call):
+        direct = await client(ways.direct, call, {})
+        heard, row = await through(ways, client, call)
+        status = status or str(direct["status"])
+        cells = call.kind, verdict(heard, direct), status, captured(row), call.variant
+        record_property("pair", (server, *cells))
+        assert heard == direct
+        assert captured(row) == expected(server, call)
+        if call.variant == "tools":
+            assert re.search('"(arguments|tool_use)"', json.dumps(heard)), "no tool was called"
+        counted = re.findall(r'"(?:completion|output)_tokens": (\d+)', json.dumps(direct))
+        if counted and NO_PROMPT in captured(row) and not call.streamed:
+            assert len(row["token_ids"]) == len(row["logprobs"]) == int(counted[-1])
+
+
+@each_call(
+    lambda server, call: (
+        call.streamed
+        and call.variant in ("plain", "tools", "emoji")
+        and NO_PROMPT in expected(server, call)
+    )
+)
+async def test_a_stream_gives_the_tokens_of_the_whole_reply(ways, server, call):
+    [at_once] = (one for one in CALLS[server] if one.name == evolve(call, streamed=False).name)
+    _, streamed = await through(ways, with_httpx, call)
+    _, whole = await through(ways, with_httpx, at_once)
+    told = slice(-1 if (server, call.api) == ("llama.cpp", "chat") else None)  # no end of text
+    assert streamed["token_ids"] == whole["token_ids"][told]
+    assert streamed["logprobs"] == pytest.approx(whole["logprobs"][told], abs=1e-4)
+
+
+@pytest.mark.parametrize("server", chosen())
+async def test_a_loop_on_an_agent_server_hears_the_same(ways, server, tmp_path, record_property):
+    """One rollout, which begins with a call that generates nothing, and goes on after errors."""
+    calls = [call for call in CALLS[server] if call.variant in IN_A_LOOP]
+
+    async def ask_all(url):
+        return [await clients_of(call)[-1](url, call, {}) for call in calls]
+
+    async def loop(task, http):
+        return await ask_all(ways.policy)
+
+    direct = await ask_all(ways.direct)
+    agent = AgentServer("agent", loop, {"policy": ways.policy}, tmp_path, TOKEN)
+    request = RunRequest(
+        rollout_id="loop", attempt_index=0, incarnation=1, lineage=0, expect="fresh", task={}
+    )
+    async with aclosing(agent), serving(agent.app, 0) as url:
+        gym = NemoGymActor([GymServer("agent", "agent", url)], TOKEN)
+        reply = await gym.run_rollout("agent", request)
+        await gym.close()
+    assert reply.error is None
+    rows = [captured(row) for key, row in ways.rows.items() if key.startswith("loop/")]
+    for call, *pair in zip(calls, reply.result, direct, strict=True):
+        cells = "all, from a loop", verdict(*pair), "", f"{len(rows)} rows", call.variant
+        record_property("pair", (server, *cells))
+    assert reply.result == direct
+    assert rows == [row for call in calls if (row := expected(server, call)) != NO_ROW]
