@@ -126,9 +126,9 @@ async def test_the_row_of_a_long_reply_is_made_aside(
     """By the policy server, which serves thousands of others."""
     threads, real = list[bool](), capture.row_of
 
-    def row_of(*args: Any) -> Any:
+    def row_of(*args: Any, **options: Any) -> Any:
         threads.append(threading.current_thread() is threading.main_thread())
-        return real(*args)
+        return real(*args, **options)
 
     async def loop(task: dict[str, Any], http: httpx.AsyncClient) -> None:
         for _ in range(2):

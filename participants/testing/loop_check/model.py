@@ -15,7 +15,7 @@ from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.protocol.reply import call_number
 from quiesce.participants.gym.servers.http.asgi import App
 from quiesce.participants.gym.servers.http.sse import event_of
-from quiesce.participants.gym.servers.policy.formats import FORMATS, UNKNOWN, format_of
+from quiesce.participants.gym.servers.policy.formats import PATHS, UNKNOWN, format_of
 from quiesce.participants.gym.servers.policy.formats.reply_format import Generation, ToolCall
 from quiesce.participants.testing.in_process import body_of
 
@@ -86,14 +86,13 @@ def _reply(path: str, request: dict[str, Any], answer: Answer, number: int) -> h
         return answer
     if isinstance(answer, Mapping):
         return httpx.Response(200, json=dict(answer))
-    reply_format = format_of(path)
+    reply_format = format_of(path, request)
     if reply_format is UNKNOWN:
-        known = ", ".join(known.path for known in FORMATS)
-        raise ValueError(f"{path}: texts are for {known}; give a whole reply, a dict, here")
+        raise ValueError(f"{path}: texts are for {PATHS}; give a whole reply, a dict, here")
     calls = [answer] if isinstance(answer, ToolCall) else [] if isinstance(answer, str) else answer
     text = answer if isinstance(answer, str) else ""
     generation = Generation(number, str(request.get("model", "")), text, calls)
-    if request.get("stream"):
+    if reply_format.streams(request):
         body = b"".join(map(event_of, reply_format.events(generation)))
         return httpx.Response(200, headers={"content-type": "text/event-stream"}, content=body)
     return httpx.Response(200, json=reply_format.reply(generation))
