@@ -19,10 +19,10 @@ log = logger("quiesce.gym.policy")
 T = TypeVar("T")
 # In the last part of a path. An unknown one may generate: a marked row is better than a lost turn.
 _GENERATES_NOTHING = re.compile(
-    r"(?<![a-z])((de)?tokenize|count_?tokens|input_tokens|token_counter|(en|de)code|(de)?render|template"
-    r"|(batch)?embed[a-z]*|rerank(ing)?|score|similarity|classify|pooling|moderations|parse"
-    r"|health[a-z]*|ping|ready|metrics|version|info|props|show|models|files|conversations"
-    r"|abort|cancel|cache|lora|weights|profile|session|sleep|wake)(?![a-z])"
+    r"(?<![a-z])((de)?tokenize|count_?tokens|input_tokens|token_counter|(en|de)code|(de)?render"
+    r"|template|(batch)?embed[a-z]*|rerank(ing)?|score|similarity|classify|pooling"
+    r"|moderations|parse|health[a-z]*|ping|ready|metrics|version|info|props|show|models|files"
+    r"|conversations|abort|cancel|cache|lora|weights|profile|session|sleep|wake)(?![a-z])"
 )
 _SPACED = re.compile(rb"[^:]*: ")
 

@@ -16,7 +16,7 @@ IN_A_ROW = 3  # calls that needed a lower level, after which it is no accident
 RECHECK_CALLS = 100  # one of so many asks for everything again: servers are replaced
 _NOT_UNDERSTOOD, _VAGUE = (400, 422, 501), (404, 500)
 _OF_A_FIELD = re.compile(
-    r"log.?prob|token.?ids|json compliant"
+    r"log.?prob|token.?ids|json compliant|not (supported|permitted)"
     r"|(unknown|unsupported|unrecognized|unexpected|extra)[\w ]{0,20}(field|param|arg|input)",
     re.IGNORECASE,
 )
@@ -26,7 +26,8 @@ def is_refusal(answer: ModelReply, asked: ModelRequest) -> bool:
     """Does it say that the request was not understood, or speak of what we added?"""
     if answer.error is None or not asked.added:
         return False
-    named = any(name in answer.error for name in asked.added) or _OF_A_FIELD.search(answer.error)
+    names = (name for name in asked.added if not name.isalpha())  # `include` is any error's word
+    named = any(name in answer.error for name in names) or _OF_A_FIELD.search(answer.error)
     return bool(named) or answer.reply.status in _NOT_UNDERSTOOD
 
 

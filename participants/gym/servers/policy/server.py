@@ -13,6 +13,7 @@ from attrs import evolve
 from starlette.requests import Request
 from starlette.responses import Response
 
+from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import Refused
 from quiesce.participants.data_plane.participant import CaptureSink
 from quiesce.participants.gym.protocol import wire
@@ -29,6 +30,7 @@ from quiesce.participants.gym.servers.http.asgi import (
     body_of,
     encoded,
     error_answer,
+    log_raised,
     no_request,
 )
 from quiesce.participants.gym.servers.http.caller import Caller, call_in, caller_of
@@ -38,6 +40,8 @@ from quiesce.participants.gym.servers.policy.capture import Capture
 from quiesce.participants.gym.servers.policy.ledger import Call, Ledger
 from quiesce.participants.gym.servers.policy.reply_stream import ReplyStream
 from quiesce.participants.gym.servers.policy.upstream import Upstream
+
+log = logger("quiesce.gym.policy")
 
 
 class PolicyServer(Part[Ledger]):
@@ -219,8 +223,12 @@ class PolicyServer(Part[Ledger]):
             call.moving = "row"
             await self._capture.put(call.row, row)
         except Refused as refusal:
-            said = error_answer(refusal)
-            return Reply(said.status_code, headers_of(said.raw_headers), bytes(said.body))
+            return _reply_of(refusal)
+        except Exception as error:  # noqa: BLE001  a sink or a transport is somebody's code
+            # A cut connection would have the agent server ask for 60 generations more.
+            log_raised(log, f"the model call {call.row}", error)
+            why = f"{call.row} raised {type(error).__name__}: see the log of {self.name}"
+            return _reply_of(Refused(wire.IO_ERROR, why))
         return _with_row(answer.reply, call)
 
     async def _status(self, _: wire.Control) -> wire.Report:
@@ -318,6 +326,11 @@ async def _of(task: asyncio.Task[Reply]) -> Reply:
     if task.cancelled():
         raise Refused(wire.STALE_ATTEMPT, "the run of this call is over")
     return task.result()
+
+
+def _reply_of(refusal: Refused) -> Reply:
+    said = error_answer(refusal)
+    return Reply(said.status_code, headers_of(said.raw_headers), bytes(said.body))
 
 
 def _with_row(reply: Reply, call: Call) -> Reply:

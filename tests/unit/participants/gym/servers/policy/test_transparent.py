@@ -138,6 +138,17 @@ async def test_an_error_of_the_loops_own_is_heard_with_its_headers(tmp_path, sta
     assert (len(job.requests), job.column()) == (1, [])
 
 
+async def test_a_sink_that_raises_fails_a_stream_once(tmp_path, caplog):
+    async def put(key, row):
+        raise KeyError(key)
+
+    job = Job(tmp_path, generation)
+    job.world.sink.put = put
+    [heard] = await job.hears(STREAMED)
+    assert (code(heard), len(job.requests)) == ((500, wire.IO_ERROR), 1)
+    assert "raised KeyError" in caplog.text
+
+
 async def test_a_stream_without_required_tokens_is_refused_once(tmp_path):
     job = Job(tmp_path, after(stream(stripped("hi"), DONE)), tokens="required")
     [heard] = await job.hears(STREAMED)
@@ -270,6 +281,12 @@ async def test_passing_trouble_costs_no_tokens(tmp_path, status):
     job = Job(tmp_path, after(httpx.Response(status)))
     await job.hears(PLAIN, PLAIN)
     assert [sent.content for sent in job.requests] == [job.requests[0].content] * 3
+
+
+async def test_an_everyday_word_does_not_make_an_error_a_refusal(tmp_path):
+    job = Job(tmp_path, after(httpx.Response(503, text="Please include the request ID")))
+    [heard] = await job.hears(PLAIN, url="http://policy/v1/responses")
+    assert (heard.status_code, len(job.requests)) == (503, 1)
 
 
 async def test_one_refusal_among_good_answers_is_not_learned(tmp_path):
