@@ -87,6 +87,12 @@ def _profile_options(bucket: str) -> dict[str, Any]:
             options["virtual_hosted_style_request"] = True
             endpoint = endpoint.rstrip("/").replace("://", f"://{bucket}.", 1)
         options["endpoint"] = endpoint
+    for name in ("region", "endpoint"):
+        if set(options.get(name, "")) & set(" \t\"'"):
+            raise ValueError(
+                f"the {name} of the AWS profile has quotes or a comment after it, which AWS's "
+                "tools read as part of the value: remove them in ~/.aws/config"
+            )
     return options
 
 

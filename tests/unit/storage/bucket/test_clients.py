@@ -88,6 +88,13 @@ def test_a_profile_names_the_endpoint_unless_a_variable_does(aws, lines, endpoin
     assert client_of(URL).config["endpoint"] == endpoint
 
 
+@pytest.mark.parametrize("region", ["eu-west-1  # checked", '"eu-west-1"'])
+def test_a_value_with_quotes_or_a_comment_is_refused_by_name(aws, region):
+    (aws / "config").write_text(f"[default]\nregion = {region}")
+    with pytest.raises(ValueError, match="region of the AWS profile has quotes or a comment"):
+        Bucket(URL)
+
+
 def test_a_missing_profile_is_refused_unless_variables_have_keys(served):
     os.environ["AWS_PROFILE"] = "typo"
     with pytest.raises(ValueError, match=r"typo.*check AWS_PROFILE"):
