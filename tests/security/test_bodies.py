@@ -21,7 +21,7 @@ from quiesce.participants.gym.protocol.loose_json import json_of
 from quiesce.participants.gym.servers.http import asgi, limits
 from quiesce.participants.gym.servers.http.asgi import body_of
 from quiesce.participants.gym.servers.policy.capture import POLICY_VERSION
-from quiesce.participants.gym.servers.policy.sink import PATH, receiver
+from quiesce.participants.gym.servers.policy.sink import PATH, _Captured, receiver
 from quiesce.participants.testing import virtual_time
 from tests.gym_world import TIMED, TOKEN, World, code, fence, run_request
 
@@ -66,6 +66,15 @@ async def test_a_number_without_end_is_refused(tmp_path: Any, number: str, tried
     refused = await world.clients["agent"].post("/run", content=request % number)
     assert code(refused) == (400, wire.BAD_REQUEST)
     tried()
+
+
+@pytest.mark.parametrize("value", [nested(limits.NESTING + 1), "1e999"], ids=["deep", "endless"])
+def test_no_message_brings_in_what_no_snapshot_could_hold(value: str) -> None:
+    """Also one that, unlike a task, has no check of its own."""
+    body = '{"key": "k", "row": {"a": %s}}'
+    assert asgi.message_of(_Captured, (body % 1).encode(), "a row").row == {"a": 1}
+    with pytest.raises(Refused, match=wire.BAD_REQUEST):
+        asgi.message_of(_Captured, (body % value).encode(), "a row")
 
 
 def test_nobody_looks_into_what_is_nested_too_deeply() -> None:
