@@ -101,4 +101,6 @@ def _run(command: Command, folder: Path, environment: dict[str, str], where: str
 
 def prints_as_said(output: str, said: str) -> bool:
     pattern = re.escape(said.strip()).replace(re.escape("..."), ".*")
+    if said.lstrip().startswith("...\n"):  # there may be no such lines
+        output = f"...\n{output.strip()}"
     return re.fullmatch(pattern, output.strip(), re.DOTALL) is not None
