@@ -357,8 +357,9 @@ def lock_file(path: Path, mode: int) -> int:
             except OSError as error:
                 if error.errno in _NO_LOCKS:
                     raise OSError(error.errno, f"{error.strerror}: {_HOW_TO_LOCK}") from error
-                if error.errno == errno.EACCES:  # how SMB says that it is taken
-                    raise BlockingIOError(errno.EAGAIN, error.strerror) from error
+                if error.errno == errno.EACCES:
+                    why = f"{error.strerror} (on SMB: it is in use by another process)"
+                    raise OSError(error.errno, why) from error
                 raise
             set_mode_of(fd, mode)
     return fd

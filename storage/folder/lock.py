@@ -6,7 +6,6 @@ keep the root in use after its trainer has died. So a child lets go of what it i
 
 from __future__ import annotations
 
-import contextlib
 import errno
 import os
 import re
@@ -41,9 +40,7 @@ class Lock:
         try:
             fd = durable.lock_file(self._path, mode)
         except BlockingIOError as error:
-            text = ""
-            with contextlib.suppress(PermissionError):  # on SMB a lock keeps readers out, too
-                text = durable.read_file(self._path, LIMIT_BYTES).decode(errors="replace").strip()
+            text = durable.read_file(self._path, LIMIT_BYTES).decode(errors="replace").strip()
             said = described(text, holders(self._path), socket.gethostname(), self._path)
             raise BlockingIOError(errno.EAGAIN, f"in use by {said}") from error
         self._fd = fd

@@ -44,10 +44,9 @@ async def test_without_locks_the_error_says_what_to_mount(tmp_path, monkeypatch,
     assert "must be writable" not in str(caught.value)
 
 
-async def test_a_lock_that_smb_denies_is_in_use(tmp_path, monkeypatch):
+async def test_a_denied_lock_keeps_its_cause_and_says_what_smb_means(tmp_path, monkeypatch):
     monkeypatch.setattr(fcntl, "flock", failing(errno.EACCES))
-    monkeypatch.setattr(durable, "read_file", failing(errno.EACCES))
-    with pytest.raises(BlockingIOError, match="in use by another process"):
+    with pytest.raises(PermissionError, match=r"Permission denied.*SMB.*in use by another"):
         await FolderStore(tmp_path).open()
 
 
