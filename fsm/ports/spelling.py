@@ -1,0 +1,58 @@
+"""Values as people write them: durations with units, and names that are nearly right."""
+
+from __future__ import annotations
+
+import difflib
+import math
+import re
+from collections.abc import Iterable
+
+_UNITS_S = {
+    spelling: unit_s
+    for unit_s, spellings in {
+        0.001: "ms msec msecs millisecond milliseconds",
+        1: "s sec secs second seconds",
+        60: "m min mins minute minutes",
+        3600: "h hr hrs hour hours",
+        86_400: "d day days",
+        604_800: "w wk wks week weeks",
+    }.items()
+    for spelling in spellings.split()
+}
+_TERM = r"([0-9]+(?:\.[0-9]*)?|\.[0-9]+)\s*([a-zA-Z]+)\s*"
+_SLURM = re.compile(r"(?:([0-9]+)-)?([0-9]+):([0-5][0-9]):([0-5][0-9])")
+
+
+def number(text: str) -> float | None:
+    """The finite number in `text` ("600", "1e3", "1_000"), or None."""
+    try:
+        found = float(text)
+    except ValueError:
+        return None
+    return found if math.isfinite(found) else None
+
+
+def duration_s(text: str) -> float | None:
+    """The seconds in a duration that has units ("500ms", "7 days", "1h30m", "00:10:00"), or None.
+
+    What has two readings is not a duration: "1M" (minute or month), "1:30", "1,500s".
+    """
+    text = text.strip()
+    if clock := _SLURM.fullmatch(text):
+        terms = list(zip(clock.groups("0"), "dhms", strict=True))
+    elif re.fullmatch(f"(?:{_TERM})+", text):
+        terms = re.findall(_TERM, text)
+    else:
+        return None
+    if any(unit == "M" or unit.lower() not in _UNITS_S for _, unit in terms):
+        return None
+    total_s = sum(float(count) * _UNITS_S[unit.lower()] for count, unit in terms)
+    return total_s if math.isfinite(total_s) else None
+
+
+def nearest(typed: str, names: Iterable[str]) -> str | None:
+    """The name that `typed` most likely misspells or abbreviates, or None."""
+    typed, names = typed.strip().lower(), list(names)
+    containing = [name for name in names if len(typed) > 2 and typed in name]
+    close = difflib.get_close_matches(typed, containing or names, 1, 0 if containing else 0.6)
+    return close[0] if close else None
