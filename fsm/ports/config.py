@@ -1,75 +1,160 @@
-"""The engine's configuration: every deadline, and its default."""
+"""The engine's configuration. docs/configuration.md explains each key."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from typing import Any, Literal
+import functools
+from collections.abc import Callable, Iterator, Mapping
+from datetime import timedelta
+from typing import Any, Literal, TypeVar
 
-from attrs import Attribute, field, frozen
+from attrs import Attribute, field, fields_dict, frozen
 from attrs.validators import optional
 
-from quiesce.fsm.ports.strict import read
+from quiesce.fsm.ports import spelling
+from quiesce.fsm.ports.strict import BadInput
+
+T = TypeVar("T")
+Duration = float | str | timedelta
+Drain = Literal["calls", "none"]
+ReleaseAt = Literal["publish", "cut"]
+Straggler = Literal["abort", "start_over"]
+_Validator = Callable[[object, "Attribute[Any]", Any], None]
+_WHAT = "the configuration of quiesce"
 
 
-def _between(minimum: float, maximum: float) -> Any:
-    def check(_: object, attribute: Attribute[Any], value: float) -> None:
-        if not minimum <= value <= maximum:
-            raise ValueError(
-                f"{attribute.name} must be between {minimum:g} and {maximum:g}, not {value:g}"
-            )
+# Converters return what they cannot read unchanged. Validators, which know the key, reject it.
+
+
+def _seconds(given: Duration) -> Any:
+    if isinstance(given, timedelta):
+        return given.total_seconds()
+    if isinstance(given, str) and (found_s := spelling.duration_s(given)) is not None:
+        return found_s
+    return _number(given)
+
+
+def _seconds_or_none(given: Duration | None) -> Any:
+    if given is None or str(given).strip().lower() in ("none", "null"):
+        return None
+    return _seconds(given)
+
+
+def _count(given: float | str) -> Any:
+    found = _number(given)
+    return int(found) if isinstance(found, float) and found.is_integer() else given
+
+
+def _number(given: object) -> object:
+    # Going through text accepts numpy scalars and Decimal, but not bool.
+    found = spelling.number(str(given))
+    return given if found is None else found
+
+
+def _between(kind: type[float], minimum: float, maximum: float) -> _Validator:
+    def check(_: object, key: Attribute[Any], value: Any) -> None:
+        if type(value) is not kind:
+            expected = "a whole number" if kind is int else "seconds or a duration such as '10m'"
+        elif not minimum <= value <= maximum:
+            expected = f"between {minimum:g} and {maximum:g}{'' if kind is int else ' seconds'}"
+        else:
+            return
+        or_none = ", or None" if key.default is None else ""
+        raise ValueError(f"{key.name} must be {expected}{or_none}, not {value!r:.80}")
 
     return check
 
 
-_SECONDS = _between(0.01, 86_400)
-_COUNT = _between(1, 10_000)
+def _one_of(literal: Any) -> _Validator:
+    return lambda _, key, value: spelling.check_choice(key.name, value, literal)
 
 
+def _problems(kind: Any, given: Mapping[str, Any]) -> Iterator[str]:
+    keys: dict[str, Any] = fields_dict(kind)
+    for name, value in given.items():
+        if (key := keys.get(name)) is None:
+            hint = spelling.suggestion(name, keys) or f" (known: {', '.join(keys)})"
+            yield f"unknown key {name!r}{hint}"
+            continue
+        try:
+            key.validator(None, key, key.converter(value) if key.converter else value)
+        except ValueError as error:
+            yield str(error)
+
+
+def _reporting_all_problems(kind: type[T]) -> type[T]:
+    """attrs stops at the first bad argument, and each failed start of a job costs minutes."""
+    init = kind.__init__
+
+    @functools.wraps(init)
+    def checked(self: T, /, **given: Any) -> None:
+        if problems := list(_problems(kind, given)):
+            raise BadInput(_WHAT, problems)
+        init(self, **given)
+
+    kind.__init__ = checked  # type: ignore[method-assign, assignment]
+    return kind
+
+
+_SECONDS = _between(float, 0.01, 86_400)
+_COUNT = _between(int, 1, 10_000)
+
+
+@_reporting_all_problems
 @frozen(kw_only=True)
 class EngineConfig:
-    """Deadlines in seconds, counts, and the three choices. Ranges are checked on construction."""
+    """When to save, how long each step may take, and how many snapshots to keep.
 
-    snapshot_attempt_interval_s: float | None = field(default=None, validator=optional(_SECONDS))
-    prepare_timeout_s: float = field(default=300.0, validator=_SECONDS)
-    commit_timeout_s: float = field(default=300.0, validator=_SECONDS)
-    cut_timeout_s: float = field(default=300.0, validator=_SECONDS)
-    seal_timeout_s: float = field(default=300.0, validator=_SECONDS)
-    hold_after_seal_s: float = field(default=60.0, validator=_SECONDS)
-    resume_timeout_s: float = field(default=60.0, validator=_SECONDS)
-    resume_attempts: int = field(default=3, validator=_between(1, 100))
-    restore_timeout_s: float = field(default=600.0, validator=_SECONDS)
-    lease_s: float = field(default=60.0, validator=_between(0.03, 86_400))
-    renew_every_s: float = field(default=10.0, validator=_SECONDS)
-    drain: Literal["calls", "none"] = "calls"
-    release_at: Literal["publish", "cut"] = "publish"
-    straggler: Literal["abort", "start_over"] = "start_over"  # one late rollout is its own trouble
-    keep_latest: int = field(default=2, validator=_COUNT)
-    max_consecutive_failures: int = field(default=3, validator=_COUNT)
+    A key that ends in `_s` takes seconds, a `timedelta`, or text such as "600" or "10m". Raises
+    `BadInput`, a ValueError, that names every unknown key and invalid value.
+    """
+
+    snapshot_attempt_interval_s: float | None = field(
+        default=None, converter=_seconds_or_none, validator=optional(_SECONDS)
+    )
+    prepare_timeout_s: float = field(default=300.0, converter=_seconds, validator=_SECONDS)
+    commit_timeout_s: float = field(default=300.0, converter=_seconds, validator=_SECONDS)
+    cut_timeout_s: float = field(default=300.0, converter=_seconds, validator=_SECONDS)
+    seal_timeout_s: float = field(default=300.0, converter=_seconds, validator=_SECONDS)
+    hold_after_seal_s: float = field(default=60.0, converter=_seconds, validator=_SECONDS)
+    resume_timeout_s: float = field(default=60.0, converter=_seconds, validator=_SECONDS)
+    resume_attempts: int = field(default=3, converter=_count, validator=_between(int, 1, 100))
+    restore_timeout_s: float = field(default=600.0, converter=_seconds, validator=_SECONDS)
+    lease_s: float = field(
+        default=60.0, converter=_seconds, validator=_between(float, 0.03, 86_400)
+    )
+    renew_every_s: float = field(default=10.0, converter=_seconds, validator=_SECONDS)
+    drain: Drain = field(default="calls", validator=_one_of(Drain))
+    release_at: ReleaseAt = field(default="publish", validator=_one_of(ReleaseAt))
+    straggler: Straggler = field(default="start_over", validator=_one_of(Straggler))
+    keep_latest: int = field(default=2, converter=_count, validator=_COUNT)
+    max_consecutive_failures: int = field(default=3, converter=_count, validator=_COUNT)
 
     def __attrs_post_init__(self) -> None:
         if self.lease_s < 3 * self.renew_every_s:
-            raise ValueError(
+            problem = (
                 f"lease_s ({self.lease_s:g}) must be at least 3 x renew_every_s "
                 f"({self.renew_every_s:g}): one late renewal must not end a hold (H3)"
             )
+            raise BadInput(_WHAT, [problem])
 
     @classmethod
     def from_mapping(cls, mapping: Mapping[str, Any]) -> EngineConfig:
-        """From a dict, an OmegaConf node or any other mapping. Raises `BadInput` (a ValueError)
-        that names every unknown key, wrong type and value out of range at once."""
-        return read(cls, mapping, "the configuration of quiesce")
+        """Build a configuration from a dict, an OmegaConf node or any other mapping."""
+        if not isinstance(mapping, Mapping):
+            raise BadInput(_WHAT, [f"expected a mapping, got {type(mapping).__name__}"])
+        return cls(**{str(key): value for key, value in mapping.items()})
 
     @property
     def precopy_timeout_s(self) -> float:
-        """A server that does not answer puts a save off for no longer than it could hold others."""
+        """A silent server delays a save no longer than it could hold the others."""
         return self.lease_s
 
     @property
     def release_timeout_s(self) -> float:
-        """All rounds of one rank's release together, with the pauses between them."""
+        """Covers every round of one rank's release, and the pauses between them."""
         return self.resume_attempts * (self.resume_timeout_s + 1.0)
 
     @property
     def abort_timeout_s(self) -> float:
-        """A release, and then the disk."""
+        """Covers the release, then deleting the unpublished folder."""
         return self.release_timeout_s + self.seal_timeout_s

@@ -6,6 +6,7 @@ import difflib
 import math
 import re
 from collections.abc import Iterable
+from typing import Any, get_args
 
 _UNITS_S = {
     spelling: unit_s
@@ -56,3 +57,17 @@ def nearest(typed: str, names: Iterable[str]) -> str | None:
     containing = [name for name in names if len(typed) > 2 and typed in name]
     close = difflib.get_close_matches(typed, containing or names, 1, 0 if containing else 0.6)
     return close[0] if close else None
+
+
+def suggestion(typed: object, names: Iterable[str]) -> str:
+    """The end of a message about a wrong name: " (did you mean 'x'?)", or nothing."""
+    meant = nearest(str(typed), names)
+    return "" if meant is None else f" (did you mean {meant!r}?)"
+
+
+def check_choice(name: str, given: object, literal: Any) -> None:
+    """Raises ValueError unless the argument `name` is one of the values of a `Literal` type."""
+    choices = get_args(literal)
+    if given not in choices:
+        listed = f"{', '.join(map(repr, choices[:-1]))} or {choices[-1]!r}"
+        raise ValueError(f"{name} must be {listed}, not {given!r:.80}{suggestion(given, choices)}")

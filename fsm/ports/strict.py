@@ -49,6 +49,10 @@ class BadInput(ValueError):
         super().__init__(f"{what}: " + "; ".join(problems))
         self.what, self.problems = what, problems
 
+    def __reduce__(self) -> tuple[Any, ...]:
+        """Ray pickles what an actor raises."""
+        return type(self), (self.what, self.problems)
+
 
 def read(kind: type[T], data: object, what: str) -> T:
     """`data` as an instance of the attrs class `kind`. Raises `BadInput` naming every bad key, and

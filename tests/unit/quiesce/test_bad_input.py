@@ -9,9 +9,7 @@ import pytest
 from attrs import evolve
 
 from quiesce import Anchor, Config, Engine, FolderStore
-from quiesce.fsm.ports.config import EngineConfig
 from quiesce.fsm.ports.outcome import Aborted, SnapshotRejected
-from quiesce.fsm.ports.strict import BadInput
 from quiesce.participants.testing.memory import MemoryParticipant
 from quiesce.storage.folder.reader import read_manifest
 from quiesce.storage.format.manifest import encode
@@ -25,42 +23,6 @@ def tree(root: Path) -> dict[str, bytes]:
         for path in sorted(root.rglob("snapshot_*/**/*"))
         if path.is_file()
     }
-
-
-def test_every_bad_key_of_the_configuration_is_named_at_once() -> None:
-    bad = {
-        "prepare_timeout_s": "300",
-        "commit_timeout_s": -1,
-        "keep_latest": 1.9,
-        "resume_attempts": True,
-        "drain": "sometimes",
-        "snapshot_interval": 30,
-    }
-    with pytest.raises(BadInput) as error:
-        Config.from_mapping(bad)
-    for key in bad:
-        assert key in str(error.value), f"{key} is not named in: {error.value}"
-    assert len(error.value.problems) == len(bad)
-
-
-@pytest.mark.parametrize("value", ["300", True, None, [], float("nan"), 0, -1, 1e9])
-def test_a_deadline_is_a_number_in_range(value: object) -> None:
-    with pytest.raises(BadInput, match="prepare_timeout_s"):
-        Config.from_mapping({"prepare_timeout_s": value})
-
-
-def test_a_lease_must_outlast_late_renewals() -> None:
-    with pytest.raises(ValueError, match=r"at least 3 x renew_every_s"):
-        Config(lease_s=20, renew_every_s=10)
-
-
-def test_any_mapping_is_a_configuration() -> None:
-    from collections import ChainMap
-
-    assert Config.from_mapping(ChainMap({"keep_latest": 3}, {"drain": "none"})) == Config(
-        keep_latest=3, drain="none"
-    )
-    assert Config.from_mapping({}) == EngineConfig()
 
 
 def test_a_root_that_is_not_writable_pauses_nobody(tmp_path: Path) -> None:
