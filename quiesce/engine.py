@@ -1,4 +1,4 @@
-"""The engine as a trainer embeds it: the timer, the failure limit, and what people can see."""
+"""The engine as a trainer embeds it: the timer, the failure limit, and its status."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from contextlib import asynccontextmanager
 
 from quiesce.failures import Failures
 from quiesce.fsm.ports.config import EngineConfig
+from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.observer import Outcome
 from quiesce.fsm.ports.participant import Participant
 from quiesce.fsm.ports.store import Store
@@ -17,15 +18,17 @@ from quiesce.fsm.running.performing import AnchorSource
 from quiesce.participants.data_plane.participant import Barrier
 from quiesce.watch import Watch
 
+log = logger("quiesce")
+
 
 class Engine(SnapshotEngine):
-    """Saves and restores what its participants hold; one owner, one event loop.
+    """Saves and restores the state of its participants. Use it from one event loop.
 
-    config: deadlines and choices. store: where snapshots go (`FolderStore`). participants: who
-    takes part. barrier: the data plane's, held during the cut. anchor: the trainer checkpoint that
-    a snapshot taken now would belong to, or None while there is none. kept_anchors: the steps of
-    the checkpoints that the trainer still keeps: the newest snapshot of each is kept too.
-    Raises ValueError at construction for parts that do not fit together.
+    store: where snapshots go, such as a `FolderStore`. barrier: the data plane's barrier, held
+    during the cut. anchor: returns the trainer checkpoint that a snapshot taken now belongs to, or
+    None while there is none. kept_anchors: returns the steps of the checkpoints that the trainer
+    still keeps; the newest snapshot of each is kept too.
+    Raises ValueError if the arguments do not fit together.
     """
 
     def __init__(
@@ -50,15 +53,16 @@ class Engine(SnapshotEngine):
 
     @asynccontextmanager
     async def running(self) -> AsyncIterator[None]:
-        """Attempts every `snapshot_attempt_interval_s`, counted from the end of the last one.
+        """Save every `snapshot_attempt_interval_s`, counted from the end of the previous save.
 
-        A bug, or too many failures in a row, raises here, in the trainer, as a `TaskGroup` does:
-        the body is cancelled, and an ExceptionGroup comes out. On leaving, an attempt under way is
-        cancelled: it aborts and everyone is released. Raises ValueError while it runs already.
+        A bug, or too many consecutive failures, cancels the body and raises an ExceptionGroup, as a
+        `TaskGroup` does. Leaving the block aborts a save in progress and releases all participants.
+        Raises ValueError if the engine is already running.
         """
         if self._timer_runs:
             raise ValueError("this engine is running already: enter running() once")
         await self.open()
+        self._warn_if_no_snapshot_will_come()
         self._timer_runs = True
         try:
             async with asyncio.TaskGroup() as group:
@@ -75,8 +79,22 @@ class Engine(SnapshotEngine):
         self._watch.listeners.append(listener)
 
     def status(self) -> dict[str, object]:
-        """What is going on, since when, waiting for whom, until when, and what happens then."""
+        """The current step, when it began, whom it waits for, its deadline and what follows it."""
         return self._watch.status()
+
+    def _warn_if_no_snapshot_will_come(self) -> None:
+        """These are not errors, because the trainer may still call `restore` or `save` itself."""
+        if snapshot := getattr(self.store, "unrestored", None):
+            log.warning(
+                "%s has not been restored, so the first save will raise ValueError: call "
+                "engine.restore() before engine.running(), or give a new job an empty root",
+                snapshot,
+            )
+        if self.config.snapshot_attempt_interval_s is None:
+            log.warning(
+                "periodic snapshots are off, so only save() and exclusive() take one: set "
+                'Config(snapshot_attempt_interval_s="10m"), or the interval from `quiesce plan`'
+            )
 
     async def _attempts(self) -> None:
         interval_s = self.config.snapshot_attempt_interval_s
@@ -89,7 +107,7 @@ class Engine(SnapshotEngine):
 
 
 def _check(config: object, store: object, barrier: object, sources: Mapping[str, object]) -> None:
-    """Wrong parts are refused at once, with what to do (they would fail in the first save)."""
+    """Reject wrong arguments now, rather than in the first save."""
     if not isinstance(config, EngineConfig):
         raise ValueError(f"config is a {type(config).__name__}: use Config.from_mapping(...)")
     if isinstance(store, str | os.PathLike):

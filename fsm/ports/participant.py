@@ -13,6 +13,7 @@ import inspect
 import re
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from graphlib import CycleError, TopologicalSorter
+from pathlib import Path
 from typing import Any, Literal, Protocol, TypeVar
 
 from attrs import frozen
@@ -137,11 +138,13 @@ class Restore(Context):
 
     allow_foreign: servers that live for another root's job may be fenced (H1). going_back: the
     snapshot was chosen on purpose; what lives is of a line that is left, and is put aside (R9).
+    root: the folder that holds the snapshots; None for a store that has none.
     """
 
     _snapshot: SavedSnapshot | None
     allow_foreign: bool = False
     going_back: bool = False
+    root: Path | None = None
 
     @property
     def snapshot(self) -> SavedSnapshot | None:

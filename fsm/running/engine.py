@@ -12,6 +12,7 @@ from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.observer import Observer, Outcome
 from quiesce.fsm.ports.outcome import Anchor, Restored, SaveOutcome, Skip, Skipped, SkipReason
 from quiesce.fsm.ports.participant import Participant, ranks
+from quiesce.fsm.ports.spelling import check_choice
 from quiesce.fsm.ports.store import Fence, Store
 from quiesce.fsm.ports.token import RestoreToken
 from quiesce.fsm.running import heap, restore_steps, verdict
@@ -114,8 +115,7 @@ class SnapshotEngine:
         leases, until `let_go` or the end of the process (S11). A save that raises keeps nobody
         paused.
         """
-        if then not in ("resume", "stay_paused"):
-            raise ValueError(f"then must be 'resume' or 'stay_paused', not {then!r}")
+        check_choice("then", then, Then)
         if self._lock.locked():
             return Skipped(SkipReason.ATTEMPT_IN_PROGRESS)
         async with self._lock.take("save"):

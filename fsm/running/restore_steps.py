@@ -12,6 +12,7 @@ from attrs import frozen
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import Anchor, SnapshotRejected
 from quiesce.fsm.ports.participant import Participant, Restore
+from quiesce.fsm.ports.spelling import check_choice
 from quiesce.fsm.ports.store import NEWEST, SavedSnapshot, Wanted
 from quiesce.fsm.ports.token import RestoreToken
 from quiesce.fsm.running.operation import Operation
@@ -37,6 +38,11 @@ class Choices:
     if_none: IfNone = "raise"
     if_bad: IfBad = "raise"
     if_foreign: IfForeign = "refuse"
+
+    def __attrs_post_init__(self) -> None:
+        check_choice("if_none", self.if_none, IfNone)
+        check_choice("if_bad", self.if_bad, IfBad)
+        check_choice("if_foreign", self.if_foreign, IfForeign)
 
 
 def wanted(snapshot: SnapshotWanted, anchor: AnchorWanted | None) -> Wanted:
@@ -91,7 +97,8 @@ class Restoring(Performing, tables=RESTORES):
     def view(self, participant: Participant) -> Restore:
         foreign = self.choices.if_foreign == "take_over"
         going_back = self.choices.wanted.chosen
-        return Restore(participant.name, self.operation, self.snapshot, foreign, going_back)
+        root = getattr(self.setting.store, "root", None)
+        return Restore(participant.name, self.operation, self.snapshot, foreign, going_back, root)
 
     async def discover(self) -> None:
         topology, choices = await self.operation.topology(), self.choices

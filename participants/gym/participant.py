@@ -50,6 +50,7 @@ class Gym(Participant):
         self._discover_timeout_s = discover_timeout_s
         self._phases: frozenset[str] = frozenset()
         self._saving: Fence | None = None  # from prepare to release
+        self._refused: Fence | None = None  # a restore that ended before any server was fenced
 
     async def describe(self) -> Mapping[str, Any]:
         """The services and what each can do, without what changes while they live. How many
@@ -98,6 +99,8 @@ class Gym(Participant):
     async def fence(self, restore: Restore) -> None:
         """Hold everything. A start from nothing stages nothing, so that `resume` closes the runs
         of older incarnations as it does after a restore (R4)."""
+        if restore.root is not None:
+            await self._check_roots(restore)
         self._phases = FENCED
         message = wire.FenceOff(
             **_control(restore), lease_s=restore.lease_s, take_over=restore.allow_foreign
@@ -106,6 +109,18 @@ class Gym(Participant):
             await self._ask(restore, lambda actor: actor.fence(message))
         if restore.snapshot is None:
             await self._stage(restore, "", ())
+
+    async def _check_roots(self, restore: Restore) -> None:
+        """W41: a start from nothing reads no file, so only the first save would notice."""
+        timeout_s = min(self._discover_timeout_s, restore.remaining_s() / 10)
+        message = wire.Control(fence=restore.fence, label=restore.label, timeout_s=timeout_s)
+        if wrong := await self._ask(restore, lambda actor: actor.wrong_roots(message)):
+            self._refused = restore.fence
+            raise Refused(
+                wire.IO_ERROR,
+                f"{wrong[min(wrong)]}. The trainer's root is {restore.root}: start "
+                f"{merge.some(wrong)} with that folder, mounted and given as an absolute path",
+            )
 
     async def _keep(self, restore: Restore) -> None:
         """Renew while the fence waits: the engine begins when it has answered, and a model call may
@@ -159,6 +174,8 @@ class Gym(Participant):
             await self._ask(restore, lambda actor: actor.discard_continuations(message))
 
     async def rollback(self, restore: Restore) -> None:
+        if restore.fence == self._refused:
+            return  # its fence would lock out the trainer that these servers belong to
         message = wire.Release(**_control(restore))
         await self._let_go(restore, lambda actor: actor.rollback(message))
 

@@ -11,7 +11,7 @@ from typing import Any
 import httpx
 import pytest
 
-from quiesce.fsm.ports.outcome import Aborted, RestoreFailed, Saved
+from quiesce.fsm.ports.outcome import RestoreFailed, Saved
 from quiesce.fsm.tables import hold
 from quiesce.inspection import show, verify
 from quiesce.participants.data_plane.participant import CAPTURE
@@ -176,8 +176,7 @@ def test_two_controllers_on_one_root(tmp_path: Path) -> None:
 
 
 def test_two_controllers_on_a_root_and_its_copy(tmp_path: Path) -> None:
-    """The servers obey the one that began last, and write into their own root only: neither of the
-    two publishes a snapshot that is not whole, and nobody stays held."""
+    """W41: the trainer on the copy is stopped at its start, and the other one is undisturbed."""
 
     async def main() -> None:
         job = Job(tmp_path / "root")
@@ -185,20 +184,12 @@ def test_two_controllers_on_a_root_and_its_copy(tmp_path: Path) -> None:
         assert isinstance(await first.does(first.engine.save()), Saved)
         shutil.copytree(job.root, tmp_path / "copy")
         second = job.start_trainer(tmp_path / "copy")
-        await second.restore()
-        for trainer, code in ((first, "stale_fence"), (second, "io_error"), (first, "stale_fence")):
-            outcome = await trainer.does(trainer.engine.save())
-            assert isinstance(outcome, Aborted)
-            assert outcome.cause.code == code
-            assert job.held() == []
-        first.process.kill()
+        with pytest.raises(RestoreFailed, match="is an older copy"):
+            await second.restore()
         second.process.kill()
-        # Its first incarnation is that of the copy's: refused by name, and the next one is newer.
-        third = job.start_trainer()
-        with pytest.raises(RestoreFailed, match="stale_fence"):
-            await third.restore()
-        await third.restore()
-        assert isinstance(await third.does(third.engine.save()), Saved)
+        job.trainer = first
+        assert job.held() == []
+        assert isinstance(await first.does(first.engine.save()), Saved)
         await scenarios.finish(job)
 
     run(main(), seed=1)

@@ -6,40 +6,14 @@ does the same to what is declared in tables.
 
 from __future__ import annotations
 
-from tests.mutants import (
-    buckets,
-    callers,
-    costs,
-    dialects,
-    edges,
-    going_back,
-    gym,
-    leaving,
-    nemo,
-    pumping,
-    reading,
-    running,
-    showing,
-    storing,
-    telling,
-    topology,
-)
+import importlib
+import pkgutil
 
-SAFEGUARDS = (
-    *gym.ROWS,
-    *nemo.ROWS,
-    *callers.ROWS,
-    *costs.ROWS,
-    *dialects.ROWS,
-    *edges.ROWS,
-    *storing.ROWS,
-    *buckets.ROWS,
-    *running.ROWS,
-    *going_back.ROWS,
-    *topology.ROWS,
-    *pumping.ROWS,
-    *reading.ROWS,
-    *telling.ROWS,
-    *leaving.ROWS,
-    *showing.ROWS,
+from tests import mutants
+
+SAFEGUARDS = tuple(
+    row
+    for module in pkgutil.iter_modules(mutants.__path__)
+    if not module.name.startswith(("_", "test_", "safeguard"))
+    for row in getattr(importlib.import_module(f"tests.mutants.{module.name}"), "ROWS", ())
 )

@@ -151,9 +151,11 @@ def test_every_token_that_a_header_can_carry_is_good(tmp_path, token):
 )
 def test_no_error_of_the_trainers_side_says_a_password(url, tried):
     """Also where it has characters that belong in no URL: it is read as something else then."""
-    server = GymServer("agent", "a0", url)
+    shown = []
 
     async def ask() -> None:
+        server = GymServer("agent", "a0", url)
+        shown.extend([str(server), repr(server)])
         client = GymClient([server], None, retry_pauses_s=())
         try:
             await client.capabilities(server, 9.0)
@@ -162,7 +164,7 @@ def test_no_error_of_the_trainers_side_says_a_password(url, tried):
 
     with pytest.raises(Exception, match=r"127\.0\.0\.1:9") as failed:
         asyncio.run(ask())
-    for told in (str(failed.value), repr(failed.value), str(server), repr(server)):
+    for told in (str(failed.value), repr(failed.value), *shown):
         assert SECRET not in told
         assert "127.0.0.1:9" in told
         tried()
@@ -206,7 +208,7 @@ def test_a_model_server_gets_its_password_and_no_log_does(tmp_path, caplog, trie
 @pytest.mark.parametrize("made", [lambda url: PolicyServer("p", url, Rows(), "r", None),
                                   lambda url: HttpSink(url, "token")])  # fmt: skip
 def test_what_is_no_url_is_refused_without_its_password(made, tried):
-    with pytest.raises(ValueError, match=r"^http://\*\*\*@vllm is no URL: .* as %XX") as bad:
+    with pytest.raises(ValueError, match=r"'http://\*\*\*@vllm' is not a URL: .* as %XX") as bad:
         made(f"http://me:{SECRET}/{SECRET}@vllm")
     assert SECRET not in str(bad.getrepr(chain=True, showlocals=False, style="short"))
     tried()

@@ -234,6 +234,23 @@ def test_wrong_files_are_refused_at_the_start(tmp_path, ca, environment):
                 serve(DONE, "127.0.0.1")
 
 
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+async def test_files_in_the_home_folder_as_windows_saves_them(
+    encoding, tmp_path, ca, environment, monkeypatch
+):
+    monkeypatch.setenv("HOME", str(tmp_path))
+    files = [Path(certificate(tmp_path, "127.0.0.1")), Path(ca)]
+    for file in files:
+        file.write_text(file.read_text() + "\n\n", encoding=encoding, newline="\r\n")
+    environment(*(f"~/{file.name}" for file in files))
+    if encoding == "utf-16":
+        with pytest.raises(ValueError, match="UTF-8"):
+            tls.check()
+        return
+    async with served(DONE) as address:
+        assert await ask(f"https://{address}", whole=True) == "done"
+
+
 async def test_a_renewed_certificate_is_taken_without_a_new_start(
     tmp_path, ca, environment, caplog
 ):

@@ -155,6 +155,14 @@ class NemoGymActor:
 
     # -- restore -------------------------------------------------------------------------------
 
+    async def wrong_roots(self, message: wire.Control) -> dict[str, str]:
+        """The servers that lack the trainer's root, and why (W41). `fence` reports other faults."""
+        tell, servers = self._client.tell, self._client.servers.items()
+        refusals = await past_failures(
+            {name: tell(at, wire.CHECK_ROOT, message, message.timeout_s) for name, at in servers}
+        )
+        return {name: why.detail for name, why in refusals.items() if why.code == wire.IO_ERROR}
+
     async def fence(self, message: wire.FenceOff) -> Reports:
         """Hold what still lives, and wait for it. Refused("busy"): what does not end, and nobody
         can get past (H8)."""

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import os
 from collections.abc import Coroutine, Iterable, Mapping
 from typing import Any, TypeVar
 
@@ -17,9 +18,11 @@ from attrs import field, frozen
 from quiesce.fsm.ports import strict
 from quiesce.fsm.ports.outcome import Refused, Unavailable
 from quiesce.fsm.ports.secrets import redacted_url
+from quiesce.fsm.ports.spelling import check_choice
 from quiesce.participants.gym.client import tls
-from quiesce.participants.gym.client.connections import Caller, Connections, parsed
+from quiesce.participants.gym.client.connections import Caller, Connections
 from quiesce.participants.gym.client.timings import Timings
+from quiesce.participants.gym.client.urls import base_url
 from quiesce.participants.gym.protocol import placement, wire
 from quiesce.participants.gym.protocol.credentials import bearer
 from quiesce.participants.gym.protocol.offload import offload_if_long
@@ -34,13 +37,18 @@ REPLY_SLACK_S = 5.0  # of a drain: how long its answer may be on its way
 
 @frozen
 class GymServer:
-    """Where one Gym server is. `name` is unique among all servers; `url` ends without a slash.
-    socket: path of the Unix socket that it listens on; `url` is a name for it then."""
+    """The address of one Gym server. `name` is unique among all servers. socket: the path of a Unix
+    socket to connect to; `url` then only names it. Raises ValueError for a wrong kind or URL."""
 
     kind: wire.Kind
     name: str
     url: str = field(repr=lambda url: repr(redacted_url(url)))
     socket: str | None = None
+
+    def __attrs_post_init__(self) -> None:
+        check_choice(f"the kind of server {self.name!r}", self.kind, wire.Kind)
+        base_url(self.url, f"{self.kind} server {self.name!r}")
+        object.__setattr__(self, "url", str(self.url).rstrip("/"))
 
     def __str__(self) -> str:
         return f"{self.kind} server {self.name!r} ({redacted_url(self.url)})"
@@ -51,7 +59,7 @@ class GymClient:
 
     token: bearer token of the control routes; None where they need none. run_token: of POST /run.
     transport: in place of the network, for tests; one that does not mind being closed.
-    Raises ValueError for two servers of one name, or an unknown kind.
+    Raises ValueError for two servers of one name.
     """
 
     def __init__(
@@ -67,7 +75,7 @@ class GymClient:
         self.timings = Timings()
         self._pauses_s = (*retry_pauses_s, None)
         sockets = {
-            server.url: server.socket
+            server.url: os.path.expanduser(server.socket)
             for server in self.servers.values()
             if server.socket is not None
         }
@@ -176,12 +184,7 @@ def _checked(servers: Iterable[GymServer]) -> tuple[GymServer, ...]:
     listed = tuple(servers)
     names = [server.name for server in listed]
     for server in listed:
-        if server.kind not in wire.KINDS:
-            raise ValueError(f"{server}: its kind must be one of {', '.join(wire.KINDS)}")
         placement.check_server(server.name)
-        if server.url.endswith("/"):
-            raise ValueError(f"{server}: write its url without a slash at the end")
-        parsed(server.url)
         if names.count(server.name) > 1:
             raise ValueError(f"two Gym servers are called {server.name!r}; give one another name")
     for service, replicas in placement.services(names).items():

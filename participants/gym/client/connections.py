@@ -15,7 +15,7 @@ from typing import Any
 import httpx
 from attrs import define
 
-from quiesce.fsm.ports.secrets import redacted, redacted_url
+from quiesce.fsm.ports.secrets import redacted
 from quiesce.participants.gym.client import tls
 from quiesce.participants.gym.client.http1 import CONNECT_TIMEOUT_S, Http1Connection
 from quiesce.participants.gym.protocol.reply import UNCOMPRESSED
@@ -179,12 +179,5 @@ def _origin(url: httpx.URL) -> _Origin:
     return url.scheme, url.host, url.port
 
 
-@functools.cache
-def parsed(url: str) -> httpx.URL:
-    """There are a few for each server, and parsing one takes a tenth of a request. Raises
-    ValueError: httpx would quote what it takes for a port, and it may be half a password."""
-    try:
-        return httpx.URL(url)
-    except httpx.InvalidURL:
-        why = "is no URL: in a name or password, write what is special as %XX"
-        raise ValueError(f"{redacted_url(url)} {why}") from None
+# Each server has only a few URLs, and parsing one takes a tenth of a request.
+parsed = functools.cache(httpx.URL)

@@ -114,7 +114,8 @@ def _state(path: str | None) -> tuple[int, ...]:
 
 
 def _named() -> tuple[str | None, str | None]:
-    return os.environ.get(CERT) or None, os.environ.get(CA) or None
+    cert, ca = (os.path.expanduser(os.environ.get(name, "")) for name in (CERT, CA))
+    return cert or None, ca or None
 
 
 def _context(serves: bool, cert: str | None, ca: str | None) -> ssl.SSLContext:
@@ -133,6 +134,6 @@ def _context(serves: bool, cert: str | None, ca: str | None) -> ssl.SSLContext:
             if path is not None:
                 load(path)
         except OSError as error:
-            why = f"{error.strerror}: name a PEM file with {what}"
+            why = f"{error.strerror}: name a PEM file with {what} (UTF-8, with LF or CRLF)"
             raise ValueError(f"{name}={path}: {why}") from None
     return context

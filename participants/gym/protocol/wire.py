@@ -20,6 +20,7 @@ PREFIX = "/ng-control/v1"
 CAPABILITIES = f"{PREFIX}/capabilities"
 CHECKPOINT = f"{PREFIX}/checkpoint"  # + /status, /prepare, /drain, ... one route per operation
 ACKNOWLEDGE, RETIRE = f"{PREFIX}/acknowledge", f"{PREFIX}/retire"  # the first of agents only
+CHECK_ROOT = f"{PREFIX}/check_root"  # optional (W41)
 
 # Headers. The first marks a caller as our client: such a caller understands a refusal (H7).
 ROLLOUT = "x-quiesce-rollout"  # p7_g2
@@ -34,6 +35,7 @@ ROW = "x-quiesce-row"  # key of the token-capture row, in a policy server's repl
 
 KINDS = ("policy", "agent", "resource")
 Kind = Literal["policy", "agent", "resource"]
+Isolation = Literal["per_session", "shared"]
 # The one place where the order inside Gym is written down (S5): callers first.
 STOP_ORDER: tuple[Kind, ...] = ("policy", "agent", "resource")
 OPEN_ORDER: tuple[Kind, ...] = ("resource", "policy", "agent")
@@ -128,7 +130,7 @@ class Capabilities:
     kind: Kind
     name: str
     mode: Literal["export", "stateless", "restart_only"]
-    isolation: Literal["per_session", "shared"]
+    isolation: Isolation
     num_workers: int
     phase: str
     instance: str  # a new one with every process start

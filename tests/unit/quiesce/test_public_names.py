@@ -1,4 +1,4 @@
-"""What semantic versioning covers (docs/embed.md): a name that goes is a major version."""
+"""What semantic versioning covers (docs/compatibility.md): a name that goes is a major version."""
 
 from __future__ import annotations
 

@@ -7,6 +7,7 @@ from collections.abc import Mapping
 import httpx
 
 from quiesce.participants.gym.client.connections import Connections
+from quiesce.participants.gym.client.urls import base_url
 from quiesce.participants.gym.protocol import placement
 from quiesce.participants.gym.servers.http.asgi import App
 from quiesce.participants.gym.servers.http.paths import below
@@ -31,7 +32,7 @@ class Neighbours:
     ) -> None:
         if not isinstance(inner, Mapping):
             inner = dict.fromkeys(servers, inner or Connections())
-        self.urls = {name: httpx.URL(url) for name, url in servers.items()}
+        self.urls = {name: base_url(url, f"servers[{name!r}]") for name, url in servers.items()}
         self.transports, self.policy = dict(inner), policy
         self.services = placement.services(self.urls)
         if policy not in self.services:

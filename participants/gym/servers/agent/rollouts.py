@@ -23,6 +23,8 @@ from quiesce.participants.gym.servers.agent.saved import AgentPart, checked
 from quiesce.participants.gym.servers.hold.gate import Gate
 from quiesce.participants.gym.servers.hold.part import Export, Part, Read
 
+Mode = Literal["export", "restart_only"]
+
 
 class Rollouts(Part[SavedRun | KeptResult]):
     """The `Part` of an agent server. mode: `restart_only` saves no runs, only results."""
@@ -30,7 +32,7 @@ class Rollouts(Part[SavedRun | KeptResult]):
     kind: wire.Kind = "agent"
     gate: Gate
 
-    def __init__(self, mode: Literal["export", "restart_only"]) -> None:
+    def __init__(self, mode: Mode) -> None:
         self.mode = mode
         self._known = TrackedDict[Known]()
         # Those that may move since they were found parked: a pause need not ask thousands that are.

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from pathlib import Path
-from typing import Any, Literal
+from typing import Any
 
 import httpx
 from attrs import evolve
@@ -14,10 +14,11 @@ from starlette.responses import Response
 
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import Refused
+from quiesce.fsm.ports.spelling import check_choice
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.servers.agent import control_messages
 from quiesce.participants.gym.servers.agent.neighbours import Neighbours
-from quiesce.participants.gym.servers.agent.rollouts import Rollouts
+from quiesce.participants.gym.servers.agent.rollouts import Mode, Rollouts
 from quiesce.participants.gym.servers.agent.runs import (
     GATE,
     RESULT,
@@ -85,12 +86,14 @@ class AgentServer(Rollouts):
         *,
         run_token: str | None = None,
         policy: str = "policy",
-        mode: Literal["export", "restart_only"] = "export",
-        isolation: Literal["per_session", "shared"] = "per_session",
+        mode: Mode = "export",
+        isolation: wire.Isolation = "per_session",
         sources: bool = True,
         inner: httpx.AsyncBaseTransport | Mapping[str, httpx.AsyncBaseTransport] | None = None,
         app: App | None = None,
     ) -> None:
+        check_choice("mode", mode, Mode)
+        check_choice("isolation", isolation, wire.Isolation)
         super().__init__(mode)
         self.name, self.isolation = name, isolation
         self._loop, self._sources = loop, sources

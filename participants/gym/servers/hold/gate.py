@@ -20,7 +20,7 @@ from quiesce.fsm.ports.outcome import Refused
 from quiesce.fsm.ports.store import Fence
 from quiesce.fsm.tables import hold
 from quiesce.participants.gym.protocol import placement, wire
-from quiesce.participants.gym.servers.hold.part import Part, on_disk, read_part
+from quiesce.participants.gym.servers.hold.part import Part, check_root, on_disk, read_part
 from quiesce.participants.gym.servers.hold.state import Hold, now_s
 from quiesce.participants.gym.servers.hold.writing import Writer
 from quiesce.storage.format import names
@@ -49,7 +49,7 @@ class Gate(Hold):
     def __init__(self, part: Part[Any], root: Path) -> None:
         super().__init__(part)
         self._instance = uuid4().hex  # a server that was started again is another one
-        self._root = root
+        self._root = root = root.expanduser().absolute()  # a tool may change the working directory
         self._answers: dict[str, _Answer] = {}  # by event of HOLD
         self._give_up_at = math.inf
         place = placement.place_of(part.kind, placement.check_server(part.name))
@@ -59,7 +59,7 @@ class Gate(Hold):
     def capabilities(
         self,
         mode: Literal["export", "stateless", "restart_only"],
-        isolation: Literal["per_session", "shared"],
+        isolation: wire.Isolation,
         **more: Any,
     ) -> wire.Capabilities:
         """What the server says of itself. One worker: its state is in this process."""
@@ -89,6 +89,10 @@ class Gate(Hold):
         if self.closed:
             raise self._wrong_phase("precopy")
         return self._report(await self._writer.ahead(message))
+
+    async def check_root(self, message: wire.Control) -> wire.Report:
+        await on_disk(check_root, self._root, message.fence)
+        return self._report()
 
     def status(self) -> wire.Report:
         """Where it stands. Changes nothing, whoever asks."""

@@ -14,10 +14,12 @@ from attrs import asdict, field, frozen
 
 from quiesce.fsm.ports.daemons import to_daemon
 from quiesce.fsm.ports.outcome import Refused, SnapshotRejected
+from quiesce.fsm.ports.store import Fence
 from quiesce.fsm.running import heap
 from quiesce.participants.gym.protocol import placement, wire
 from quiesce.participants.gym.protocol.tracked import TrackedDict, TrackedDicts
 from quiesce.participants.gym.servers.hold.last_seen import Still
+from quiesce.storage.folder.root import incarnation_name, read_identity
 from quiesce.storage.parts.part import SavedFolder
 
 T = TypeVar("T")
@@ -140,6 +142,24 @@ def _below(root: Path, path: str) -> str:
     """As writers name a file it is below the root already."""
     relative = os.path.relpath(path, root) if os.path.isabs(path) else path
     return "(the snapshot root)" if relative == "." else relative
+
+
+def check_root(root: Path, fence: Fence) -> None:
+    """W41: raises Refused(io_error) unless a save of this trainer could write here."""
+    try:
+        if read_identity(root) != fence.root:
+            problem = "belongs to another job"
+        elif not (root / "lineage" / incarnation_name(fence.incarnation)).exists():
+            problem = "is an older copy of the trainer's"
+        elif os.statvfs(root).f_flag & os.ST_RDONLY:
+            problem = "is mounted read-only"
+        else:
+            return
+    except (FileNotFoundError, NotADirectoryError):
+        problem = "is not the trainer's" if root.exists() else "does not exist"
+    except PermissionError:
+        problem = 'is closed to this user; see FolderStore(access="group_write")'
+    raise Refused(wire.IO_ERROR, f"its snapshot root {problem}")
 
 
 def read_part(root: Path, stage: wire.Stage, kind: str, name: str, check: Callable[[Read], T]) -> T:

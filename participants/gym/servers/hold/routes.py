@@ -71,7 +71,8 @@ class ControlPlane:
         self._app, self._describe, self.loopback_only = app, describe, loopback_only
         self._admission, self.has_token, self.private = Admission(token), token is not None, False
         self._guarded = SameOrigin(self._serve)
-        self.routes = {**_checkpoint_routes(gate), **extra}
+        check_root = Route(wire.Control, gate.check_root)
+        self.routes = {**_checkpoint_routes(gate), wire.CHECK_ROOT: check_root, **extra}
 
     async def __call__(self, scope: Any, receive: Any, send: Any) -> None:
         await self._guarded(scope, receive, send)

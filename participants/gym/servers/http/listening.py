@@ -75,8 +75,8 @@ def listening(host: str, port: int) -> socket.socket:
     """Accepted connections inherit TCP_NODELAY. asyncio sets it only on sockets that name their
     protocol, which these do not, and an answer would wait 40 ms for the client's ACK."""
     if host.startswith(UNIX):
-        return _listening_at(Path(host.removeprefix(UNIX)))
-    listener = socket.create_server((host, port), backlog=BACKLOG)
+        return _listening_at(Path(host.removeprefix(UNIX)).expanduser())
+    listener = socket.create_server((host, int(port)), backlog=BACKLOG)
     listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     return listener
 

@@ -8,6 +8,7 @@ from pathlib import Path
 from attrs import field, frozen
 
 from quiesce.fsm.ports.secrets import RUN_TOKEN, TOKEN, environment, redacted_url
+from quiesce.participants.gym.client.urls import base_url
 from quiesce.participants.gym.protocol.credentials import bearer
 
 ROOT, CAPTURE = "QUIESCE_ROOT", "QUIESCE_CAPTURE"
@@ -36,4 +37,6 @@ class Settings:
         run_token, capture = (given.get(name) or None for name in (RUN_TOKEN, CAPTURE))
         for name in (TOKEN, RUN_TOKEN):
             bearer(given.get(name) or None, name)
+        if capture is not None:
+            base_url(capture, CAPTURE)
         return cls(Path(given[ROOT]), given[TOKEN], run_token, capture)

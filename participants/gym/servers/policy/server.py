@@ -15,6 +15,7 @@ from starlette.responses import Response
 
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import Refused
+from quiesce.fsm.ports.spelling import check_choice
 from quiesce.participants.data_plane.participant import CaptureSink
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.protocol.deltas import DeltaReceiver
@@ -43,6 +44,8 @@ from quiesce.participants.gym.servers.policy.upstream import Upstream
 
 log = logger("quiesce.gym.policy")
 
+Tokens = Literal["wanted", "required", "given"]
+
 
 class PolicyServer(Part[Ledger]):
     """Passes requests on to `upstream`, any OpenAI-compatible server; `app` is the ASGI app.
@@ -66,9 +69,10 @@ class PolicyServer(Part[Ledger]):
         token: str | None,
         *,
         policy_version: int = 0,
-        tokens: Literal["wanted", "required", "given"] = "wanted",
+        tokens: Tokens = "wanted",
         inner: httpx.AsyncBaseTransport | None = None,
     ) -> None:
+        check_choice("tokens", tokens, Tokens)
         self.name, self.policy_version = name, policy_version
         self._capture = Capture(name, sink, required=tokens == "required")
         self._upstream = Upstream(upstream, asks=tokens != "given", inner=inner)

@@ -18,7 +18,8 @@ from starlette.routing import Route
 
 from quiesce.fsm.ports.outcome import Refused
 from quiesce.participants.data_plane.participant import CaptureSink, Row
-from quiesce.participants.gym.client.connections import Connections, parsed
+from quiesce.participants.gym.client.connections import Connections
+from quiesce.participants.gym.client.urls import base_url
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.protocol.credentials import bearer
 from quiesce.participants.gym.servers.http import limits
@@ -53,7 +54,7 @@ class HttpSink:
     ) -> None:
         authorization = bearer(token)
         self._http = httpx.AsyncClient(
-            base_url=parsed(url),
+            base_url=base_url(url, "HttpSink"),
             headers={} if authorization is None else {b"authorization": authorization},
             timeout=timeout_s,
             transport=inner or Connections(),

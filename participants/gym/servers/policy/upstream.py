@@ -21,8 +21,8 @@ from quiesce.participants.gym.client.connections import (
     NEW_CONNECTION,
     Connections,
     no_cookies,
-    parsed,
 )
+from quiesce.participants.gym.client.urls import base_url
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.protocol.loose_json import json_of, mapping
 from quiesce.participants.gym.protocol.offload import offload_if_long
@@ -59,7 +59,7 @@ class Upstream:
 
     def __init__(self, url: str, *, asks: bool, inner: httpx.AsyncBaseTransport | None) -> None:
         self.client = httpx.AsyncClient(
-            base_url=parsed(url),
+            base_url=base_url(url, "upstream"),
             headers=UNCOMPRESSED,
             transport=inner or Connections(retries=2),
             timeout=None,
@@ -163,6 +163,8 @@ class Upstream:
         if unquote(written) != path:  # only there `%2F`, as in a model's name, is not `/`
             written = path.replace("%", "%25")
         route = quote(written, safe="%/:@!$&'()*+,;=~").encode() + (b"?" + query if query else b"")
+        if self.client.base_url.path.endswith("/v1/") and route.startswith(b"/v1/"):
+            route = route.removeprefix(b"/v1")  # OpenAI base URLs are usually written with it
         return below(self.client.base_url, route)
 
     def _head_of(self, response: httpx.Response) -> Reply:

@@ -10,7 +10,7 @@ import asyncio
 import itertools
 from collections.abc import Iterable, Iterator
 from pathlib import Path
-from typing import Any, Literal
+from typing import Any
 
 from attrs import evolve
 from starlette.requests import Request
@@ -18,6 +18,7 @@ from starlette.responses import Response
 
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import Refused
+from quiesce.fsm.ports.spelling import check_choice
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.protocol.reply import Reply, body_digest
 from quiesce.participants.gym.protocol.tracked import TrackedDict
@@ -61,16 +62,19 @@ class ResourceServer(Part[Session]):
         root: Path | str,
         token: str | None,
         mode: Mode | None = None,
-        isolation: Literal["per_session", "shared"] = "per_session",
+        isolation: wire.Isolation = "per_session",
         format_version: int = 1,
         reads: Iterable[str] = (),
     ) -> None:
         self.mode: Mode = mode or ("restart_only" if codec is None else "export")
+        check_choice("mode", self.mode, Mode)
+        check_choice("isolation", isolation, wire.Isolation)
         if (self.mode == "export") != (codec is not None):
             raise ValueError(f"{name}: mode 'export' goes with a codec, and only with one")
         if (self.mode, isolation) == ("replay", "shared"):
             raise ValueError(f"{name}: shared state is not made again session by session")
-        self.name, self.isolation, self._reads = name, isolation, frozenset(reads)
+        self.name, self.isolation = name, isolation
+        self._reads = frozenset([reads] if isinstance(reads, str) else reads)
         self.inner, self._codec, self._format_version = app, codec, format_version
         self._sessions = TrackedDict[Session]()
         shared = isolation == "shared"

@@ -133,17 +133,9 @@ async def test_a_run_is_sent_once_and_not_again() -> None:
     assert len(gym.log) == 2
 
 
-@pytest.mark.parametrize(
-    ("servers", "words"),
-    [
-        ([SERVER, GymServer("policy", "a0", "http://p0")], "two Gym servers are called 'a0'"),
-        ([GymServer("judge", "j", "http://j")], "its kind must be one of"),  # type: ignore[arg-type]
-        ([GymServer("agent", "a0", "http://a0/")], "without a slash"),
-    ],
-)
-def test_a_bad_list_of_servers_is_a_wrong_call(servers: list[GymServer], words: str) -> None:
-    with pytest.raises(ValueError, match=words):
-        GymClient(servers, TOKEN)
+def test_a_bad_list_of_servers_is_a_wrong_call() -> None:
+    with pytest.raises(ValueError, match="two Gym servers are called 'a0'"):
+        GymClient([SERVER, GymServer("policy", "a0", "http://p0")], TOKEN)
 
 
 async def test_together_raises_the_first_failure_and_ends_the_others() -> None:
