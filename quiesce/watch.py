@@ -6,12 +6,12 @@ from __future__ import annotations
 import asyncio
 import json
 import os
-import socket
 import threading
 import time
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import asynccontextmanager
+from datetime import timedelta
 from functools import partial
 from io import FileIO
 from pathlib import Path
@@ -19,6 +19,7 @@ from typing import Any
 
 from attrs import asdict
 
+from quiesce._liveness import liveness, this_process
 from quiesce.fsm.ports import observer
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import Aborted, Restored, Saved, Skipped
@@ -37,7 +38,7 @@ log = logger("quiesce")
 HANGS_S = 1.0
 LOOK_EVERY_S = 1.0
 SAY_EVERY_S = 10.0
-BLOCKED_S = 5.0  # so late a look says that the event loop did nothing at all
+BLOCKED_S = 5.0  # a timer this late means that the event loop was blocked
 STATUS = "status.json"
 # Steps that nobody but the trainer ends.
 WAITS_FOR_YOU = {
@@ -47,14 +48,14 @@ WAITS_FOR_YOU = {
 
 BLOCKED = (
     "something blocked the event loop for {:.0f} s: no lease was renewed and no deadline kept. "
-    "What blocks belongs into a thread (attempt.in_thread, asyncio.to_thread); "
+    "Move blocking code to a thread (attempt.in_thread, asyncio.to_thread); "
     "PYTHONASYNCIODEBUG=1 names it"
 )
 
 
 class Watch(observer.Observer):
-    """Watches one engine. Files are written where the store has a folder (`root`), for those who
-    may use that (`access`, F7)."""
+    """Watches one engine. If the store has a folder (`root`), writes the status and the history
+    there, with the store's permissions (`access`, F7)."""
 
     def __init__(self, engine: SnapshotEngine) -> None:
         self._engine = engine
@@ -64,6 +65,8 @@ class Watch(observer.Observer):
         self._last: dict[str, Any] | None = None
         self._looking: asyncio.Task[None] | None = None
         self._inside = False
+        self._has_root = False
+        self._raised: str | None = None
         self._blocked_s = 0.0
         self._disk = _Disk()
         self.listeners: list[Callable[[Outcome], None]] = []  # told of each outcome
@@ -71,11 +74,17 @@ class Watch(observer.Observer):
     def status(self) -> dict[str, object]:
         activity = self._engine.activity()
         now = None if activity is None else asdict(activity)
-        who = {"pid": os.getpid(), "host": socket.gethostname()}
-        return {**who, "now": now, "last": self._last, "written_at": time.time()}
+        doing = {"now": now, "last": self._last, "raised": self._raised}
+        return {**this_process(), **doing, "written_at": time.time()}
+
+    def closing(self) -> None:
+        """Record a clean end, which a reader on another host could not otherwise see."""
+        self._write(now=None, closed=True)
+        self._has_root = False
 
     def ended(self, outcome: Outcome) -> None:
-        """Enter an outcome into the history, and leave the final status behind."""
+        """Append an outcome to the history, and write the status."""
+        self._has_root = True
         self._last = described(outcome)
         if self._blocked_s:
             self._last["event_loop_blocked_s"] = round(self._blocked_s, 1)
@@ -102,17 +111,22 @@ class Watch(observer.Observer):
             log.warning("cannot write %s: %s; the outcome was %s", HISTORY, error, json.dumps(said))
 
     def _trace_of(self, outcome: Outcome) -> dict[str, Any]:
-        """Of an attempt that told somebody something."""
+        """A skipped save has no trace."""
         return {} if isinstance(outcome, Skipped) else {"trace": recorded(self._engine.last_trace)}
 
     @asynccontextmanager
     async def watching(self) -> AsyncIterator[None]:
-        """Look on, inside and for as long as something is kept up in the background."""
-        self._inside = True
+        """Keep the status current during an attempt, and while its holds outlast it."""
+        self._inside, self._raised, trace = True, None, self._engine.last_trace
         if self._looking is None:
             self._looking = asyncio.ensure_future(self._look())
         try:
             yield
+        except (Exception, asyncio.CancelledError) as error:
+            self._raised = type(error).__name__  # its message may quote a secret
+            self._has_root |= self._engine.last_trace is not trace
+            self._write()  # `ended` is not called
+            raise
         finally:
             self._inside = False
             if self._engine.activity() is None:
@@ -139,11 +153,16 @@ class Watch(observer.Observer):
         self._write()
         self._looking = None
 
-    def _write(self) -> None:
-        """Best effort and never fsynced: a status that cannot be written must not stop a save."""
-        if self._root is not None and not self._engine.handed_over:
-            # After a hand-over the root is the other process's, and so is its status.
-            self._disk.does(partial(self._replace, self._root, json.dumps(self.status())))
+    def _write(self, **changes: object) -> None:
+        """Best effort and never fsynced: a status that cannot be written must not stop a save.
+
+        The status belongs to the root's one writer (F6.1). An engine that has not begun an attempt
+        may yet be refused the root, and one that handed it over no longer has it.
+        """
+        begun = self._has_root or self._engine.activity() is not None
+        self._has_root = begun and not self._engine.handed_over
+        if self._root is not None and self._has_root:
+            self._disk.does(partial(self._replace, self._root, json.dumps(self.status() | changes)))
 
     def _replace(self, root: Path, status: str) -> None:
         if not root.is_dir():
@@ -224,28 +243,41 @@ def _write_whole(file: FileIO, data: bytes) -> None:
         raise OSError(f"only {written} of {len(data)} bytes were written; is the disk full?")
 
 
+def is_stale(status: Mapping[str, Any]) -> bool:
+    """Whether the updates have stopped during an attempt. An idle engine writes none."""
+    return status["now"] is not None and time.time() - status["written_at"] > SAY_EVERY_S
+
+
 def writer(status: Mapping[str, Any]) -> str:
-    """Who wrote a status, when, and whether that process still lives and works."""
+    """Who wrote a status, when, and what has become of that process."""
     ago_s = max(0.0, time.time() - status["written_at"])
-    state = ""
-    if status["host"] == socket.gethostname() and not _lives(status["pid"]):
-        state = ", which is gone: holds end with their leases"
-    elif status["now"] is not None and ago_s > SAY_EVERY_S:
-        state = (
-            ", which writes every second: something blocks its event loop "
-            f"(`py-spy dump --pid {status['pid']}`), or it does not reach this disk"
-        )
-    return f"written {ago_s:.0f} s ago by process {status['pid']} on {status['host']}{state}"
+    ago = f"{ago_s:.0f} s" if ago_s < 600 else str(timedelta(seconds=round(ago_s)))
+    return f"written {ago} ago by process {status['pid']} on {status['host']}, {_fate(status)}"
 
 
-def _lives(pid: int) -> bool:
-    try:
-        os.kill(pid, 0)
-    except ProcessLookupError:
-        return False
-    except PermissionError:
-        return True
-    return True
+def _fate(status: Mapping[str, Any]) -> str:
+    match liveness(status):
+        case "closed":
+            return "which has closed the root"
+        case "exited":
+            holds = "" if status["now"] is None else ": its holds end with their leases"
+            return f"which has exited{holds}"
+        case "stopped":
+            return f"which is suspended (`kill -CONT {status['pid']}` resumes it)"
+        case "running" if is_stale(status):
+            return (
+                "which is running but no longer reports: something blocks its event loop "
+                f"(`py-spy dump --pid {status['pid']}`), or it cannot write to this disk"
+            )
+        case "running":
+            return "which is running"
+        case _ if is_stale(status):
+            return (
+                "which no longer reports: it has died or hangs, or the clocks differ; "
+                "check the job on its host or in its container"
+            )
+        case _:
+            return "which cannot be checked from here"
 
 
 def sentence(activity: Activity) -> str:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import contextlib
 import json
+import math
 import os
 import re
 import sys
@@ -14,6 +15,7 @@ from typing import Any
 
 from attrs import frozen
 
+from quiesce.fsm.ports import spelling
 from quiesce.fsm.ports.plain import plain
 from quiesce.fsm.ports.secrets import KEY
 from quiesce.storage.folder.key import KEY_FILE, key_of, read_key
@@ -21,7 +23,7 @@ from quiesce.storage.folder.key import KEY_FILE, key_of, read_key
 OK, REFUSED, USAGE, INTERRUPTED = 0, 1, 2, 130
 
 MAX_LETTERS, MAX_LINES = 10_000, 100_000  # of a line for people, and of them
-_UNITS_S = {"s": 1, "m": 60, "h": 3600, "d": 86400, "w": 7 * 86400}
+MIN_DURATION_S, MAX_DURATION_S = 1e-6, 100 * 365 * 86_400
 
 
 @frozen
@@ -111,34 +113,37 @@ def answer(given: argparse.Namespace, facts: Any, lines: Iterable[str]) -> None:
         tell(lines)
 
 
-def at_least(least: int) -> Callable[[str], int]:
-    """An argument's type: a whole number, no less than this."""
+def at_least(least: int, most: float = math.inf) -> Callable[[str], int]:
+    """An argument type: a whole number in this range."""
 
     def number(text: str) -> int:
-        if not re.fullmatch("-?[0-9]+", text) or int(text) < least:
+        if not re.fullmatch("-?[0-9]+", text.strip()) or int(text) < least:
             raise argparse.ArgumentTypeError(f"{text!r} is not a whole number of at least {least}")
+        if int(text) > most:
+            raise argparse.ArgumentTypeError(f"{text!r} is over the limit of {most:,}")
         return int(text)
 
     return number
 
 
 def age_s(text: str) -> float:
-    """An argument's type: an age such as 7d, in seconds."""
-    match = re.fullmatch("([0-9]+)([smhdw])", text)
-    if match is None:
-        raise argparse.ArgumentTypeError(f"{text!r} is not an age such as 90s, 30m, 12h, 7d or 2w")
-    return float(int(match[1]) * _UNITS_S[match[2]])
+    """An argument type: an age such as 7d. It decides what is deleted, so it needs a unit."""
+    if (found_s := spelling.duration_s(text)) is not None:
+        return found_s
+    if spelling.duration_s(f"{text}d") is not None and spelling.number(text) is not None:
+        raise argparse.ArgumentTypeError(f"{text!r} needs a unit, such as {text}h or {text}d")
+    raise argparse.ArgumentTypeError(f"{text!r} is not an age such as 90s, 30min, 12h, 7d or 2w")
 
 
 def duration_s(text: str) -> float:
-    """An argument's type: seconds, or an age such as 8h. More than nothing."""
-    try:
-        found = float(text) if re.fullmatch(r"[0-9.]+", text) else age_s(text)
-    except ValueError:
-        found = 0.0
-    if not found > 0:
-        raise argparse.ArgumentTypeError(f"{text!r} is not a time such as 0.5, 30 or 8h")
-    return found
+    """An argument type: a positive duration such as 8h. A bare number is seconds."""
+    found_s = spelling.number(text) or spelling.duration_s(text)
+    if found_s is None or found_s <= 0:
+        examples = "500ms, 30s, 10min or 8h"
+        raise argparse.ArgumentTypeError(f"{text!r} is not a positive duration such as {examples}")
+    if not MIN_DURATION_S <= found_s <= MAX_DURATION_S:
+        raise argparse.ArgumentTypeError(f"{text!r} is not between a microsecond and 100 years")
+    return found_s
 
 
 def size(size_bytes: float) -> str:

@@ -26,10 +26,10 @@ TABLES: dict[str, Table] = {table.name: table for table in EVERY_TABLE}
 
 
 def _diagram_arguments(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("table", choices=list(TABLES))
+    parser.add_argument("table", choices=list(TABLES), help="the state machine to print")
     form = parser.add_mutually_exclusive_group()
-    form.add_argument("--markdown", action="store_true", help="the full table instead of Mermaid")
-    form.add_argument("--json", action="store_true", help="the full table, machine-readable")
+    form.add_argument("--markdown", action="store_true", help="print a Markdown table instead")
+    form.add_argument("--json", action="store_true", help="print the table as JSON")
 
 
 def _diagram(given: argparse.Namespace) -> int:
@@ -60,8 +60,8 @@ def _data(table: Table) -> dict[str, Any]:
 
 def _check_arguments(parser: argparse.ArgumentParser) -> None:
     # Fewer would leave rows that no world can fire: a caller, a callee, and one fault.
-    parser.add_argument("--servers", type=at_least(2), help="with --faults; default: two sizes")
-    parser.add_argument("--faults", type=at_least(1))
+    parser.add_argument("--servers", type=at_least(2), help="servers in the model; needs --faults")
+    parser.add_argument("--faults", type=at_least(1), help="faults to inject; needs --servers")
 
 
 def _check(given: argparse.Namespace) -> int:
@@ -83,14 +83,14 @@ def _check(given: argparse.Namespace) -> int:
 
 DIAGRAM = Command(
     "diagram",
-    "a transition table, drawn from the code",
+    "print a state machine as a Mermaid diagram",
     _diagram_arguments,
     _diagram,
     json=False,
 )
 CHECK = Command(
     "check",
-    "walk every world of the tables, with faults; 1 if a rule breaks",
+    "model-check quiesce's state machines (for snapshots, use verify)",
     _check_arguments,
     _check,
 )

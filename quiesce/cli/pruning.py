@@ -29,18 +29,21 @@ from quiesce.storage.folder.pruning import Pruned, Rule, prune, would_prune
 def _arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("root", type=Path)
     parser.add_argument(
-        "--keep", type=at_least(1), metavar="N", help="keep the newest N of the line in force"
+        "--keep", type=at_least(1), metavar="N", help="keep the newest N on the current line"
     )
     parser.add_argument(
-        "--older-than", type=age_s, metavar="AGE", help="with --keep: only what is older, as 7d"
+        "--older-than",
+        type=age_s,
+        metavar="AGE",
+        help="with --keep: delete only snapshots older than AGE, such as 7d",
     )
     parser.add_argument(
         "--left",
         type=age_s,
         metavar="AGE",
-        help="also what was left behind so long ago (0s: all of it); without it all of that stays",
+        help="delete snapshots abandoned at least AGE ago (0s: all); by default they are kept",
     )
-    parser.add_argument("--dry-run", action="store_true", help="only say what would be deleted")
+    parser.add_argument("--dry-run", action="store_true", help="only list what would be deleted")
 
 
 def _run(given: argparse.Namespace) -> int:
@@ -52,7 +55,7 @@ def _run(given: argparse.Namespace) -> int:
         pruned = do(root, rule, time.time(), key=given.key)
     except SnapshotRejected as error:
         raise Failed(
-            f"nothing is deleted, because the newest of the line in force is not whole, and you "
+            f"nothing is deleted, because the newest snapshot does not verify, and you "
             f"may need an older one: {error}; restore(if_bad='older') puts it aside"
         ) from error
     except BlockingIOError as error:
@@ -61,7 +64,7 @@ def _run(given: argparse.Namespace) -> int:
             f"hand, stop that process first; --dry-run works beside it"
         ) from error
     except KeyboardInterrupt:
-        why = "interrupted: what is gone is gone, the rest is whole; do it again to go on"
+        why = "interrupted: the remaining snapshots are intact; run the command again to finish"
         raise Failed(why, INTERRUPTED) from None
     answer(given, _facts(given, root, pruned), _lines(given, root, pruned))
     bad = [snapshot for snapshot in pruned if snapshot.problem]
@@ -72,9 +75,9 @@ def _run(given: argparse.Namespace) -> int:
 
 def _rule(given: argparse.Namespace) -> Rule:
     if given.keep is None and given.older_than is not None:
-        raise Failed("--older-than goes with --keep N; for what was left behind, --left AGE", USAGE)
+        raise Failed("--older-than goes with --keep N; for abandoned snapshots, use --left", USAGE)
     if given.keep is None and given.left is None:
-        raise Failed("say what may go: --keep N, or --left AGE (see quiesce prune --help)", USAGE)
+        raise Failed("choose what to delete with --keep N or --left AGE", USAGE)
     return Rule(given.keep, given.older_than or 0.0, given.left)
 
 
@@ -110,7 +113,7 @@ def _lines(given: argparse.Namespace, root: Path, pruned: list[Pruned]) -> Itera
 
 PRUNE = Command(
     "prune",
-    "delete old snapshots; never the newest of the line in force, nor beside a running engine",
+    "delete old snapshots from a root that no trainer is using",
     _arguments,
     _run,
     signed=True,

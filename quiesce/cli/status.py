@@ -13,6 +13,7 @@ import msgspec
 from attrs import frozen
 
 from quiesce import watch
+from quiesce._liveness import liveness
 from quiesce.cli.command import OK, Command, Failed, answer
 from quiesce.cli.places import place
 from quiesce.fsm.running.drive import Activity
@@ -30,7 +31,7 @@ class _Last:
 
 @frozen
 class _Status:
-    """What has to be in a `status.json`; there may be more."""
+    """The required keys of `status.json`."""
 
     pid: Annotated[int, msgspec.Meta(gt=0, lt=1 << 31)]
     host: str
@@ -49,23 +50,32 @@ def _run(given: argparse.Namespace) -> int:
     try:
         data: Any = json.loads(durable.read_file(path, LIMIT_BYTES))
         msgspec.convert(data, _Status)
-        lines = [*_no_room(root), *status_lines(data), watch.writer(data)]
+        status = _checked(data)
+        lines = [*_no_room(root), *status_lines(status), watch.writer(data)]
     except FileNotFoundError:
         raise Failed(
             f"no {watch.STATUS} in {root}: no quiesce.Engine has saved or restored there yet"
         ) from None
     except (ValueError, OverflowError, RecursionError) as error:
-        # For people, written without fsync: a power cut may leave anything in it.
+        # It is written without fsync, so a power cut may leave anything in it.
         raise Failed(
-            f"{path} cannot be read ({error!r}): the next engine of this root writes it anew, "
-            f"attempts.jsonl has what ended before"
+            f"{path} cannot be read ({error!r}): the next save or restore will rewrite it; "
+            f"attempts.jsonl has the earlier outcomes"
         ) from error
-    answer(given, data, lines)
+    answer(given, status, lines)
     return OK
 
 
+def _checked(status: Mapping[str, Any]) -> dict[str, Any]:
+    """The status, with the state of its writer. A process that has exited is doing nothing."""
+    trainer = liveness(status)
+    now, interrupted = (None, status["now"]) if trainer == "exited" else (status["now"], None)
+    checked = {**status, "trainer": trainer, "now": now, "interrupted": interrupted}
+    return checked | {"stale": watch.is_stale(checked)}
+
+
 def _no_room(root: Path) -> Iterator[str]:
-    """On a full disk the status stays what it was."""
+    """On a full disk the status cannot be updated."""
     if (free_bytes := shutil.disk_usage(root).free) < LITTLE_BYTES:
         left = f"{free_bytes // 1024} kB left"
         yield f"the disk of {root} is full ({left}): this may be an old status"
@@ -77,23 +87,28 @@ def _root(given: Path) -> Path:
 
 
 def status_lines(status: Mapping[str, Any]) -> Iterator[str]:
-    """`status.json` for people: what goes on, since when, waiting for whom, and what is next."""
-    now, last = status["now"], status["last"]
-    if now is None:
-        yield "nothing is going on"
+    """A status as text: the current step, who it waits for, and the last outcome."""
+    now, last, stale = status["now"], status["last"], status.get("stale")
+    if seen := status.get("interrupted"):
+        yield f"the trainer has exited; it was last seen in {seen['label']} ({seen['step']})"
+    elif now is None:
+        yield "no save or restore in progress"
     else:
-        yield f"{now['label']}: {now['state']} ({now['step']}) for {now['since_s']:.1f} s"
+        doing = f"{now['label']}: {now['state']} ({now['step']}) for {now['since_s']:.1f} s"
+        yield f"last seen in {doing}" if stale else doing
         for name, awaited in now["waiting"].items():
             yield f"  waiting for {name}" + (f": {', '.join(awaited)}" if awaited else "")
-        if now["left_s"] is not None:
+        if now["left_s"] is not None and not stale:
             yield f"  at the deadline, in {now['left_s']:.1f} s: {now['then']}"
+    if (raised := status.get("raised")) == "CancelledError":
+        yield "the latest attempt was cancelled"
+    elif raised:
+        yield f"the latest attempt raised {raised}: see the trainer's log"
     if last is not None:
         why = f": {last['detail']}" if last.get("detail") else ""
         told = {k: v for k, v in last.items() if k not in ("phases", "outcome", "detail") and v}
         facts = ", ".join(f"{name} {fact}" for name, fact in told.items())
-        yield f"last: {last['outcome']}{why} ({facts})"
+        yield f"last: {last['outcome']}{why}" + (f" ({facts})" if facts else "")
 
 
-STATUS = Command(
-    "status", "what the engine of a root is doing, and what it waits for", _arguments, _run
-)
+STATUS = Command("status", "show what the trainer is saving or waiting for", _arguments, _run)

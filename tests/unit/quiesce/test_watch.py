@@ -7,8 +7,6 @@ import json
 import logging
 import resource
 import shutil
-import subprocess
-import sys
 import threading
 from collections.abc import Mapping
 from io import FileIO
@@ -303,32 +301,6 @@ def test_the_history_is_kept_to_a_length(tmp_path: Path, monkeypatch: pytest.Mon
     assert history.saving_of(tmp_path, None) == lines[len(files[0].read_text().splitlines()) - 1]
 
 
-def test_status_of_a_process_that_died_says_so(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
-    """What it was doing is still in the file; somebody has to know that nobody does it."""
-    child = subprocess.Popen([sys.executable, "-c", ""])
-    child.wait()
-
-    async def main() -> None:
-        made, gym = engine(tmp_path)
-        gym.fault("drain", Fault.late(20))
-        save = asyncio.create_task(made.save())
-        await asyncio.sleep(5)
-        status = written(tmp_path)
-        await save
-        assert cli(["status", str(tmp_path)]) == 0
-        assert "gone" not in capsys.readouterr().out
-        (tmp_path / "status.json").write_text(json.dumps(status | {"pid": child.pid}))
-        assert cli(["status", str(tmp_path)]) == 0
-
-    run(main())
-    told = capsys.readouterr().out
-    assert f"{SAVE.state_of('drain').name} (drain)" in told
-    assert f"by process {child.pid} on" in told
-    assert "which is gone: holds end with their leases" in told
-
-
 class Blocks(MemoryParticipant):
     """Computes for 40 s, and lets nobody else on the event loop meanwhile."""
 
@@ -351,24 +323,6 @@ def test_a_blocked_event_loop_is_named_and_not_only_whom_it_hit(
         assert caplog.text.count("something blocked the event loop for 39 s") == 2
 
     run(main())
-
-
-def test_status_that_is_not_written_any_more_says_what_that_means(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
-    async def main() -> None:
-        made, gym = engine(tmp_path)
-        gym.fault("drain", Fault.late(20))
-        save = asyncio.create_task(made.save())
-        await asyncio.sleep(5)
-        status = written(tmp_path)
-        await save
-        status["written_at"] -= 60
-        (tmp_path / "status.json").write_text(json.dumps(status))
-        assert cli(["status", str(tmp_path)]) == 0
-
-    run(main())
-    assert "something blocks its event loop" in capsys.readouterr().out
 
 
 def test_a_disk_that_hangs_stops_neither_saves_nor_the_event_loop(
@@ -396,7 +350,8 @@ def test_a_disk_that_hangs_stops_neither_saves_nor_the_event_loop(
 
     run(main())
     assert caplog.text.count("its disk hangs") == 2
-    assert len((tmp_path / "attempts.jsonl").read_text().splitlines()) == 1
+    # The write that hung completes; the one that came during it is only in the log.
+    assert [line["snapshot"][-1] for line in history.savings(tmp_path)] == ["3", "1"]
 
 
 def test_a_store_that_does_not_open_is_said(

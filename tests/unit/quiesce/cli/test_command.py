@@ -133,7 +133,7 @@ def test_verify_of_one_snapshot_as_data(tmp_path: Path, capsys: pytest.CaptureFi
 def test_the_command_runs_as_a_module(module: str) -> None:
     command = [sys.executable, "-m", module, "--help"]
     ran = subprocess.run(command, capture_output=True, text=True, check=True)
-    assert ran.stdout.startswith("usage: quiesce [-h] COMMAND ...")
+    assert ran.stdout.startswith("usage: quiesce [-h] [-V] COMMAND ...")
 
 
 def test_status_as_data(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
@@ -182,7 +182,7 @@ def test_status_is_what_the_engine_left(tmp_path: Path, capsys: pytest.CaptureFi
     snapshot = saved(tmp_path / "root", engine=Engine)
     assert main(["status", str(tmp_path / "root")]) == 0
     said = capsys.readouterr().out
-    assert "nothing is going on" in said
+    assert "no save or restore in progress" in said
     assert snapshot.name in said
     history = (tmp_path / "root" / "attempts.jsonl").read_text().splitlines()
     assert [json.loads(line)["outcome"] for line in history] == ["saved"]

@@ -182,7 +182,7 @@ def test_a_damaged_status(content: bytes, option: list[str], root: Path, told: T
     (root / "status.json").write_bytes(content)
     message = told(["status", str(root), *option])
     assert "status.json cannot be read" in message
-    assert "writes it anew" in message
+    assert "will rewrite it" in message
 
 
 def test_a_plugin_whose_inspect_has_a_bug(
@@ -270,11 +270,11 @@ def quiesce(*given: str, stdout: Any) -> subprocess.CompletedProcess[str]:
 @pytest.mark.parametrize(
     ("given", "what"),
     [
-        ([], "say what to do: list, show, verify, prune, adopt, status, trace, plan, diagram"),
-        (["bogus"], "invalid choice: 'bogus'"),
+        ([], "choose a command: list, show, verify"),
+        (["bogus"], "unknown command 'bogus'; choose a command: list"),
         (["list"], "required: root"),
-        (["list", "a", "b"], "list does not take b"),
-        (["list", "a", "--jsn"], "list does not take --jsn"),
+        (["list", "a", "b"], "unexpected argument 'b'"),
+        (["list", "a", "--jsn"], "unknown option --jsn; did you mean --json?"),
         (["list", "a", "--key-file", "/nothing/there"], "/nothing/there: No such file"),
         (["list", "a", "--key-file", "/dev/null"], "/dev/null: others may use this key"),
         (["show"], "name a snapshot, or a root"),
@@ -282,11 +282,11 @@ def quiesce(*given: str, stdout: Any) -> subprocess.CompletedProcess[str]:
         (["verify"], "required: path"),
         (["status"], "required: root"),
         (["prune"], "required: root"),
-        (["prune", "a"], "say what may go: --keep N, or --left AGE"),
+        (["prune", "a"], "choose what to delete with --keep N or --left AGE"),
         (["prune", "a", "--keep", "0"], "'0' is not a whole number of at least 1"),
         (["prune", "a", "--keep", "two"], "'two' is not a whole number"),
         (["prune", "a", "--keep", "1.5"], "'1.5' is not a whole number"),
-        (["prune", "a", "--keep", "1", "--older-than", "7"], "'7' is not an age such as 90s"),
+        (["prune", "a", "--keep", "1", "--older-than", "7"], "'7' needs a unit, such as 7h or 7d"),
         (["prune", "a", "--left", "-1d"], "expected one argument"),
         (["prune", "a", "--left", "1y"], "'1y' is not an age"),
         (["prune", "a", "--older-than", "7d"], "--older-than goes with --keep N"),

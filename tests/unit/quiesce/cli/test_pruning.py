@@ -228,7 +228,7 @@ def test_an_interruption_says_where_it_left_off(
 
     monkeypatch.setattr(command, "prune", interrupted)
     assert prune(root, "--keep", "1") == 130
-    assert "do it again to go on" in capsys.readouterr().err
+    assert "run the command again" in capsys.readouterr().err
 
 
 # -- the rule alone ----------------------------------------------------------------------------

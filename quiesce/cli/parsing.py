@@ -1,0 +1,136 @@
+"""Parses the command line. A near miss gets a suggestion, and is never run."""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import re
+from collections.abc import Mapping, Sequence
+from importlib import metadata
+from typing import NoReturn
+
+from quiesce.cli.command import USAGE, Command, add_key, tell
+from quiesce.fsm.ports.secrets import redacted
+from quiesce.fsm.ports.spelling import nearest
+
+HELP = ("help", "--help", "-help", "-h", "-?")
+VERSION = ("version", "--version", "-version", "-V", "-v")
+# What other tools call our commands and options.
+SYNONYMS = {
+    synonym: name
+    for name, synonyms in {
+        "list": "snapshots",
+        "show": "describe info inspect",
+        "verify": "fsck validate",
+        "prune": "clean cleanup delete gc purge remove rm",
+        "status": "ps watch",
+        "dry-run": "n noop",
+        "json": "format j output",
+        "keep": "keep-last keep-latest",
+    }.items()
+    for synonym in synonyms.split()
+}
+DASHES = "-\N{EN DASH}\N{EM DASH}"  # chat programs turn -- into a long dash
+TRAINER_VERBS = ("save", "restore", "resume")
+
+
+class Parser(argparse.ArgumentParser):
+    """Reports a usage error in one line."""
+
+    def error(self, message: str) -> NoReturn:
+        with contextlib.suppress(OSError):
+            tell([f"{self.prog}: {redacted(message)} (see {self.prog} --help)"], wrong=True)
+        self.exit(USAGE)
+
+    def options(self) -> list[str]:
+        """The long options, without their dashes."""
+        return re.findall(r"--([\w-]+)", self.format_usage())
+
+
+def parsers(commands: Sequence[Command]) -> tuple[Parser, Mapping[str, Parser]]:
+    """The main parser, and each subcommand's by name and alias."""
+    main = Parser(
+        prog="quiesce",
+        description="Inspect and manage snapshots of unfinished rollouts.",
+        epilog="Run 'quiesce help COMMAND' for the options of a command.",
+    )
+    main.add_argument("-V", "--version", action="store_true", help="print the version and exit")
+    subparsers = main.add_subparsers(title="commands", metavar="COMMAND")
+    for command in commands:
+        parser = subparsers.add_parser(
+            command.name, aliases=command.aliases, help=command.what, description=command.what
+        )
+        parser.set_defaults(command=command)
+        command.arguments(parser)
+        if command.signed:
+            add_key(parser)
+        if command.json:
+            parser.add_argument("--json", action="store_true", help="print JSON")
+    return main, subparsers.choices
+
+
+def parse(commands: Sequence[Command], words: Sequence[str]) -> argparse.Namespace:
+    """Raises SystemExit after printing help, the version or a usage error."""
+    main, by_name = parsers(commands)
+    name, *rest = _command_first(words) or [""]
+    if name in HELP:
+        main.print_help()
+        main.exit()
+    if name in VERSION:
+        tell([f"quiesce {_version()}"])
+        main.exit()
+    if name not in by_name:
+        main.error(_no_command(name, [command.name for command in commands]))
+    parser = by_name[name]
+    # Intermixed parsing allows an option between two arguments, but mishandles "--".
+    read = parser.parse_known_args if "--" in rest else parser.parse_known_intermixed_args
+    given, extra = read(rest)
+    if extra:
+        parser.error(_unexpected(name, extra[0], parser.options()))
+    return given
+
+
+def _command_first(words: Sequence[str]) -> list[str]:
+    """`--json list ROOT` is `list --json ROOT`, and `help list` is `list --help`."""
+    match words:
+        case ["--json", *rest]:
+            rest = _command_first(rest)
+            return [rest[0], "--json", *rest[1:]] if rest else []
+        case [first, name, *_] if first in HELP and not name.startswith("-"):
+            return [name, "--help"]
+    return list(words)
+
+
+def _version() -> str:
+    try:
+        return metadata.version("quiesce")
+    except metadata.PackageNotFoundError:
+        return "(version unknown: the package is not installed)"
+
+
+def _no_command(typed: str, names: Sequence[str]) -> str:
+    choose = f"choose a command: {', '.join(names)}"
+    if not typed:
+        return choose
+    if typed in TRAINER_VERBS:
+        return f"unknown command {typed!r}; the trainer calls engine.save() and engine.restore()"
+    if meant := _meant(typed, [*names, "help", "version"]):
+        return f"unknown command {typed!r}; did you mean 'quiesce {meant}'?"
+    if typed.startswith("-"):
+        return f"options go after the command: quiesce COMMAND ... {typed.partition('=')[0]}"
+    return f"unknown command {typed!r}; {choose}"
+
+
+def _unexpected(command: str, typed: str, options: Sequence[str]) -> str:
+    if not typed.startswith(tuple(DASHES)):
+        hint = "; to check snapshots, run 'quiesce verify ROOT'" if command == "check" else ""
+        return f"unexpected argument {typed!r}{hint}"
+    option = typed.partition("=")[0]
+    if meant := _meant(option, [*options, "help"]):
+        return f"unknown option {option}; did you mean --{meant}?"
+    return f"unknown option {option}; choose from --{', --'.join(options)}"
+
+
+def _meant(typed: str, names: Sequence[str]) -> str | None:
+    word = typed.lstrip(DASHES)
+    return SYNONYMS[word] if SYNONYMS.get(word) in names else nearest(word, names)
