@@ -15,6 +15,7 @@ from itertools import accumulate
 from attrs import frozen
 
 GROUPS, TURNS = 400, 10_000  # more of them change the third digit
+_FLEET_TURNS = 1_000_000  # the most that one estimate simulates
 SPREAD = 0.5  # of a turn's length, and of the number of turns: sigma of the logarithm
 
 Rollout = Sequence[float]  # when each of its turns ended, in seconds since its group began
@@ -35,7 +36,8 @@ class Job:
 
 @frozen
 class Cost:
-    """redone_s: of a rollout after one crash. lost: share of all time, pauses included."""
+    """redone_s: of a rollout after one crash. lost: share of all time, pauses included; 1 when
+    crashes come faster than the work can be redone."""
 
     redone_s: float
     lost: float
@@ -77,20 +79,23 @@ def turns_are_kept(job: Job, interval_s: float) -> Cost:
         return min(at_s, ends[-1]) - (ends[saved - 1] if saved else 0.0)
 
     cost = _cost(job, redone_s)
-    return Cost(cost.redone_s, cost.lost + waited_s(job) / interval_s)
+    return Cost(cost.redone_s, min(1.0, cost.lost + waited_s(job) / interval_s))
 
 
 def _cost(job: Job, redone_s: Redone) -> Cost:
-    """Long groups are met by a crash more often: each counts as long as it lasts."""
+    """A crash is more likely to hit a long group, so each is weighted by its duration. Large
+    groups are slow to simulate: fewer are drawn, and each is hit several times."""
     draw = random.Random(1)
+    crashes = math.ceil(GROUPS * job.siblings * job.turns / _FLEET_TURNS) or 1
     lost_s = live = 0.0
-    for _ in range(GROUPS):
-        group = [_rollout(job, draw) for _ in range(job.siblings)]
-        lasts_s = max(ends[-1] for ends in group)
+    for crash in range(GROUPS):
+        if crash % crashes == 0:
+            group = [_rollout(job, draw) for _ in range(job.siblings)]
+            lasts_s = max(ends[-1] for ends in group)
         at_s = draw.uniform(0, lasts_s)
         lost_s += lasts_s * sum(redone_s(ends, at_s) for ends in group)
         live += lasts_s * sum(ends[-1] > at_s for ends in group)
-    return Cost(lost_s / live, lost_s / live / job.mtbf_s)
+    return Cost(lost_s / live, min(1.0, lost_s / live / job.mtbf_s))
 
 
 def _rollout(job: Job, draw: random.Random) -> Rollout:

@@ -1,61 +1,106 @@
-"""`quiesce plan`: how often to save, and what a crash costs with and without it."""
+"""`quiesce plan`: how often to save, and what a crash costs with and without snapshots."""
 
 from __future__ import annotations
 
 import argparse
+from collections.abc import Iterator, Mapping
 
 from attrs import asdict
 
 from quiesce import planning
-from quiesce.cli.command import OK, Command, answer, at_least, duration_s
+from quiesce.cli.command import OK, USAGE, Command, Failed, answer, at_least, duration_s
+from quiesce.fsm.ports.spelling import number
 from quiesce.planning import Cost, Job
 
-OTHERS_S = (5.0, 30.0, 300.0)
+OTHERS_S = (5, 30, 300)
+MAX_INTERVAL_S = 86_400  # the longest that Config accepts
+MAX_GROUP_TURNS = 100_000  # larger groups take too long to simulate
+MIN_BARE_MTBF_S = 300  # a smaller number without a unit is more likely hours
+SIBLINGS_KEPT = "finished siblings are kept"
 
 
 def _arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
-        "--calls", type=duration_s, required=True, metavar="TIME", help="one model call: 30, 2m"
-    )
-    parser.add_argument("--turns", type=at_least(1), required=True, help="of a rollout")
+        "--calls", type=duration_s, required=True, metavar="TIME",
+        help="average duration of one turn (model call and tools), such as 30s",
+    )  # fmt: skip
     parser.add_argument(
-        "--mtbf", type=duration_s, required=True, metavar="TIME", help="between crashes: 8h"
+        "--turns", type=at_least(1), required=True, metavar="N", help="average turns per rollout"
+    )
+    parser.add_argument(
+        "--mtbf", required=True, metavar="TIME", help="mean time between crashes, such as 8h"
     )
     parser.add_argument(
         "--pause", type=duration_s, default=0.5, metavar="TIME",
-        help="how long rollouts are held: see quiesce trace (default: 0.5)",
+        help="how long a save holds rollouts, as quiesce trace reports it (default: 500ms)",
     )  # fmt: skip
-    parser.add_argument("--siblings", type=at_least(1), default=8, help="of a prompt (default: 8)")
-    parser.add_argument("--gpus", type=at_least(1), default=1000, help="of the job (default: 1000)")
+    parser.add_argument(
+        "--siblings", type=at_least(1, most=4096), default=8, metavar="N",
+        help="rollouts per prompt (default: 8)",
+    )  # fmt: skip
+    parser.add_argument(
+        "--gpus", type=at_least(1, most=10**7), default=1000, metavar="N",
+        help="GPUs in the job (default: 1000)",
+    )  # fmt: skip
 
 
 def _run(given: argparse.Namespace) -> int:
-    job = Job(given.calls, given.turns, given.mtbf, given.pause, given.siblings)
-    best_s = planning.best_interval_s(job)
+    job = _job(given)
+    best_s = min(max(1.0, planning.best_interval_s(job)), MAX_INTERVAL_S)
+    others_s = (each for each in OTHERS_S if each > job.pause_s and each != round(best_s))
+    saving = {each: planning.turns_are_kept(job, each) for each in sorted([*others_s, best_s])}
+    if saving[best_s].lost >= 1:
+        raise Failed(
+            f"no interval helps a job that crashes every {job.mtbf_s:g} s, with turns of "
+            f"{job.turn_s:g} s and pauses of {job.pause_s:g} s; check the units",
+            USAGE,
+        )
     ways = {
         "prompts start over": planning.prompts_start_over(job),
-        "finished siblings are kept": planning.siblings_are_kept(job),
+        SIBLINGS_KEPT: planning.siblings_are_kept(job),
+        **{f"quiesce, every {interval_s:.0f} s": cost for interval_s, cost in saving.items()},
     }
-    saving = {
-        interval_s: planning.turns_are_kept(job, interval_s)
-        for interval_s in sorted({*OTHERS_S, best_s})
-    }
-    ways |= {f"quiesce, every {interval_s:.0f} s": cost for interval_s, cost in saving.items()}
     facts = {
         "snapshot_attempt_interval_s": round(best_s),
         "ways": {name: asdict(cost) for name, cost in ways.items()},
     }
     head = f"snapshot_attempt_interval_s = {best_s:.0f}"
-    if saving[best_s].lost > ways["finished siblings are kept"].lost:
-        head += " at best; these rollouts are so short that pauses cost more than crashes"
-    columns = f"{'after a crash':<28}{'done again':>12}{'time lost':>12}{'GPU-hours a day':>18}"
-    answer(given, facts, [head, "", columns, *(_line(*way, given.gpus) for way in ways.items())])
+    if saving[best_s].lost > ways[SIBLINGS_KEPT].lost:
+        head += " at best; for this job, pauses cost more than crashes"
+    answer(given, facts, [head, "", *_table(ways, given.gpus), *_notes(job, ways)])
     return OK
 
 
-def _line(name: str, cost: Cost, gpus: int) -> str:
-    again = f"{cost.redone_s / 60:.1f} min"
-    return f"{name:<28}{again:>12}{cost.lost:>12.2%}{cost.lost * gpus * 24:>18,.0f}"
+def _job(given: argparse.Namespace) -> Job:
+    if given.turns * given.siblings > MAX_GROUP_TURNS:
+        limit = f"--turns times --siblings must be at most {MAX_GROUP_TURNS:,}"
+        raise Failed(f"{limit}; --turns counts the turns of one rollout", USAGE)
+    try:
+        mtbf_s = duration_s(given.mtbf)
+    except argparse.ArgumentTypeError as error:
+        raise Failed(f"argument --mtbf: {error}", USAGE) from None
+    if number(given.mtbf) is not None and mtbf_s < max(MIN_BARE_MTBF_S, given.calls * given.turns):
+        raise Failed(
+            f"--mtbf {mtbf_s:g} means a crash every {mtbf_s:g} seconds; did you mean "
+            f"--mtbf {mtbf_s:g}h? For seconds, write {mtbf_s:g}s",
+            USAGE,
+        )
+    return Job(given.calls, given.turns, mtbf_s, given.pause, given.siblings)
 
 
-PLAN = Command("plan", "how often to save, and what a crash costs", _arguments, _run)
+def _table(ways: Mapping[str, Cost], gpus: int) -> Iterator[str]:
+    yield f"{'after a crash':<28}{'done again':>12}{'time lost':>12}{'GPU-hours a day':>18}"
+    for name, cost in ways.items():
+        again = f"{cost.redone_s / 60:.1f} min"
+        yield f"{name:<28}{again:>12}{cost.lost:>12.2%}{cost.lost * gpus * 24:>18,.0f}"
+
+
+def _notes(job: Job, ways: Mapping[str, Cost]) -> Iterator[str]:
+    if any(cost.lost >= 1 for cost in ways.values()):
+        yield "note: at 100%, the next crash usually comes before the lost work is redone"
+    if job.pause_s > max(job.turn_s, 10):
+        pause = f"{job.pause_s:g}"
+        yield f"note: a pause of {pause} s is longer than a turn; for milliseconds, write {pause}ms"
+
+
+PLAN = Command("plan", "estimate how often to save and what a crash costs", _arguments, _run)

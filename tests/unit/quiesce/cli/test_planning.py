@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 from attrs import evolve
 
+from quiesce import Config, planning
 from quiesce.cli import main
 from quiesce.planning import (
     Job,
@@ -67,8 +68,56 @@ def test_it_says_when_snapshots_are_not_worth_it(capsys: pytest.CaptureFixture[s
     assert re.match(r"snapshot_attempt_interval_s = \d+ .* pauses cost more than crashes\n", said)
 
 
-@pytest.mark.parametrize("wrong", ["0", "-3", "soon", "8x", "1.2.3"])
+@pytest.mark.parametrize(
+    "wrong", ["0", "-3", "soon", "8x", "1.2.3", "nan", "1e300", "1e-300", "0s"]
+)
 def test_times_that_are_none(wrong: str, capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit):
         main(["plan", f"--calls={wrong}", "--turns=4", "--mtbf=8h"])
     assert wrong in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        ("--mtbf 8", "did you mean --mtbf 8h?"),
+        ("--mtbf 0.5", "did you mean --mtbf 0.5h?"),
+        ("--mtbf 720 --turns 40", "did you mean --mtbf 720h?"),
+        ("--mtbf 8s", "no interval helps a job that crashes every 8 s"),
+        ("--mtbf 8h --calls 30h", "check the units"),
+        ("--mtbf 1M", "argument --mtbf: '1M' is not a positive duration"),
+        ("--mtbf 8h --turns 1000000", "--turns counts the turns of one rollout"),
+    ],
+)
+def test_an_implausible_job_is_questioned(
+    options: str, message: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert main(["plan", "--calls=30", "--turns=4", *options.split()]) == 2
+    out, err = capsys.readouterr()
+    assert not out
+    assert message in err
+
+
+@pytest.mark.parametrize(
+    "options",
+    ["--mtbf 28800", "--pause 1ms", "--pause 500", "--mtbf 1min", "--mtbf 999w --pause 1h"],
+)
+def test_config_accepts_the_interval_and_no_loss_exceeds_everything(
+    options: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    given = f"--calls 30 --turns 4 --siblings 2 --mtbf 8h --json {options}"
+    facts = json.loads(planned(capsys, *given.split()))
+    assert all(0 < cost["lost"] <= 1 for cost in facts.pop("ways").values())
+    assert Config.from_mapping(facts).snapshot_attempt_interval_s
+
+
+def test_a_pause_that_may_be_milliseconds_gets_a_note(capsys: pytest.CaptureFixture[str]) -> None:
+    out = planned(capsys, "--calls=30", "--turns=4", "--mtbf=8h", "--pause=500")
+    assert "for milliseconds, write 500ms" in out
+    assert "every 5 s" not in out
+
+
+def test_fewer_groups_give_about_the_same_estimate(monkeypatch: pytest.MonkeyPatch) -> None:
+    full = siblings_are_kept(JOB).lost
+    monkeypatch.setattr(planning, "_FLEET_TURNS", 10 * JOB.turns * JOB.siblings)
+    assert 0 < abs(siblings_are_kept(JOB).lost / full - 1) < 0.15
