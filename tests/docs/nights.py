@@ -5,18 +5,40 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import json
+import os
+import re
 import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
+from unittest import mock
 
 from quiesce import Anchor, Config, Engine, Fault, FolderStore, MemoryParticipant
 from quiesce.watch import STATUS
+from tests.docs.snippets import play
 from tests.folders import folders
 from tests.fresh import REPOSITORY
 
 Night = Callable[[Path], contextlib.AbstractContextManager[None]]
+ENVIRONMENT = {
+    "PATH": f"{Path(sys.prefix) / 'bin'}:/usr/bin:/bin",
+    "QUIESCE_KEY": "of the pages",
+    "ROOT": "run7",
+}
+
+
+def sections(page: Path) -> dict[str, str]:
+    """The text under each heading, padded so that it keeps its line numbers."""
+    text = page.read_text(encoding="utf-8")
+    found = re.finditer(r"^##? ([^\n]*).*?(?=^## |\Z)", text, re.MULTILINE | re.DOTALL)
+    return {each[1]: "\n" * text.count("\n", 0, each.start()) + each[0] for each in found}
+
+
+def play_during(night: Night, page: Path, folder: Path) -> None:
+    """Run a page's commands against a root in this state."""
+    with mock.patch.dict(os.environ, ENVIRONMENT), night(folder / ENVIRONMENT["ROOT"]):
+        play(page, folder, environment=ENVIRONMENT)
 
 
 @contextlib.contextmanager
@@ -28,14 +50,14 @@ def quiet(root: Path) -> Iterator[None]:
 
 @contextlib.contextmanager
 def aborting(root: Path) -> Iterator[None]:
-    """Its last attempts came to nothing."""
+    """Its last two saves failed."""
     asyncio.run(_saves(root, [None, None, Fault.refuse("tool_running"), Fault.fail()]))
     yield
 
 
 @contextlib.contextmanager
 def damaged(root: Path) -> Iterator[None]:
-    """One byte of the newest snapshot is another one."""
+    """One byte of the newest snapshot is flipped."""
     with quiet(root):
         part = next((root / folders(root, "snapshot")[-1] / "sandboxes").iterdir())
         data = bytearray(part.read_bytes())

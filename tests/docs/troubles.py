@@ -135,8 +135,8 @@ PLACES: dict[str, Callable[[Night], str]] = {
     "`quiesce status`": partial(prints, "status"),
     "`quiesce list`": partial(prints, "list"),
     "`quiesce trace`": partial(prints, "trace"),
-    "the trainer's end": lambda night: night.ended_with,
-    "the trainer's log": lambda night: "\n".join(night.log.messages),
+    "traceback": lambda night: night.ended_with,
+    "trainer log": lambda night: "\n".join(night.log.messages),
 }
 
 
@@ -241,14 +241,14 @@ class Trouble:
 TROUBLES = {  # by what the page calls them
     "a tool server died": Trouble(partial(kill, "tools"), partial(start, "tools"), 10),
     "an agent server died": Trouble(partial(kill, "agent.0"), partial(start, "agent.0"), 10),
-    "a server stands still": Trouble(partial(stop, "tools"), partial(start, "tools"), 15),
+    "a server is frozen": Trouble(partial(stop, "tools"), partial(start, "tools"), 15),
     "a tool hangs": Trouble(hang, partial(start, "tools"), 10),
     "a Gym server's disk is full": Trouble(partial(fill, "tools"), make_room, 5),
     "the trainer's disk is full": Trouble(partial(fill, jobs.TRAINER), make_room, 1),
-    "another token": Trouble(take_another_token, Night.start_trainer_again, 1),
-    "another root": Trouble(mount_another_root, partial(start, "tools"), 5),
+    "the tokens differ": Trouble(take_another_token, Night.start_trainer_again, 1),
+    "the roots differ": Trouble(mount_another_root, partial(start, "tools"), 5),
     "a damaged snapshot": Trouble(damage, put_aside, 1),
     "a second trainer": Trouble(start_a_second_trainer, nothing, 1),
-    "a server was started anew": Trouble(partial(start_in_the_second_turn, "agent.0"), nothing, 5),
+    "a server restarted": Trouble(partial(start_in_the_second_turn, "agent.0"), nothing, 5),
     "a server is slow": Trouble(slow_down, partial(start, "tools"), 10),
 }

@@ -1,0 +1,41 @@
+"""docs/cli.md agrees with the parser, and its examples work."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+
+import pytest
+
+from quiesce.cli import COMMANDS, command
+from quiesce.cli.parsing import parsers
+from tests.docs import nights
+from tests.fresh import REPOSITORY
+
+PAGE = REPOSITORY / "docs" / "cli.md"
+SECTIONS = nights.sections(PAGE)
+COMMON = SECTIONS["Common arguments"]
+
+
+def options(text: str) -> set[str]:
+    return set(re.findall(r"--(\w[\w-]*)", text))
+
+
+@pytest.mark.parametrize("name", [each.name for each in COMMANDS if each.name != "demo"])
+def test_a_command_has_a_section_with_exactly_its_options(name: str) -> None:
+    """The demo has a page of its own."""
+    assert options(SECTIONS[name]) == set(parsers(COMMANDS)[1][name].options()) - options(COMMON)
+
+
+def test_the_exit_codes_are_listed() -> None:
+    listed = list(map(int, re.findall(r"^\| (\d+) \|", COMMON, re.MULTILINE)))
+    assert listed == [command.OK, command.REFUSED, command.USAGE, command.INTERRUPTED]
+
+
+def test_the_durations_are_understood() -> None:
+    examples = re.findall(r"`(\d[^`]*)`", COMMON.partition("### Durations")[2])
+    assert min(map(command.age_s, examples)) > 0
+
+
+def test_the_examples_work(tmp_path: Path) -> None:
+    nights.play_during(nights.quiet, PAGE, tmp_path)

@@ -1,0 +1,71 @@
+"""docs/operations.md: each problem is caused, shows up as described, and is fixed as advised."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+
+import pytest
+
+from quiesce import AbortReason, SkipReason
+from tests.docs import nights
+from tests.docs.troubles import TROUBLES, Night
+from tests.http_faults.processes import run
+
+OPERATIONS = Path(__file__).parents[2] / "docs" / "operations.md"
+SECTIONS = nights.sections(OPERATIONS)
+NIGHTS: dict[str, nights.Night] = {
+    "A save hangs": nights.hanging,
+    "Saves keep failing": nights.aborting,
+    "The disk is full": nights.quiet,
+    "A snapshot is refused": nights.damaged,
+    "The root is in use": nights.hanging,
+    "Copy or move a root": nights.quiet,
+}
+
+
+@pytest.mark.parametrize("section", NIGHTS)
+def test_the_commands_of_a_section_work_in_its_situation(section: str, tmp_path: Path) -> None:
+    page = tmp_path / OPERATIONS.name
+    page.write_text(SECTIONS[section], encoding="utf-8")
+    nights.play_during(NIGHTS[section], page, tmp_path)
+
+
+def test_every_section_with_commands_has_a_situation() -> None:
+    assert {name for name, text in SECTIONS.items() if "```" in text} == set(NIGHTS)
+
+
+LINES = {
+    trouble: (where, line)
+    for where, line, trouble in re.findall(
+        r"^\| ([^|]+) \| `([^|]+)` \| ([^|]+) \|",
+        SECTIONS["Common messages"],
+        re.MULTILINE,
+    )
+}
+
+
+@pytest.mark.parametrize("name", TROUBLES)
+def test_a_trouble_is_named_in_the_line_that_the_page_has_and_its_cure_works(
+    name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    trouble = TROUBLES[name]
+
+    async def main() -> None:
+        night = Night(tmp_path / "root", monkeypatch, caplog)
+        await night.begin()
+        await trouble.plant(night)
+        await night.says(*LINES[name], trouble.within_s)
+        await trouble.cure(night)
+        await night.goes_on()
+
+    run(main(), seed=1)
+
+
+def test_every_line_of_the_page_was_planted() -> None:
+    assert LINES.keys() == TROUBLES.keys()
+
+
+def test_whatever_a_save_came_to_is_explained() -> None:
+    named = set(re.findall(r"`([a-z_]+)`", OPERATIONS.read_text(encoding="utf-8")))
+    assert {reason.name.lower() for reason in (*AbortReason, *SkipReason)} <= named
