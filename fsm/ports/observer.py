@@ -19,3 +19,6 @@ class Observer:
 
     def ended(self, outcome: Outcome) -> None:
         """What it came to. Not called for one that raises."""
+
+    def closing(self) -> None:
+        """The engine is about to release the store, if it has it."""

@@ -106,6 +106,7 @@ class SnapshotEngine:
                 await self._held.leave()
                 self._held = None
             await self._leftovers.end()
+            self.observer.closing()
             await self._opening.close()
 
     async def save(self, then: Then = "resume") -> SaveOutcome:
@@ -345,6 +346,7 @@ class SnapshotEngine:
         self._held = Held(drive)
         if drive.cancelled:
             raise asyncio.CancelledError
+        self.observer.closing()
         self._handed_over = True
         await self._opening.close()
         return token
