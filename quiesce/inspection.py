@@ -25,8 +25,10 @@ from quiesce.participants.gym.participant import Gym
 from quiesce.participants.transfer_queue.contents import inspect as transfer_queue_part
 from quiesce.rehearsal import rehearse
 from quiesce.storage.disk import durable
+from quiesce.storage.disk.paths import given_path
 from quiesce.storage.folder.reader import check_files, opened, read_manifest, verify_snapshot
 from quiesce.storage.folder.root import read_identity
+from quiesce.storage.folder.strays import in_part, strays_in
 from quiesce.storage.format.fit import check_formats, check_root
 from quiesce.storage.format.manifest import Manifest
 from quiesce.storage.format.names import MANIFEST
@@ -47,6 +49,7 @@ OUR_FILES = {
 Inspect = Callable[[SavedPart], Mapping[str, Any]]
 MISSING_SHOWN = 10
 NOT_UNDERSTOOD = "no plugin here understands it"
+NOT_INSPECTED = "not inspected: its plugin could load the stray files in its folder"
 
 
 def show(snapshot: Path, key: bytes | None = None) -> dict[str, Any]:
@@ -56,12 +59,14 @@ def show(snapshot: Path, key: bytes | None = None) -> dict[str, Any]:
     refused: why a restore would refuse parts that are whole and do not belong together. Raises
     `SnapshotRejected` for damage, but for that in bytes which nobody looks at here.
     """
+    snapshot = given_path(snapshot)
     manifest = read_manifest(snapshot, key)
-    check_files(snapshot.absolute(), manifest, read=())
+    check_files(snapshot, manifest, read=())
     head = asdict(manifest)
     head["files"] = len(manifest.files)
     head["size_bytes"] = sum(entry.size_bytes for entry in manifest.files)
-    parts = dict(_inspected(snapshot, manifest))
+    strays = strays_in(snapshot, manifest)
+    parts = dict(_inspected(snapshot, manifest, strays))
     starts_over, refused = dict[str, str](), None
     try:
         starts_over = dict(_rehearsed(manifest, parts))
@@ -74,6 +79,7 @@ def show(snapshot: Path, key: bytes | None = None) -> dict[str, Any]:
         **head,
         "starts_over": starts_over,
         "refused": refused,
+        "strays": strays,
         "parts": {name: _public(part) for name, part in parts.items()},
     }
 
@@ -81,10 +87,12 @@ def show(snapshot: Path, key: bytes | None = None) -> dict[str, Any]:
 def verify(snapshot: Path, key: bytes | None = None) -> dict[str, Any]:
     """Digests first, then references, then whatever else a restore would refuse. Raises
     `SnapshotRejected` naming the file or the name."""
+    snapshot = given_path(snapshot)
     manifest = verify_snapshot(snapshot, key)
     if durable.exists(snapshot.parent / "root.json"):  # a copy of one snapshot may lie anywhere
         check_root(manifest, read_identity(snapshot.parent))
-    parts = dict(_inspected(snapshot, manifest, verified=True))
+    strays = strays_in(snapshot, manifest)
+    parts = dict(_inspected(snapshot, manifest, strays, verified=True))
     counts = references(manifest.id, parts, without=left_out(manifest.facts))
     _rehearsed(manifest, parts)
     return {
@@ -92,6 +100,7 @@ def verify(snapshot: Path, key: bytes | None = None) -> dict[str, Any]:
         "files": len(manifest.files),
         "size_bytes": sum(entry.size_bytes for entry in manifest.files),
         "references": counts,
+        "strays": strays,
     }
 
 
@@ -123,10 +132,10 @@ def references(
 
 
 def _inspected(
-    snapshot: Path, manifest: Manifest, *, verified: bool = False
+    snapshot: Path, manifest: Manifest, strays: list[str], *, verified: bool = False
 ) -> Iterator[tuple[str, Mapping[str, Any]]]:
     """What a part holds may be a pickle, and a plugin may load it: its bytes are checked first."""
-    saved = opened(manifest, snapshot.absolute().parent)
+    saved = opened(manifest, snapshot.parent)
     try:
         parts = {name: saved.part(name) for name in manifest.formats}
     except ValueError as error:  # a name that no participant can have
@@ -139,14 +148,17 @@ def _inspected(
         inspect = inspector(name, files[name])
         if inspect is None:
             yield name, {"files": len(part.files()), "note": NOT_UNDERSTOOD}
+        elif in_part(strays, name) and kinds.get(name) not in OURS.values():
+            yield name, {"files": len(part.files()), "note": NOT_INSPECTED}
         else:
             if not (verified or inspect is transfer_queue_part):  # it reads its own document only
-                check_files(snapshot.absolute(), manifest, read=part.files())
+                check_files(snapshot, manifest, read=part.files())
             yield name, _told_of(manifest.id, name, inspect, part)
 
 
 def _rehearsed(manifest: Manifest, parts: Mapping[str, Mapping[str, Any]]) -> Mapping[str, str]:
-    understood = {k: v for k, v in parts.items() if v.get("note") != NOT_UNDERSTOOD}
+    skipped = (NOT_UNDERSTOOD, NOT_INSPECTED)
+    understood = {k: v for k, v in parts.items() if v.get("note") not in skipped}
     return rehearse(manifest, understood)
 
 

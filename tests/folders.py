@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from pathlib import Path
 from typing import Any
 
@@ -88,6 +89,18 @@ async def root_with(root: Path, count: int, **options: Any) -> FolderStore:
     for step in range(count):
         await save(store, step)
     return store
+
+
+def fill(store: Store, count: int) -> None:
+    """Open a new store, save `count` snapshots, and close it."""
+
+    async def main() -> None:
+        await store.open()
+        for step in range(count):
+            await save(store, step)
+        await store.close()
+
+    asyncio.run(main())
 
 
 async def gone_on(root: Path, **options: Any) -> FolderStore:

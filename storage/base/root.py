@@ -145,11 +145,11 @@ class BaseRoot(Place):
 
         Raises SnapshotRejected for a newer one of this root of which no record says what its
         controller went on from. Each says so before its first snapshot (F6.3): the record was lost,
-        and without it the line in force ends before that snapshot, or is empty.
+        and without it the current line ends before that snapshot, or is empty.
         """
         left = self.left()
         if left:
-            log.warning("%s: %d snapshots are not on the line in force", self.path, len(left))
+            log.warning("%s: %d snapshots are not on the current line", self.path, len(left))
         newest = names.order_of(eligible[0]) if eligible else (0, 0)
         for snapshot in (entry.snapshot for entry in left if entry.by is None):
             if names.order_of(snapshot) > newest and self._wrote(snapshot):

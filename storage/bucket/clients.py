@@ -12,6 +12,8 @@ from urllib.parse import urlsplit
 from obstore.store import ObjectStore, S3Store, from_url
 
 from quiesce.fsm.ports.logs import logger
+from quiesce.fsm.ports.secrets import redacted_url
+from quiesce.storage.disk.paths import unexpanded
 
 if TYPE_CHECKING:
     from botocore.session import Session
@@ -28,6 +30,12 @@ _ENDPOINT = ("AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT")
 
 def client_of(url: str) -> ObjectStore:
     """Makes no request. Raises ValueError, and obstore's errors."""
+    if "://" not in url:
+        raise ValueError("give a URL such as s3://bucket/run7; a folder needs a FolderStore")
+    if why := unexpanded(urlsplit(redacted_url(url)).netloc):
+        raise ValueError(why)
+    if url.startswith("file://~"):
+        url = f"file://{os.path.expanduser(url.removeprefix('file://'))}"
     if not url.startswith(("s3://", "s3a://")):
         return from_url(url)
     options = _profile_options(urlsplit(url).netloc) if _has_profile() else {}
@@ -65,7 +73,7 @@ def _profile_options(bucket: str) -> dict[str, Any]:
         from botocore.exceptions import BotoCoreError
         from botocore.session import Session
     except ImportError:
-        log.warning("AWS profiles are not read without botocore: install quiesce[object-store]")
+        log.warning("AWS profiles are not read without botocore: install the object-store extra")
         return {}
     session, has_keys = Session(), _variable("AWS_ACCESS_KEY_ID")
     try:

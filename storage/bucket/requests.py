@@ -8,20 +8,25 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import os
 import time
 from collections.abc import Iterable, Iterator
 from functools import partial
+from typing import TYPE_CHECKING
 
 import obstore
 from attrs import frozen
 from obstore.exceptions import AlreadyExistsError, BaseError, GenericError, PreconditionError
-from obstore.store import ObjectStore
+from obstore.store import LocalStore, MemoryStore, ObjectStore
 
 from quiesce.fsm.ports.secrets import redacted_url
 from quiesce.storage.bucket.clients import client_of, without_bulk_delete
 from quiesce.storage.bucket.errors import as_os_error, is_unsupported, status_of, summary
 from quiesce.storage.disk.parallel import MAX_THREADS, run_parallel
 from quiesce.storage.format.manifest import LIMIT_BYTES
+
+if TYPE_CHECKING:
+    from obstore import UpdateVersion
 
 PIECE_BYTES = 8 << 20
 CONFLICT_PAUSES_S = (0.05, 0.1, 0.2, 0.4, 0.8, 1.6, 3.2)
@@ -42,6 +47,10 @@ class Bucket:
     Raises ValueError."""
 
     def __init__(self, place: str | ObjectStore) -> None:
+        if isinstance(place, str | os.PathLike):
+            place = os.fspath(place).strip()
+            if not place:
+                raise ValueError("the bucket's URL is empty: is a variable unset?")
         self.name = redacted_url(place) if isinstance(place, str) else repr(place)
         try:
             self._store = client_of(place) if isinstance(place, str) else place
@@ -50,6 +59,34 @@ class Bucket:
         except (BaseError, ValueError) as error:
             why = f"{self.name} names no bucket that can be used: {summary(error)}"
             raise ValueError(why) from None
+
+    @property
+    def is_remote(self) -> bool:
+        return not isinstance(self._store, LocalStore | MemoryStore)
+
+    def replace(self, name: str, data: bytes) -> None:
+        """Overwrite an object. Where the store has If-Match, a deleted one never comes back."""
+        with self._step("replace", name):
+            found = obstore.get(self._store, name).meta
+            version: UpdateVersion = {"e_tag": found["e_tag"]}
+            if found["version"]:  # GCS compares this instead
+                version["version"] = found["version"]
+            try:
+                obstore.put(self._store, name, data, mode=version)
+            except PreconditionError:
+                if self.read(name) != data:  # equal: the put was repeated after a lost answer
+                    raise
+            except (GenericError, NotImplementedError) as error:
+                if not is_unsupported(error):
+                    raise
+                obstore.put(self._store, name, data)
+
+    def children(self, folder: str) -> tuple[list[str], list[str]]:
+        """The names of the folders and of the objects directly in `folder`."""
+        with self._step("list", folder):
+            found = obstore.list_with_delimiter(self._store, folder or None)
+        files = [os.path.basename(entry["path"]) for entry in found["objects"]]
+        return [os.path.basename(prefix) for prefix in found["common_prefixes"]], files
 
     def create(self, name: str, data: bytes) -> bool:
         """Write an object that is not there yet. False: it is, with another content.

@@ -11,6 +11,7 @@ written or restored here. So whatever is decided by looking at a folder is decid
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import os
 import re
@@ -25,9 +26,11 @@ from quiesce.storage.bucket.requests import Bucket
 from quiesce.storage.disk import durable, tree
 from quiesce.storage.disk.cancellable import CancellableLock
 from quiesce.storage.disk.parallel import run_parallel
+from quiesce.storage.disk.paths import unexpanded
 from quiesce.storage.folder.access import Access
 from quiesce.storage.folder.draft import FolderDraft
-from quiesce.storage.folder.reader import manifest_in
+from quiesce.storage.folder.location import root_below
+from quiesce.storage.folder.reader import manifest_bytes, manifest_in
 from quiesce.storage.folder.root import Root, incarnation_name, is_lineage
 from quiesce.storage.format import names
 from quiesce.storage.format.manifest import LIMIT_BYTES, Manifest
@@ -36,6 +39,7 @@ from quiesce.storage.parts.part import checked
 
 log = logger("quiesce.storage")
 _DATA = re.compile("([0-9]{6,12})/[0-9a-f]{64}")
+_MAX_LISTINGS = 20  # in search of the root that was meant
 
 
 def commit_of(snapshot: str) -> str:
@@ -59,6 +63,60 @@ class BucketRoot(Root):
         self._uploaded: set[str] = set()
         self._let_go = False
 
+    @property
+    def name(self) -> str:
+        return self.bucket.name
+
+    def _other_writers(self) -> str | None:
+        if self.bucket.is_remote:
+            return "anyone who can write to the bucket"
+        return super()._other_writers()
+
+    # -- a mistaken URL (F5.6) -----------------------------------------------------------------
+
+    def _root_near(self) -> str | None:
+        with contextlib.suppress(OSError):
+            if below := root_below(self.bucket.children, _MAX_LISTINGS):
+                return f"{self.name.rstrip('/')}/{below}"
+        return None
+
+    def _mistake(self) -> str | None:
+        """Why no new root should be made here."""
+        root, snapshot = names.split_url(self.name)
+        if snapshot:
+            return f"a snapshot, not a root: use {root}, and restore(snapshot={snapshot!r})"
+        above, _, last = self.name.rstrip("/").rpartition("/")
+        if last in ("snapshots", "lineage"):
+            _, files = self.bucket.children("")
+            if any(is_lineage(f) or names.is_snapshot(f.removesuffix(".json")) for f in files):
+                return f"part of a root: use {above}"
+        return unexpanded(self.name)
+
+    # -- signing (F10.5) -----------------------------------------------------------------------
+
+    @contextlib.contextmanager
+    def locked_as_it_is(self) -> Iterator[None]:
+        """A bucket has no lock, so a running trainer shows only afterwards, by what it wrote."""
+        before = self.snapshots(), self.newest_incarnation()
+        yield
+        self.pull()
+        if (self.snapshots(), self.newest_incarnation()) != before:
+            raise BlockingIOError(errno.EAGAIN, "a trainer wrote here in the meantime", self.name)
+
+    def replace_manifest(self, snapshot: str, data: bytes) -> None:
+        self.bucket.replace(commit_of(snapshot), data)
+        super().replace_manifest(snapshot, data)
+
+    def _refresh_manifest(self, snapshot: str) -> None:
+        """The bucket's manifest may have been signed since it was copied."""
+        with contextlib.suppress(SnapshotRejected):
+            self.manifest(snapshot)
+            return
+        data = self.bucket.read(commit_of(snapshot))
+        with contextlib.suppress(FileNotFoundError):
+            if data and data != manifest_bytes(self.path / snapshot):
+                super().replace_manifest(snapshot, data)
+
     # -- the copy ------------------------------------------------------------------------------
 
     def look(self) -> None:
@@ -69,7 +127,9 @@ class BucketRoot(Root):
 
     def _identity(self) -> bytes:
         if (identity := self.bucket.read("root.json")) is None:
-            raise FileNotFoundError(errno.ENOENT, "no snapshot root there", self.bucket.name)
+            other = self._root_near()
+            hint = f"{other} is one" if other else self._mistake() or "check the URL"
+            raise FileNotFoundError(errno.ENOENT, f"no snapshot root there; {hint}", self.name)
         return identity
 
     def pull(self) -> None:
@@ -87,6 +147,9 @@ class BucketRoot(Root):
 
     def _has(self, snapshot: str) -> bool:
         return durable.exists(self.path / snapshot)
+
+    def is_published(self, snapshot: str) -> bool:
+        return self.bucket.read(commit_of(snapshot)) is not None
 
     def _pull_lineage(self) -> None:
         here, there = set(durable.names_in(self._lineage)), self.bucket.names("lineage")
@@ -138,6 +201,8 @@ class BucketRoot(Root):
             why = f"this folder is the copy of another root than {self.bucket.name}: name a new one"
             raise OSError(errno.EEXIST, why, str(self.path))
         self._pull_lineage()
+        for snapshot in self.snapshots():
+            self._refresh_manifest(snapshot)
         self.pull()
 
     def _new_identity(self) -> bytes:
@@ -145,6 +210,8 @@ class BucketRoot(Root):
         yet whether a put would replace it (F9.7)."""
         if (identity := self.bucket.read("root.json")) is not None:
             return identity
+        if why := self._mistake():
+            raise OSError(errno.EINVAL, why, self.name)
         self.bucket.create("root.json", super()._new_identity())
         return self._identity()
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import os
 import shutil
@@ -14,6 +15,7 @@ from quiesce.storage.disk import durable
 from quiesce.storage.disk.parallel import run_all
 
 MAX_LEVELS = 100  # of folders in each other: each is open while one below it is looked at
+NOT_A_FILE = -1  # in place of a size
 
 
 def set_modes(path: Path, mode: int, opened_fd: int | None = None) -> None:
@@ -36,25 +38,56 @@ def fsyncs_of(path: Path, *others: Path) -> list[Callable[[], None]]:
     return [partial(durable.fsync_directory, directory) for directory in (*below, *others)]
 
 
-def files_below(path: Path, opened_fd: int | None = None) -> dict[str, int]:
-    """Every file below `path`, as {relative path: size in bytes}. Raises OSError for a link or
-    anything else that is neither a file nor a directory. opened_fd: as in `set_modes`."""
-    found = (file for files, _, _ in _walk(path, opened_fd) for file in files)
+def files_below(path: Path, opened_fd: int | None = None, *, strict: bool = True) -> dict[str, int]:
+    """Every file below `path`, as {relative path: size in bytes}. opened_fd: as in `set_modes`.
+    strict: a link, a FIFO or the like raises OSError; otherwise it is listed as `NOT_A_FILE`."""
+    found = (file for files, _, _ in _walk(path, opened_fd, strict=strict) for file in files)
     return {file.relative_to(path).as_posix(): size_bytes for file, size_bytes in found}
 
 
+def move_within(folder: Path, source: str, target: str) -> None:
+    """Rename a file below `folder`, making the target's parents. Follows no link."""
+    old, new = Path(folder.name, source), Path(folder.name, target)
+    with (
+        durable.opened(durable.open_below(folder.parent, old.parent.parts)) as old_fd,
+        durable.opened(durable.open_below(folder.parent, new.parent.parts, make_from=1)) as new_fd,
+        durable.step("move", folder / source),
+    ):
+        os.rename(old.name, new.name, src_dir_fd=old_fd, dst_dir_fd=new_fd)
+
+
+def replace_file(folder: Path, name: str, data: bytes) -> None:
+    """Replace a file atomically and durably. It keeps its mode and, under sudo, its owner."""
+    new = folder / f"{name}.new"
+    folder_fd = durable.open_below(folder.parent, (folder.name,))
+    with durable.opened(folder_fd), durable.step("replace", folder / name):
+        old = os.stat(name, dir_fd=folder_fd, follow_symlinks=False)
+        with contextlib.suppress(FileNotFoundError):
+            os.unlink(new.name, dir_fd=folder_fd)
+        fd = durable.create_file(new, folder_fd, old.st_mode & 0o666)
+        with durable.or_closed(fd):
+            if os.geteuid() == 0 and os.fstat(fd).st_uid != old.st_uid:
+                os.fchown(fd, old.st_uid, old.st_gid)
+            durable.write_all(fd, data, new)
+        durable.fsync_and_close(fd, new)
+        os.rename(new.name, name, src_dir_fd=folder_fd, dst_dir_fd=folder_fd)
+    durable.fsync_directory(folder)
+
+
 def _walk(
-    path: Path, opened_fd: int | None = None
+    path: Path, opened_fd: int | None = None, *, strict: bool = True
 ) -> Iterator[tuple[list[tuple[Path, int]], Path, int]]:
     """For each directory, deepest first: its files with sizes, itself, and a descriptor of it. Each
     is opened in the one above it, so no link that takes its place is followed (F5.2)."""
     with durable.step("list directory", path):
         fd = os.open(path if opened_fd is None else ".", durable.DIRECTORY, dir_fd=opened_fd)
     with durable.opened(fd):
-        yield from _below(path, fd, MAX_LEVELS)
+        yield from _below(path, fd, MAX_LEVELS, strict=strict)
 
 
-def _below(path: Path, fd: int, levels: int) -> Iterator[tuple[list[tuple[Path, int]], Path, int]]:
+def _below(
+    path: Path, fd: int, levels: int, *, strict: bool
+) -> Iterator[tuple[list[tuple[Path, int]], Path, int]]:
     if not levels:
         raise OSError(errno.ELOOP, f"folders are nested more than {MAX_LEVELS} deep", str(path))
     files: list[tuple[Path, int]] = []
@@ -68,9 +101,11 @@ def _below(path: Path, fd: int, levels: int) -> Iterator[tuple[list[tuple[Path, 
             with durable.step("open directory", child):
                 child_fd = os.open(name, durable.DIRECTORY, dir_fd=fd)
             with durable.opened(child_fd):
-                yield from _below(child, child_fd, levels - 1)
+                yield from _below(child, child_fd, levels - 1, strict=strict)
         elif stat.S_ISREG(status.st_mode):
             files.append((child, status.st_size))
+        elif not strict:
+            files.append((child, NOT_A_FILE))
         else:
             raise OSError(errno.EINVAL, "neither a file nor a directory", str(child))
     yield files, path, fd

@@ -5,6 +5,7 @@ from __future__ import annotations
 import grp
 import os
 import pwd
+import shlex
 import stat
 from collections.abc import Iterator, Mapping
 from pathlib import Path
@@ -82,11 +83,20 @@ def access_of(root: Path) -> Access:
     return next((access for access, its in MODES.items() if its.file == mode & 0o660), "private")
 
 
-def open_to_others(root: Path, access: Access, *, signed: bool) -> str:
+def sign_command(root: Path | str) -> str:
+    return f"quiesce sign {shlex.quote(str(root))}"
+
+
+def how_to_sign(root: Path | str) -> str:
+    return f"set QUIESCE_KEY_FILE and run: {sign_command(root)}"
+
+
+def open_to_others(root: Path, access: Access, *, signed: bool, name: str = "") -> str:
     """Who else than its owner, and the group that `access` lets in, may write to a root, or put
     another folder in its place: where, what that means, and the commands that end it. "": nobody.
 
     It is said and not refused: volumes of containers are often everybody's (F7.6).
+    name: the URL, if `root` is the copy of a bucket.
     """
     found = dict(_open_places(root, access))
     if not found:
@@ -96,7 +106,7 @@ def open_to_others(root: Path, access: Access, *, signed: bool) -> str:
     if signed:
         can = "delete snapshots, or have an older one restored"
     else:
-        ends += ", or sign snapshots with a key (SECURITY.md)"
+        ends += f", or {how_to_sign(name or root)}"
     return f"others may write to {', '.join(found)}, and so {can}: {ends}"
 
 

@@ -1,7 +1,7 @@
-"""Every snapshot of a root, and whether it is on the line in force: for people who look. Reads
+"""Every snapshot of a root, and whether it is on the current line: for people who look. Reads
 only, without the lock, beside a controller that is at work (F6.4).
 
-The *line in force* is the chain of what was restored: what `restore()` chooses from. A snapshot
+The *current line* is the chain of what was restored: what `restore()` chooses from. A snapshot
 off it was left behind, and the records say by what.
 """
 
@@ -22,7 +22,7 @@ from quiesce.storage.format.lineage import Record, eligible, left_behind
 
 
 class Why(enum.Enum):
-    """Why a snapshot is not on the line in force."""
+    """Why a snapshot is not on the current line."""
 
     WENT_BACK = "left by going back to {to} on {on}"
     FROM_NOTHING = "left by a start from nothing on {on}"
@@ -45,7 +45,7 @@ class Left:
 
 @frozen
 class CatalogEntry:
-    """One snapshot. left: None on the line in force. durable: None where that is not known."""
+    """One snapshot. left: None on the current line. durable: None where that is not known."""
 
     summary: Summary
     left: Left | None
@@ -66,7 +66,7 @@ class CatalogEntry:
 
 @frozen
 class Catalog:
-    """snapshots: oldest first. eligible: the ids on the line in force, newest first."""
+    """snapshots: oldest first. eligible: the ids on the current line, newest first."""
 
     root: Path
     snapshots: tuple[CatalogEntry, ...]

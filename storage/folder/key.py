@@ -1,64 +1,86 @@
-"""The key that manifests are signed with (F3.2): from a file that only its owner can read, or from
-the environment. So it is in no argument that `ps` shows, and not where the snapshots are."""
+"""Finds the signing key, for stores and for the command alike (F10.1).
+
+It comes from a file that only its owner can read, or from the environment, so `ps` never shows it.
+"""
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import os
+import re
 import stat
 from pathlib import Path
 
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.secrets import KEY, environment
 from quiesce.storage.disk import durable
+from quiesce.storage.disk.paths import given_path
+from quiesce.storage.format.keys import is_blank, normalized
 
 log = logger("quiesce.storage")
 
 KEY_FILE = "QUIESCE_KEY_FILE"
 MAKE_ONE = "make one: (umask 077; openssl rand -hex 32 > FILE)"
-UNSIGNED = (
-    "%s: snapshots are not signed: whoever can write there can run code where one is restored. "
-    "QUIESCE_KEY_FILE names a key (SECURITY.md)"
-)
 _LIMIT_BYTES = 4096
+_LOOKS_LIKE_A_KEY = re.compile(r"\W*([0-9a-fA-F]{32,}|[\w+/-]{20,}=)\W*")
 
 
-def read_key(path: Path | str) -> bytes:
-    """The key in a file. Raises OSError, also where others may read it, and says what to do."""
-    if not durable.exists(Path(path)):
-        raise FileNotFoundError(errno.ENOENT, f"No such file; {MAKE_ONE}", str(path))
-    mode = stat.S_IMODE(durable.status_of(Path(path)).st_mode)
-    if mode & 0o077:
-        why = f"others may use this key, mode {mode:04o}: chmod 600 it"
-        raise PermissionError(errno.EPERM, why, str(path))
-    return _plain(durable.read_file(Path(path).resolve(), _LIMIT_BYTES), str(path))
+def key_of(given: bytes | Path | str | None, root: Path | None = None) -> bytes | None:
+    """given: a key, or the path of its file. None: QUIESCE_KEY, or else QUIESCE_KEY_FILE.
 
-
-def key_of(given: bytes | Path | None, root: Path | None = None) -> bytes | None:
-    """given: a key, or the path of its file; None: what the environment names, if it does.
-
-    Raises as `read_key`; ValueError for a file in `root`: whoever changes snapshots has it too.
+    Raises OSError, and ValueError for a file inside `root`, where a forger could read it.
     """
     if isinstance(given, bytes):
-        return _plain(given, "key")
-    named = environment()
-    if given is None and KEY in named:
-        return _plain(os.fsencode(named[KEY]), KEY)
-    path = named.get(KEY_FILE) if given is None else given
-    if path is None:
-        return None
-    if root is not None and Path(path).resolve().is_relative_to(root.resolve()):
+        return _checked(given, "key")
+    if given is not None:
+        return _read(given, "key file", root)
+    variables = environment()
+    if variables.get(KEY):
+        key = _checked(os.fsencode(variables[KEY]), KEY)
+        if variables.get(KEY_FILE) and not _holds(variables[KEY_FILE], key):
+            log.warning("%s and %s differ; using %s. Unset one of them", KEY, KEY_FILE, KEY)
+        return key
+    if variables.get(KEY_FILE):
+        return _read(variables[KEY_FILE], KEY_FILE, root)
+    for name in (KEY, KEY_FILE):
+        if name in variables:  # a secret that failed to arrive must not turn signing off
+            raise OSError(errno.EINVAL, "set but empty: fill it in, or unset it", name)
+    return None
+
+
+def _holds(file: str, key: bytes) -> bool:
+    with contextlib.suppress(OSError):
+        return normalized(_read(file, KEY_FILE)) == normalized(key)
+    return False
+
+
+def _read(file: Path | str, source: str, root: Path | None = None) -> bytes:
+    if _LOOKS_LIKE_A_KEY.fullmatch(os.fspath(file)) and not os.path.exists(file):
+        why = f"this looks like a key, not a path: put it in {KEY}, or pass it as bytes"
+        raise FileNotFoundError(errno.ENOENT, why, source)
+    try:
+        path = given_path(file)
+    except ValueError as error:
+        raise FileNotFoundError(errno.ENOENT, str(error), source) from None
+    if root is not None and path.resolve().is_relative_to(root.resolve()):
         raise ValueError(f"the key {path} lies in the snapshot root {root}: keep it elsewhere")
-    return read_key(path)
+    if not durable.exists(path):
+        raise FileNotFoundError(errno.ENOENT, f"No such file; {MAKE_ONE}", str(path))
+    mode = durable.status_of(path).st_mode
+    if stat.S_ISDIR(mode):
+        raise IsADirectoryError(errno.EISDIR, "a folder; name the key file itself", str(path))
+    if mode & 0o077:
+        why = f"others may use this key, mode {stat.S_IMODE(mode):04o}: chmod 600 it"
+        raise PermissionError(errno.EPERM, why, str(path))
+    return _checked(durable.read_file(path.resolve(), _LIMIT_BYTES), str(path))
 
 
-def warn_unless(key: bytes | None, root: Path) -> None:
-    if key is None:
-        log.warning(UNSIGNED, root)
-
-
-def _plain(key: bytes, where: str) -> bytes:
-    """Without the line break that an editor, or `openssl rand`, puts at its end."""
-    if plain := key.rstrip(b"\r\n"):
-        return plain
-    raise OSError(errno.EINVAL, f"an empty key; {MAKE_ONE}", where)
+def _checked(key: bytes, source: str) -> bytes:
+    """Strips only the final line break: manifests may be signed with all the other bytes."""
+    key = key.rstrip(b"\r\n")
+    if not key:
+        raise OSError(errno.EINVAL, f"an empty key; {MAKE_ONE}", source)
+    if is_blank(key):
+        log.warning("%s: only blanks or quotes, a key that anyone can guess; %s", source, MAKE_ONE)
+    return key

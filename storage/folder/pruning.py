@@ -16,7 +16,7 @@ from quiesce.storage.format.selection import surplus
 
 @frozen
 class Rule:
-    """keep: how many of the line in force stay, at least 1 (None: all of them). older_than_s: of
+    """keep: how many of the current line stay, at least 1 (None: all of them). older_than_s: of
     those beyond it, only what was written so long ago goes. left_s: what is off the line goes if
     it was left so long ago (None: all of it stays)."""
 
@@ -29,7 +29,7 @@ class Rule:
             raise ValueError(f"keep must be at least 1, not {self.keep!r}")
 
     def lets_go(self, found: Catalog, now_s: float) -> list[CatalogEntry]:
-        """What may be deleted, oldest first: never the newest of the line in force, nothing where
+        """What may be deleted, oldest first: never the newest of the current line, nothing where
         there is none, not what is off it with nobody knowing since when, nor by age what cannot
         say its own."""
         if found.newest is None:  # what was left behind is all there is
@@ -68,7 +68,7 @@ def prune(path: Path, rule: Rule, now_s: float, *, key: bytes | None = None) -> 
     """Delete what `rule` lets go, under the root's lock.
 
     Raises BlockingIOError naming who has the root, OSError, ValueError as `read_catalog`, and
-    `SnapshotRejected` when the newest of the line in force is not whole: an older one may be what
+    `SnapshotRejected` when the newest of the current line is not whole: an older one may be what
     is restored then, so nothing is deleted.
     """
     root = Root(path)
@@ -85,7 +85,12 @@ def would_prune(path: Path, rule: Rule, now_s: float, *, key: bytes | None = Non
     chosen = rule.lets_go(found, now_s)
     if chosen:
         verify_snapshot(path / str(found.newest), key)
-    return [Pruned(entry, sum(tree.files_below(path / entry.id).values())) for entry in chosen]
+    return [Pruned(entry, _size_bytes(path / entry.id)) for entry in chosen]
+
+
+def _size_bytes(folder: Path) -> int:
+    sizes = tree.files_below(folder, strict=False).values()
+    return sum(size for size in sizes if size != tree.NOT_A_FILE)
 
 
 def _let_go(root: Root, pruned: Pruned) -> Pruned:

@@ -101,21 +101,21 @@ def verify_aside(folder: Path, key: bytes | None = None) -> None:
 
 
 def check_files(folder: Path, manifest: Manifest, read: Iterable[FileEntry] | None = None) -> None:
-    """Set of files, sizes, digests. Opens only what it found itself, never what is named (F5).
+    """Check the manifest's files. Opens only those that it also found by listing (F3.3).
 
     read: those whose bytes count now; None: all.
     """
     expected = {entry.path: entry for entry in manifest.files}
     try:
-        found = tree.files_below(folder)
+        found = tree.files_below(folder, strict=False)
     except OSError as error:
         reject(folder.name, str(error.filename or folder), error)
     found.pop(names.MANIFEST, None)
-    for path in sorted(expected.keys() | found.keys()):
+    for path in sorted(expected):
         if path not in found:
             raise SnapshotRejected(folder.name, path, "missing")
-        if path not in expected:
-            raise SnapshotRejected(folder.name, path, "not in the manifest")
+        if found[path] == tree.NOT_A_FILE:
+            raise SnapshotRejected(folder.name, path, "neither a file nor a directory")
         if found[path] != expected[path].size_bytes:
             why = f"{found[path]} bytes; the manifest says {expected[path].size_bytes}"
             raise SnapshotRejected(folder.name, path, why)

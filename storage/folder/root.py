@@ -28,13 +28,23 @@ from quiesce.fsm.ports.store import Fence, SavedSnapshot
 from quiesce.fsm.ports.strict import read
 from quiesce.storage.base.root import BaseRoot
 from quiesce.storage.disk import durable, tree
-from quiesce.storage.folder.access import Access, misgivings, modes_of, open_to_others, whose
+from quiesce.storage.folder.access import (
+    Access,
+    how_to_sign,
+    misgivings,
+    modes_of,
+    open_to_others,
+    sign_command,
+    whose,
+)
+from quiesce.storage.folder.location import root_near
 from quiesce.storage.folder.lock import Lock
 from quiesce.storage.folder.reader import check_files, manifest_bytes, opened, read_manifest
+from quiesce.storage.folder.strays import clear_parts
 from quiesce.storage.format import names
 from quiesce.storage.format.jsontext import strict_loads
 from quiesce.storage.format.lineage import Record
-from quiesce.storage.format.manifest import Manifest, claims_to_be
+from quiesce.storage.format.manifest import SIGN_COMMAND, Manifest, claims_to_be
 
 log = logger("quiesce.storage")
 
@@ -66,6 +76,11 @@ class Root(BaseRoot):
         self._lock = Lock(path / "lock")
         self._read: dict[str, Record] = {}
         self._undeleted: set[Path] = set()
+
+    @property
+    def name(self) -> str:
+        """What a user types for this root."""
+        return str(self.path)
 
     @contextlib.contextmanager
     def locked_as_it_is(self) -> Iterator[None]:
@@ -120,7 +135,16 @@ class Root(BaseRoot):
 
     def _prepare(self) -> None:
         self._furnish()
+        self._warn_of_access()
         self._identify()
+        if not self.snapshots() and (other := self._root_near()):
+            log.warning(
+                "%s has no snapshots, so this job starts from nothing. Did you mean the root %s?",
+                *(self.name, other),
+            )
+
+    def _root_near(self) -> Path | str | None:
+        return root_near(self.path)
 
     def _furnish(self) -> None:
         """What is there before anything is written: the folder of the lineage, and the choice of
@@ -134,10 +158,22 @@ class Root(BaseRoot):
             tree.set_modes(self._lineage, mode)
             if durable.exists(self.path / "root.json"):
                 durable.set_mode(self.path / "root.json", self.modes.file)
+
+    def _warn_of_access(self) -> None:
+        signed = self.key is not None
+        others = open_to_others(self.path, self.access, signed=signed, name=self.name)
+        if not (others or signed) and (writers := self._other_writers()):
+            others = (
+                f"snapshots are not signed, so {writers} can run code where one is restored: "
+                f"{how_to_sign(self.name)}"
+            )
         said = misgivings(durable.status_of(self.path), self.access, os.geteuid())
-        said.append(open_to_others(self.path, self.access, signed=self.key is not None))
+        said.append(others)
         for why in filter(None, said):
             log.warning("%s: %s", self.path, why)
+
+    def _other_writers(self) -> str | None:
+        return "anyone in the root's group" if self.access == "group_write" else None
 
     def _begin_incarnation(self) -> None:
         self.raise_incarnation()
@@ -175,7 +211,17 @@ class Root(BaseRoot):
         return max((int(match[1]) for match in found if match), default=0)
 
     def manifest(self, snapshot: str) -> Manifest:
-        return read_manifest(self.path / snapshot, self.key)
+        try:
+            return read_manifest(self.path / snapshot, self.key)
+        except SnapshotRejected as error:
+            way_out = error.way_out.replace(SIGN_COMMAND, sign_command(self.name))
+            raise SnapshotRejected(snapshot, error.what, error.why, way_out) from error.__cause__
+
+    def replace_manifest(self, snapshot: str, data: bytes) -> None:
+        tree.replace_file(self.path / snapshot, names.MANIFEST, data)
+
+    def is_published(self, snapshot: str) -> bool:
+        return durable.exists(self.path / snapshot)
 
     def _wrote(self, snapshot: str) -> bool:
         with contextlib.suppress(OSError):
@@ -186,6 +232,7 @@ class Root(BaseRoot):
         check_files(self.path / manifest.id, manifest)
 
     def saved(self, manifest: Manifest) -> SavedSnapshot:
+        clear_parts(self.path / manifest.id, manifest)
         return opened(manifest, self.path)
 
     def put_aside(self, rejected: Sequence[SnapshotRejected]) -> None:

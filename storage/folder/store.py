@@ -21,7 +21,8 @@ from quiesce.storage.disk import durable
 from quiesce.storage.folder.access import Access
 from quiesce.storage.folder.draft import FolderDraft
 from quiesce.storage.folder.executor import DiskExecutor
-from quiesce.storage.folder.key import key_of, warn_unless
+from quiesce.storage.folder.key import key_of
+from quiesce.storage.folder.location import root_path
 from quiesce.storage.folder.publish import Publisher
 from quiesce.storage.folder.root import Root
 from quiesce.storage.format import names
@@ -36,13 +37,15 @@ CLOSE_WAIT_S = 10.0
 class FolderStore(BaseStore[FolderDraft]):
     """The `Store` of fsm/ports/store.py on a file system.
 
-    root: the folder that holds the snapshots; made if missing, its parent must exist.
+    root: the folder that holds the snapshots; made if missing, its parent must exist. `~` is
+    expanded and a relative path is made absolute now. A path that cannot be meant, such as a
+    snapshot or a URL, raises ValueError (F5.5, F5.6).
     keep_latest: how many durable snapshots stay, at least 1; engines say it to `prune` themselves.
     access: for whom everything is that is made in the root, whatever the umask is: its owner
     ("private"), or also the group of the root, to read ("group") or to write too ("group_write",
     for Gym servers and trainers of several users); setgid is kept (F7).
     key: signs every manifest (HMAC-SHA256); without its signature nothing is loaded (F3.2). Bytes,
-    or the path of a file with mode 0600; None: what QUIESCE_KEY_FILE or QUIESCE_KEY says, if set.
+    or the path of a file with mode 0600; None: QUIESCE_KEY, or else QUIESCE_KEY_FILE, if set.
 
     Errors are OSError naming step and path, and `SnapshotRejected` naming file and reason.
     """
@@ -58,7 +61,7 @@ class FolderStore(BaseStore[FolderDraft]):
         access: Access = "private",
         key: bytes | Path | None = None,
     ) -> None:
-        path = Path(root).absolute()
+        path = root_path(root)
         super().__init__(Root(path, access, key_of(key, path)), keep_latest)
         self._logs: dict[str, Log] = {}
         self._unused: set[str] = set()  # by the last snapshot
@@ -75,10 +78,6 @@ class FolderStore(BaseStore[FolderDraft]):
 
     async def _run(self, function: Callable[..., T], *arguments: Any) -> T:
         return await self._executor.run(function, *arguments)
-
-    def _open(self) -> None:
-        super()._open()
-        warn_unless(self._root.key, self.root)
 
     async def close(self) -> None:
         """Let the root go, after every thread has ended, or 10 s. Safe to repeat.

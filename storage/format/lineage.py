@@ -35,7 +35,7 @@ class Record:
 
 @frozen
 class Left:
-    """A snapshot that is not on the line in force, and the record since which it is not; None: no
+    """A snapshot that is not on the current line, and the record since which it is not; None: no
     record contains it (its controller said nothing of what it went on from)."""
 
     snapshot: str
@@ -72,7 +72,7 @@ def eligible(snapshots: Iterable[str], records: Iterable[Record]) -> list[str]:
 
 
 def left_behind(snapshots: Iterable[str], records: Iterable[Record]) -> list[Left]:
-    """Those that are not on the line in force, newest first, and since when."""
+    """Those that are not on the current line, newest first, and since when."""
     everything, in_order = set(snapshots), sorted(records, key=_at)
     off = everything - set(eligible(everything, in_order))
     newest_first = sorted(off, key=order_of, reverse=True)

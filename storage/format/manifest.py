@@ -25,15 +25,15 @@ from quiesce.fsm.ports.store import (
 from quiesce.fsm.ports.strict import read, write
 from quiesce.storage.format.fingerprint import fingerprint
 from quiesce.storage.format.jsontext import as_read, canonical, strict_loads
+from quiesce.storage.format.keys import doubt, normalized
 from quiesce.storage.format.names import MANIFEST
 
 SCHEMA_VERSION = 1
 LIMIT_BYTES = MANIFEST_BYTES
-GIVE_KEY = "give the key that it was signed with: FolderStore(key=...), or --key-file"
-NOT_SIGNED = (
-    "whoever can write there may have made it. If you know that it is yours, restore it once "
-    "without the key, and save again"
-)
+FIRST_BYTES = b'{\n "anchor": '
+GIVE_KEY = "give the key that it was signed with: QUIESCE_KEY_FILE, key=... or --key-file"
+SIGN_COMMAND = "quiesce sign ROOT"
+NOT_SIGNED = f"if you trust everyone who could write to the root, run: {SIGN_COMMAND}"
 # Only a key of the manifest itself stands like this: what lies deeper is indented further, and no
 # text has a line break.
 _DIGEST = re.compile(rb'\n "digest": "([a-z0-9:-]{1,100})",')
@@ -93,6 +93,10 @@ def encode(manifest: Manifest, key: bytes | None = None) -> bytes:
 
     Raises ValueError or TypeError for values that JSON cannot hold.
     """
+    return _encode(manifest, key and normalized(key))
+
+
+def _encode(manifest: Manifest, key: bytes | None) -> bytes:
     body = as_read(write(manifest))
     whole = {**body, "digest": _digest(canonical(body), key)}
     try:  # as json.dumps has it below, which takes ten times as long
@@ -129,7 +133,7 @@ def decode(data: bytes, key: bytes | None = None) -> Manifest:
     """The reverse of `encode`. Raises `BadManifest` for anything that `encode` did not write."""
     try:
         manifest = read(Manifest, strict_loads(_authenticated(data, key)), MANIFEST)
-        whole = encode(manifest, key) == data
+        whole = any(_encode(manifest, form) == data for form in _forms(key))
     except BadManifest:
         raise
     except (ValueError, TypeError, RecursionError) as error:
@@ -141,6 +145,17 @@ def decode(data: bytes, key: bytes | None = None) -> Manifest:
     if manifest.counts != counts_of(manifest.files):
         raise BadManifest("its counts are not those of the files that it names")
     return manifest
+
+
+def _forms(key: bytes | None) -> Iterable[bytes | None]:
+    """A signature made with a key file's exact bytes is valid too (F10.2)."""
+    return dict.fromkeys((key and normalized(key), key))
+
+
+def is_signed(data: bytes) -> bool:
+    """Does it carry a signature, valid or not?"""
+    digest = _DIGEST.search(data)
+    return digest is not None and digest[1].startswith(b"hmac-")
 
 
 def claims_to_be(data: bytes, snapshot: str, root: str) -> bool:
@@ -162,7 +177,7 @@ def _authenticated(data: bytes, key: bytes | None) -> bytes:
     if not (version and digest):
         raise BadManifest("no schema version or no digest in it: cut off, or another program's")
     body = _without_spaces(data, digest)
-    if not hmac.compare_digest(digest[1], _digest(body, key).encode()):
+    if not any(hmac.compare_digest(digest[1], _digest(body, k).encode()) for k in _forms(key)):
         raise BadManifest(*_why(digest[1], key))
     return body
 
@@ -194,5 +209,10 @@ def _why(digest: bytes, key: bytes | None) -> tuple[str, str]:
         return "it is signed, and no key is configured", GIVE_KEY
     if not digest.startswith(b"hmac-") and key is not None:
         return "it is not signed, and a key is configured", NOT_SIGNED
-    other = ", or signed with another key" if key else ""
-    return f"its digest does not match: changed after it was written{other}", DAMAGED
+    if key is None:
+        return "its digest does not match: changed after it was written", DAMAGED
+    cause = f", which {why}" if (why := doubt(key)) else ""
+    return (
+        f"its signature does not match the key{cause}: it was signed with another key, or edited",
+        f"{GIVE_KEY}. If the key is right, {DAMAGED}",
+    )

@@ -5,6 +5,7 @@ Every check is a full match: a name with a line break at its end is another name
 
 from __future__ import annotations
 
+import os
 import re
 import secrets
 from collections.abc import Iterable
@@ -17,6 +18,8 @@ SEALED = "the snapshot is sealed: nothing more goes into it"
 
 _NUMBERS = r"([0-9]{6,12})-([0-9]{6,12})"
 _SNAPSHOT = re.compile(f"snapshot_{_NUMBERS}")
+_SHORT = re.compile(r"(?:snapshot_)?([0-9]{1,12})-([0-9]{1,12})")
+_IN_URL = re.compile(f"(.+?)/(?:snapshots/(?=[^/]+[.]json$))?(snapshot_{_NUMBERS})(?:[.]json|/.*)?")
 _DRAFT = re.compile(f"tmp_{_NUMBERS}_[0-9a-f]{{8}}")
 _TRASH = re.compile(f"trash_(?:snapshot_{_NUMBERS}|tmp_{_NUMBERS}_[0-9a-f]{{8}})_[0-9a-f]{{8}}")
 _PART = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,127}")
@@ -102,15 +105,27 @@ def said_of(found: list[str]) -> str:
 def name_in(root: Path, folder: str | Path) -> str:
     """The name of a folder in `root`, which may be given as a path: only its last component is used
     (F5.1). Raises ValueError for a path that leads elsewhere."""
-    path = Path(folder)
+    path = Path(os.path.expanduser(folder))
     if len(path.parts) > 1 and path.absolute().parent.resolve() != root.resolve():
         raise ValueError(f"{str(folder)!r} is not a folder in the snapshot root {root}")
     return path.name
 
 
+def long_id(text: str) -> str:
+    """`snapshot_000002-000005` for `2-5` (F5.7). Other text comes back unchanged."""
+    match = _SHORT.fullmatch(text.strip())
+    return snapshot_name(Fence("", int(match[1]), int(match[2]))) if match else text
+
+
+def split_url(url: str) -> tuple[str, str | None]:
+    """The URL of a root, and the id of the snapshot in it if `url` points at one."""
+    match = _IN_URL.fullmatch(url)
+    return (match[1], match[2]) if match else (url, None)
+
+
 def id_of(snapshot: str, root: Path) -> str:
     """The id in `snapshot`, or in the path of its folder in `root`. Raises ValueError."""
-    name = name_in(root, snapshot)
+    name = long_id(name_in(root, snapshot))
     order_of(name)
     return name
 

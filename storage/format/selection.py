@@ -55,7 +55,7 @@ def candidates(
 ) -> list[str]:
     """The snapshots that a restore may take, newest first (R9).
 
-    eligible: of the line in force, newest first. everything: every id in the root. Raises
+    eligible: of the current line, newest first. everything: every id in the root. Raises
     SnapshotRejected for a wanted one that is not there, and says what is.
     """
     if wanted.snapshot is not None:
@@ -76,7 +76,7 @@ def candidates(
     if not found:
         raise SnapshotRejected(
             f"({wanted.asked})",
-            "the line in force",
+            "the current line",
             f"no snapshot has such an anchor; there are: {', '.join(seen) or 'none at all'}",
             way_out="",
         )
@@ -115,6 +115,6 @@ def surplus(
 
 
 def left_surplus(left: Sequence[Left], keep_latest: int) -> list[str]:
-    """What may be deleted of the snapshots off the line in force (newest first): of those left by
+    """What may be deleted of the snapshots off the current line (newest first): of those left by
     going back on purpose all but the newest `keep_latest`; no others (F4.4)."""
     return [entry.snapshot for entry in left if entry.on_purpose][keep_latest:]

@@ -47,12 +47,6 @@ def removed(content: dict[str, bytes]) -> Iterator[Damage]:
         yield file, Path.unlink
 
 
-def added(content: dict[str, bytes]) -> Iterator[Damage]:
-    for folder in sorted({str(Path(file).parent) for file in content}):
-        for name, data in (("more.bin", b""), ("journals-000009.jsonl", b"{}\n")):
-            yield str(Path(folder, name)), lambda path, data=data: path.write_bytes(data)
-
-
 def swapped(content: dict[str, bytes]) -> Iterator[Damage]:
     for file, other in itertools.combinations(content, 2):
         if content[file] != content[other]:
@@ -67,7 +61,7 @@ def replaced(content: dict[str, bytes]) -> Iterator[Damage]:
         yield file, lambda path: (path.unlink(), os.mkfifo(path))
 
 
-KINDS = (flipped, truncated, appended, removed, added, swapped, replaced)
+KINDS = (flipped, truncated, appended, removed, swapped, replaced)
 
 
 CASES = [
@@ -93,6 +87,25 @@ def test_damage_is_refused_by_everybody(
             whole.put_back()
             tried()
         trainer.process.kill()
+        await finish(whole.job)
+
+    with_whole(tmp_path / "root", walk)
+
+
+@pytest.mark.tries("damage: added")
+def test_added_files_change_nothing_that_is_restored(
+    tmp_path: Path, tried: Callable[[], None]
+) -> None:
+    async def walk(whole: Whole) -> None:
+        before = inspection.show(whole.snapshot)["parts"]
+        folders = {folder for file in whole.content for folder in Path(file).parents}
+        names = (".DS_Store", "journals-000009.jsonl", "continuations.index.jsonl")
+        for folder, name in itertools.product(folders, names):
+            with (whole.snapshot / folder / name).open("x") as file:
+                file.write("{}\n")
+            tried()
+        assert len(inspection.verify(whole.snapshot)["strays"]) == len(folders) * len(names)
+        assert inspection.show(whole.snapshot)["parts"] == before
         await finish(whole.job)
 
     with_whole(tmp_path / "root", walk)

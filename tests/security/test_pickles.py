@@ -166,7 +166,7 @@ def test_a_key_is_a_file_of_its_owner_or_in_the_environment(
             key.key_of(wrong)
 
 
-def test_without_a_key_a_start_says_what_that_means(
+def test_without_a_key_a_start_warns_once_and_only_if_others_can_write(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     async def start(**options: Any) -> str:
@@ -177,5 +177,11 @@ def test_without_a_key_a_start_says_what_that_means(
         return caplog.text
 
     with caplog.at_level(logging.WARNING, "quiesce.storage"):
-        assert "whoever can write there can run code" in asyncio.run(start())
-        assert not asyncio.run(start(key=KEY.encode()))
+        assert not asyncio.run(start())
+        (tmp_path / "root").chmod(0o2770)
+        assert not asyncio.run(start(access="group_write", key=KEY.encode()))
+        for mode in (0o2770, 0o2777):
+            (tmp_path / "root").chmod(mode)
+            (line,) = asyncio.run(start(access="group_write")).splitlines()
+            assert "run code" in line
+            assert line.endswith(f"quiesce sign {tmp_path}/root")

@@ -204,7 +204,7 @@ def test_a_root_that_others_may_write_to_is_used_and_named(
     open_root = f"others may write to {root} (mode {others:04o}), and so "
     assert said == (
         f"{open_root}run code where a snapshot is restored: chmod 700 {root}, "
-        f"or sign snapshots with a key (SECURITY.md)"
+        f"or set QUIESCE_KEY_FILE and run: quiesce sign {root}"
     )
     (said,) = started(root, caplog, key=KEY.encode())
     assert said == f"{open_root}delete snapshots, or have an older one restored: chmod 700 {root}"

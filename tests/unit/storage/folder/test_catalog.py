@@ -1,4 +1,4 @@
-"""Which snapshots are on the line in force, and what left the others behind (F6.4)."""
+"""Which snapshots are on the current line, and what left the others behind (F6.4)."""
 
 from __future__ import annotations
 

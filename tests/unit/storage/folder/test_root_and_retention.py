@@ -136,7 +136,6 @@ DAMAGE: dict[str, Callable[[Path], object]] = {
     "truncate": lambda path: os.truncate(path, path.stat().st_size - 1),
     "append": lambda path: path.write_bytes(path.read_bytes() + b"\n"),
     "remove": lambda path: path.unlink(),
-    "add": lambda path: path.with_name("more.bin").write_bytes(b""),
     "link": _link,
     "directory": _directory,
 }
@@ -152,10 +151,9 @@ def test_damage_is_refused_by_name_and_the_older_one_is_taken(
     async def main() -> None:
         older, newer = await two_saved(root)
         DAMAGE[damage](newer / file)
-        named = str(Path(file).with_name("more.bin")) if damage == "add" else file
         with pytest.raises(SnapshotRejected) as caught:
             verify_snapshot(newer)
-        assert caught.value.what.endswith(named)
+        assert caught.value.what.endswith(file)
         with pytest.raises(SnapshotRejected, match=newer.name):
             await newest_id(root)
         assert newer.is_dir()

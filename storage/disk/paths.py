@@ -1,0 +1,61 @@
+"""Paths as people type them (F5.5)."""
+
+from __future__ import annotations
+
+import os
+import re
+from pathlib import Path
+
+from quiesce.fsm.ports.logs import logger
+from quiesce.fsm.ports.secrets import redacted_url
+
+log = logger("quiesce.storage")
+
+_URL = re.compile(r"\s*[A-Za-z][A-Za-z0-9+]+:/")  # `Path` leaves one slash of the two
+_VARIABLE = re.compile(r"\$[A-Za-z_]\w*|\$\{[^}]*\}|\$\([^)]*\)|%[A-Z_]{3,}%")
+
+
+def given_path(given: os.PathLike[str] | str) -> Path:
+    """The absolute path, with `~` expanded. Raises ValueError for an obvious mistake.
+
+    A suspicious name that really exists is used as it is, with a warning: it may hold snapshots.
+    """
+    text = os.fspath(given)
+    if not text.strip():
+        raise ValueError("the path is empty: is a variable unset? The current folder is '.'")
+    if text.startswith("~") and (os.path.isfile(text) or is_root(text)):
+        log.warning("not expanding ~, because %s exists", os.path.abspath(text))
+        return Path(text).absolute()
+    path = Path(os.path.expanduser(text))
+    if why := _mistake(os.path.expanduser(text)):
+        suspicious = next((p for p in reversed(path.parents) if _mistake(str(p))), path)
+        if not os.path.lexists(suspicious):
+            raise ValueError(why)
+        log.warning("%s. Using it as it is, because it exists", why)
+    return path.absolute()
+
+
+def is_root(path: Path | str) -> bool:
+    """False also when the folder cannot be read."""
+    return os.path.isfile(os.path.join(path, "root.json"))
+
+
+def is_url(text: str) -> bool:
+    return _URL.match(text) is not None
+
+
+def unexpanded(text: str) -> str | None:
+    """A message about the first variable that is left in a path or URL."""
+    found = _VARIABLE.search(text)
+    return found and f"{text!r} has the unexpanded variable {found[0]}: put its value there"
+
+
+def _mistake(text: str) -> str | None:
+    if is_url(text):
+        return (
+            f"{redacted_url(text)} is a URL, not a path: a bucket needs "
+            f"quiesce.object_store.BucketStore(URL, staging=FOLDER)"
+        )
+    if text != text.strip() or text[0] + text[-1] in ('""', "''"):
+        return f"{text!r} has blanks or quotes around it: remove them"
+    return unexpanded(text)

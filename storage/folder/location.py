@@ -1,0 +1,86 @@
+"""Catches a root that is not where its user meant it to be (F5.6)."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from collections.abc import Callable
+from itertools import islice
+from pathlib import Path
+
+from quiesce.fsm.ports.logs import logger
+from quiesce.storage.disk import durable
+from quiesce.storage.disk.paths import given_path, is_root
+from quiesce.storage.format import names
+from quiesce.storage.format.manifest import FIRST_BYTES
+
+log = logger("quiesce.storage")
+
+Listing = tuple[list[str], list[str]]  # the names of folders, and of files
+_MAX_LEVELS, _MAX_FOLDERS, _MAX_ENTRIES = 3, 200, 1000
+
+
+def root_path(given: Path | str) -> Path:
+    """The absolute path of a store's folder. Raises ValueError, unless a job already has snapshots
+    there: it gets a warning and keeps them."""
+    path = Path(given).absolute()
+    try:
+        path = given_path(given)
+        _check_outside_snapshots(Path(os.path.realpath(path)))
+    except ValueError as error:
+        if not (is_root(path) and any(map(names.is_snapshot, durable.names_in(path)))):
+            raise ValueError(f"cannot keep snapshots there: {error}") from None
+        log.warning("using %s only because it already holds snapshots: %s", path, error)
+    return path
+
+
+def _check_outside_snapshots(path: Path) -> None:
+    for folder in (path, *path.parents):
+        in_root = is_root(folder.parent)
+        if (in_root and names.is_folder(folder.name)) or _has_manifest(folder):
+            what = "a snapshot" if folder == path else "inside a snapshot"
+            advice = (
+                f"use FolderStore({str(folder.parent)!r})"
+                if in_root or names.is_snapshot(folder.name)
+                else "copy it back into its root, and run quiesce adopt"
+            )
+            if names.is_snapshot(folder.name):
+                advice += f", and restore(snapshot={folder.name!r}) for this snapshot"
+            raise ValueError(f"{path} is {what}, not a root: {advice}")
+    if path.name in ("lineage", "root.json") and is_root(path.parent):
+        raise ValueError(f"{path} is part of a root: use FolderStore({str(path.parent)!r})")
+
+
+def _has_manifest(folder: Path) -> bool:
+    """Other programs write files of that name, too."""
+    file = folder / names.MANIFEST
+    with contextlib.suppress(OSError):
+        return file.is_file() and next(durable.chunks_of(str(file)), b"").startswith(FIRST_BYTES)
+    return False
+
+
+def root_near(path: Path) -> Path | None:
+    """Another root below or above this folder."""
+    below = root_below(lambda folder: _listing(path / folder), _MAX_FOLDERS)
+    return path / below if below else next(filter(is_root, path.parents), None)
+
+
+def root_below(listing: Callable[[str], Listing], max_folders: int) -> str | None:
+    """The relative path of the nearest root. The search is bounded: this may be a whole volume."""
+    queue = [""]
+    for folder in islice(queue, max_folders):
+        folders, files = listing(folder)
+        if folder and "root.json" in files:
+            return folder.rstrip("/")
+        if folder.count("/") < _MAX_LEVELS:
+            likely_first = sorted(folders, key=lambda name: ("snap" not in name, name))
+            queue.extend(f"{folder}{name}/" for name in likely_first)
+    return None
+
+
+def _listing(path: Path) -> Listing:
+    folders, files = list[str](), list[str]()
+    with contextlib.suppress(OSError), os.scandir(path) as entries:
+        for entry in islice(entries, _MAX_ENTRIES):
+            (folders if entry.is_dir() else files).append(entry.name)
+    return folders, files
