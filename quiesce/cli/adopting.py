@@ -3,21 +3,26 @@
 from __future__ import annotations
 
 import argparse
-from pathlib import Path
 
 from attrs import asdict
 
-from quiesce.cli.command import OK, Command, answer
+from quiesce.cli.command import OK, USAGE, Command, Failed, answer
+from quiesce.cli.places import root_of
 from quiesce.storage.folder.rename_back import rename_back
+from quiesce.storage.format.names import long_id
 
 
 def _arguments(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("root", type=Path, help="the snapshot root; no controller may be using it")
-    parser.add_argument("folder", type=Path, help="the folder in it, by name or path")
+    parser.add_argument("root", help="the snapshot root; no controller may be using it")
+    parser.add_argument("folder", help="the folder in it, by name or path")
 
 
 def _run(given: argparse.Namespace) -> int:
-    adopted = rename_back(given.root, given.folder, given.key)
+    root = root_of(given.root)
+    if not given.folder.strip():
+        raise Failed("the folder's name is empty: is a variable unset?", USAGE)
+    folder = given.folder if (root / given.folder).exists() else long_id(given.folder)
+    adopted = rename_back(root, folder, given.key)
     answer(given, asdict(adopted), [str(adopted)])
     return OK
 

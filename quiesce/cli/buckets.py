@@ -1,4 +1,4 @@
-"""A root in an object store, looked at through a temporary copy (F9.6)."""
+"""Opens a root by path or by URL. A bucket is read through a temporary copy (F9.6)."""
 
 from __future__ import annotations
 
@@ -9,50 +9,61 @@ from pathlib import Path
 from typing import Literal
 
 from quiesce.cli.command import Failed
-from quiesce.cli.places import surveyed
+from quiesce.cli.places import Place, chosen, place, surveyed
 from quiesce.fsm.ports.outcome import SnapshotRejected
 from quiesce.fsm.ports.secrets import redacted_url
 from quiesce.storage.disk import tree
 from quiesce.storage.folder.reader import read_manifest
+from quiesce.storage.folder.root import Root
+from quiesce.storage.format import names
 
 Files = Literal["none", "newest", "all"]
 
 
 @contextlib.contextmanager
-def looked_into(given: str, key: bytes | None, files: Files) -> Iterator[Path]:
-    """The path `given`; or, for a URL, a folder with all manifests of that root, and with the files
-    of so many snapshots. Nothing is taken or written there. Raises `Failed`, OSError."""
+def opened_root(given: str, snapshot: str | None = None) -> Iterator[tuple[Root, str | None]]:
+    """The root, not locked, and the id of the snapshot if either argument names one.
+
+    Raises `Failed`, OSError.
+    """
     if "://" not in given:
-        yield Path(given)
+        where = place(given, snapshot)
+        yield Root(where.root), where.snapshot
         return
     try:
         from quiesce.storage.bucket.requests import Bucket
-        from quiesce.storage.bucket.root import BucketRoot, commit_of
+        from quiesce.storage.bucket.root import BucketRoot
     except ModuleNotFoundError as error:
-        raise Failed(
-            f"{redacted_url(given)} needs {error.name}: pip install 'quiesce[object-store]'"
-        ) from error
+        why = f"needs {error.name}: install the object-store extra (docs/install.md)"
+        raise Failed(f"{redacted_url(given)} {why}") from error
+    url, in_url = names.split_url(given)
+    snapshot = in_url if snapshot is None else snapshot
+    try:
+        bucket = Bucket(url)
+    except ValueError as error:
+        raise Failed(str(error)) from None
     with tempfile.TemporaryDirectory(prefix="quiesce-") as folder:
-        try:
-            bucket = Bucket(given)
-        except ValueError as error:
-            raise Failed(str(error)) from None
         root = BucketRoot(Path(folder), "private", bucket)
         root.look()
-        for snapshot in _wanted(root.path, key, files):
-            try:
-                root.check(read_manifest(root.path / snapshot, key))
-            except SnapshotRejected:
-                # Whoever looks will say so, unless retention took it meanwhile.
-                if root.bucket.read(commit_of(snapshot)) is None:
-                    tree.remove_tree(root.path / snapshot)
-        yield root.path
+        yield root, None if snapshot is None else chosen(root.path, snapshot, root.name)
 
 
-def _wanted(root: Path, key: bytes | None, files: Files) -> list[str]:
-    if files == "none":
-        return []
-    found = surveyed(root, key)
-    return (
-        [snapshot.id for snapshot in found.snapshots] if files == "all" else [*found.eligible[:1]]
-    )
+@contextlib.contextmanager
+def looked_into(
+    given: str, key: bytes | None, files: Files, snapshot: str | None = None
+) -> Iterator[Place]:
+    """As `opened_root`. files: what to download from a bucket, unless one snapshot is named."""
+    with opened_root(given, snapshot) as (root, named):
+        if "://" in given and files != "none":
+            for wanted in [named] if named else _wanted(root, key, files):
+                try:
+                    root.check(read_manifest(root.path / wanted, key))
+                except SnapshotRejected:
+                    # The caller reports it, unless retention has deleted it in the meantime.
+                    if not root.is_published(wanted):
+                        tree.remove_tree(root.path / wanted)
+        yield Place(root.path, named, root.name)
+
+
+def _wanted(root: Root, key: bytes | None, files: Files) -> list[str]:
+    return root.snapshots() if files == "all" else [*surveyed(root.path, key).eligible[:1]]

@@ -1,4 +1,4 @@
-"""`quiesce list ROOT`: every snapshot, and the line in force."""
+"""`quiesce list ROOT`: every snapshot, and the current line."""
 
 from __future__ import annotations
 
@@ -10,19 +10,24 @@ from attrs import asdict
 
 from quiesce.cli.buckets import looked_into
 from quiesce.cli.command import OK, Command, answer, size
-from quiesce.cli.places import root_of, say_if_taken_away, surveyed
-from quiesce.fsm.ports.outcome import SnapshotRejected
+from quiesce.cli.places import explained, say_if_taken_away, surveyed
+from quiesce.fsm.ports.outcome import DAMAGED, SnapshotRejected
 from quiesce.history import Told, told_of_snapshots
 from quiesce.storage.disk import durable
+from quiesce.storage.disk.paths import is_root
+from quiesce.storage.folder.access import sign_command
 from quiesce.storage.folder.catalog import Catalog, CatalogEntry, utc
-from quiesce.storage.folder.reader import verify_snapshot
+from quiesce.storage.folder.reader import check_files, read_manifest
+from quiesce.storage.folder.root import read_identity
+from quiesce.storage.format.fit import check_root
+from quiesce.storage.format.manifest import SIGN_COMMAND
 from quiesce.storage.format.names import MANIFEST
 
 TAKEN = "<- restore() takes this one"
 # Beside a bucket there may be only its manifest, and what is large takes minutes to read.
 TAKEN_IF_WHOLE = f"{TAKEN}, if it is whole (quiesce verify)"
 CHECKED_BYTES = 4 << 30
-REFUSED = "<- restore() refuses this one; restore(if_bad='older') takes the one before it"
+REFUSED = "<- restore() refuses this one"
 
 
 def _arguments(parser: argparse.ArgumentParser) -> None:
@@ -30,12 +35,13 @@ def _arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def _run(given: argparse.Namespace) -> int:
-    with looked_into(given.root, given.key, "none") as root:
-        found = surveyed(root_of(root), given.key)
+    with looked_into(given.root, given.key, "none") as where:
+        found = surveyed(where.whole_root(), given.key)
         told = told_of_snapshots(found.root)
         listed = [entry(found, snapshot, told) for snapshot in found.snapshots]
         mark = _check_newest(found, listed, given.key)
-        answer(given, listed, _lines(found, listed, mark))
+        mark = mark.replace(SIGN_COMMAND, sign_command(where.name))
+        answer(given, listed, _lines(where.name, listed, mark))
         say_if_taken_away("list", found.root)
     return OK
 
@@ -43,21 +49,33 @@ def _run(given: argparse.Namespace) -> int:
 def _check_newest(found: Catalog, listed: list[dict[str, Any]], key: bytes | None) -> str:
     """What a restore does with it. Reads its files, and enters what is wrong with them."""
     facts = next((facts for facts in listed if facts["newest_on_line"]), None)
-    if facts is None or facts["problem"] is not None:
-        return REFUSED
-    if facts["size_bytes"] > CHECKED_BYTES:
-        return TAKEN_IF_WHOLE
+    if facts is None:
+        return ""
     snapshot = found.root / facts["id"]
     try:
-        verify_snapshot(snapshot, key)
-    except SnapshotRejected as error:
-        there = durable.names_in(snapshot) if durable.exists(snapshot) else []
-        if there == [MANIFEST]:
+        manifest = read_manifest(snapshot, key)
+        if is_root(found.root):
+            check_root(manifest, read_identity(found.root))
+        only_manifest = manifest.files and durable.names_in(snapshot) == [MANIFEST]
+        if only_manifest or facts["size_bytes"] > CHECKED_BYTES:
             return TAKEN_IF_WHOLE
-        if there:  # else retention took it away meanwhile
+        check_files(snapshot, manifest)
+    except OSError as error:
+        if durable.exists(snapshot):
+            return f"{REFUSED}; {explained(error)}"
+    except SnapshotRejected as error:
+        if durable.exists(snapshot):  # otherwise retention has just deleted it
             facts["problem"] = f"{error.what}: {error.why}"
-            return REFUSED
+            return "; ".join(filter(None, (REFUSED, _way_out(error, listed))))
     return TAKEN
+
+
+def _way_out(error: SnapshotRejected, listed: list[dict[str, Any]]) -> str:
+    if error.way_out != DAMAGED:
+        return error.way_out
+    if any(facts["on_line"] and facts["problem"] is None for facts in listed):
+        return "restore(if_bad='older') tries the ones before it"
+    return "put an intact copy in its place"
 
 
 def entry(found: Catalog, snapshot: CatalogEntry, told: dict[str, Told]) -> dict[str, Any]:
@@ -65,7 +83,7 @@ def entry(found: Catalog, snapshot: CatalogEntry, told: dict[str, Told]) -> dict
     said = told.get(snapshot.id, Told())
     return asdict(snapshot.summary) | {
         "on_line": snapshot.left is None,
-        "newest_on_line": snapshot.id == newest(found),
+        "newest_on_line": snapshot.id == found.newest,
         "left": left(snapshot),
         "durable": True if snapshot.durable or said.durable else None,
         "restored_at": None if said.restored_s is None else utc(said.restored_s),
@@ -85,18 +103,13 @@ def left(snapshot: CatalogEntry) -> dict[str, Any] | None:
     }
 
 
-def newest(found: Catalog) -> str | None:
-    """What a plain `restore()` takes."""
-    return found.eligible[0] if found.eligible else None
-
-
-def _lines(found: Catalog, listed: list[dict[str, Any]], mark: str) -> Iterator[str]:
-    if not found.snapshots:
-        yield f"no published snapshot below {found.root}"
+def _lines(root: str, listed: list[dict[str, Any]], mark: str) -> Iterator[str]:
+    if not listed:
+        yield f"no published snapshot below {root}"
     for facts in listed:
         yield f"{'*' if facts['on_line'] else ' '} {facts['id']}  {'  '.join(_said(facts, mark))}"
-    if found.snapshots:
-        yield "* the line in force, which restore() chooses from"
+    if listed:
+        yield "* the current line, which restore() chooses from"
 
 
 def _said(facts: dict[str, Any], mark: str) -> Iterator[str]:
@@ -119,7 +132,7 @@ def _said(facts: dict[str, Any], mark: str) -> Iterator[str]:
 
 LIST = Command(
     "list",
-    "every published snapshot of a root; * marks the line in force",
+    "every published snapshot of a root; * marks the current line",
     _arguments,
     _run,
     signed=True,

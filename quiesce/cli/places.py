@@ -1,8 +1,8 @@
-"""What somebody meant by a path: a snapshot root, or one snapshot in it. And, where it is neither,
-or where the system says no, what to do about it."""
+"""Turns arguments into a root or a snapshot, and explains what is wrong when they are neither."""
 
 from __future__ import annotations
 
+import argparse
 import contextlib
 import errno
 import os
@@ -12,10 +12,12 @@ from pathlib import Path
 
 from attrs import frozen
 
-from quiesce.cli.command import Failed, say
+from quiesce.cli.command import USAGE, Failed, say
 from quiesce.fsm.ports.secrets import redacted_url
 from quiesce.history import taken_away
+from quiesce.storage.disk.paths import given_path, is_url
 from quiesce.storage.folder.catalog import Catalog, read_catalog
+from quiesce.storage.folder.location import root_near
 from quiesce.storage.format import names
 
 ROOT_FILE = "root.json"
@@ -23,36 +25,72 @@ ROOT_FILE = "root.json"
 
 @frozen
 class Place:
-    """A root; and, if it was one snapshot that was named, its id."""
+    """snapshot: its id, if one was named. name: the root's path or URL, for messages."""
 
     root: Path
     snapshot: str | None
+    name: str
+
+    def whole_root(self) -> Path:
+        """Raises `Failed` if a snapshot was named."""
+        if self.snapshot is not None:
+            raise Failed(f"{self.snapshot} is one snapshot: name its root, {self.name}")
+        return self.root
 
 
-def place(given: Path) -> Place:
-    """Raises `Failed` with what was found instead and what to name; OSError."""
-    named, path = Path(os.path.abspath(given)), Path(os.path.realpath(given))
+def add_snapshot(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("snapshot", nargs="?", help="one snapshot of the root, such as 2-5")
+
+
+def path_of(given: Path | str) -> Path:
+    """Any path argument. Pass the text as typed: `Path("")` is the current folder."""
+    if is_url(str(given)) and not os.path.exists(given):
+        raise Failed(
+            f"{redacted_url(str(given))}: only list, show, verify and sign take a URL. The engine "
+            f"prunes a bucket, and status and trace read its staging folder"
+        )
+    try:
+        return given_path(given)
+    except ValueError as error:
+        raise Failed(str(error), USAGE) from None
+
+
+def place(given: Path | str, snapshot: str | None = None) -> Place:
+    """snapshot: an id in the root `given`. Raises `Failed` with what to name instead; OSError."""
+    if snapshot is not None:
+        root = root_of(given)
+        return place(root / chosen(root, snapshot, str(root)))
+    named = path_of(given)
+    if not os.path.lexists(named):
+        named = named.parent / names.long_id(named.name)
+    path = Path(os.path.realpath(named))
     if names.is_snapshot(named.name) and named.is_symlink():  # a root may be a link (F5.2)
         raise Failed(f"{given}: a link, which no restore follows; what it points at is {path}")
     try:
         is_folder = stat.S_ISDIR(os.stat(path).st_mode)
     except (FileNotFoundError, NotADirectoryError):
-        is_url = ":/" in str(given)
-        told = redacted_url(str(given)) if is_url else given
-        raise Failed(f"{told}: {_missing(path, is_url)}") from None
+        raise Failed(f"{given}: {_missing(path)}") from None
     if is_folder and names.is_snapshot(path.name):
-        return Place(path.parent, path.name)
+        return Place(path.parent, path.name, str(path.parent))
     if is_folder and _is_root(path):
-        return Place(path, None)
+        return Place(path, None, str(path))
     raise Failed(f"{given}: {_neither(path, is_folder)}")
 
 
-def root_of(given: Path) -> Path:
+def root_of(given: Path | str) -> Path:
     """The root that was named. Raises as `place`."""
-    where = place(given)
-    if where.snapshot is not None:
-        raise Failed(f"{given} is one snapshot: name its root, {where.root}")
-    return where.root
+    return place(given).whole_root()
+
+
+def chosen(root: Path, snapshot: str, name: str) -> str:
+    """The full id of a snapshot that the root has. name: as in `Place`. Raises `Failed`."""
+    try:
+        found = names.id_of(snapshot, root)
+    except ValueError as error:
+        raise Failed(f"{error} (see quiesce list {name})") from None
+    if not os.path.lexists(root / found):
+        raise Failed(f"{found}: {_no_such_snapshot(root, name)}")
+    return found
 
 
 def surveyed(root: Path, key: bytes | None) -> Catalog:
@@ -113,14 +151,18 @@ def _user(uid: int) -> str:
         return f"user {uid}"
 
 
-def _missing(path: Path, is_url: bool) -> str:
-    if is_url:
-        return "only list, show and verify look into a bucket; its engine prunes it"
+def _no_such_snapshot(root: Path, name: str) -> str:
+    newest = max(filter(names.is_snapshot, os.listdir(root)), key=names.order_of, default=None)
+    there = f"the newest there is {newest}" if newest else "the root has none"
+    return f"no such snapshot; {there} (see quiesce list {name})"
+
+
+def _missing(path: Path) -> str:
     there = next(parent for parent in path.parents if parent.is_dir())
     if names.is_snapshot(path.name) and there == path.parent:
-        found = sorted(filter(names.is_snapshot, os.listdir(there)), key=names.order_of)
-        if found:
-            return f"no such snapshot; the newest there is {found[-1]} (see quiesce list {there})"
+        if _is_root(there):
+            return _no_such_snapshot(there, str(there))
+        return f"{there} is not a snapshot root: name the root first, then the id"
     return f"nothing is there; {there} is: is the path right, and is its volume mounted?"
 
 
@@ -139,8 +181,8 @@ def _neither(path: Path, is_folder: bool) -> str:
     if path.name.startswith("quarantine_"):
         whole = path.name.removeprefix("quarantine_")
         return f"put aside, since a restore refused it; to look at it, rename it back to {whole}"
-    below = next((file.parent for file in sorted(path.glob(f"*/{ROOT_FILE}"))), None)
-    hint = f"; {below} is one" if below else "; name the folder that FolderStore was given"
+    other = root_near(path)
+    hint = f"; {other} is one" if other else "; name the folder that FolderStore was given"
     return f"no snapshot root: there is neither {ROOT_FILE} nor a snapshot in it{hint}"
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import os
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
@@ -10,13 +11,14 @@ from typing import Any
 
 from quiesce.cli.buckets import looked_into
 from quiesce.cli.command import OK, USAGE, Command, Failed, answer
-from quiesce.cli.listing import entry, newest
-from quiesce.cli.places import place, say_if_taken_away, surveyed
+from quiesce.cli.listing import entry
+from quiesce.cli.places import Place, add_snapshot, path_of, place, say_if_taken_away, surveyed
 from quiesce.fsm.ports.outcome import SnapshotRejected
 from quiesce.history import told_of_snapshots
 from quiesce.participants.gym.protocol import wire
 from quiesce.storage.folder.catalog import Catalog, CatalogEntry
 from quiesce.storage.folder.reader import verify_aside
+from quiesce.storage.folder.strays import described
 
 Verify = Callable[[Path, bytes | None], object]
 MOST_NAMED = 10
@@ -26,6 +28,7 @@ def _arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "path", nargs="?", help="a snapshot, or a root (or its URL): what restore() takes from it"
     )
+    add_snapshot(parser)
     parser.add_argument(
         "--why-not",
         nargs="?",
@@ -45,37 +48,44 @@ def _run(given: argparse.Namespace) -> int:
 
     if given.why_not is not None:
         return _why_not(given, inspection.verify)
-    with looked_into(given.path, given.key, "newest") as path:
-        where = place(path)
+    with looked_into(given.path, given.key, "newest", given.snapshot) as where:
         if where.snapshot is None:
             say_if_taken_away("show", where.root)
-        snapshot = where.snapshot or _newest(where.root, given.key)
+        snapshot = where.snapshot or _newest(where, given.key)
         shown = inspection.show(where.root / snapshot, given.key)
         answer(given, shown, lines(shown, whole=given.all))
     return OK
 
 
-def _newest(root: Path, key: bytes | None) -> str:
-    found = surveyed(root, key)
-    if snapshot := newest(found):
-        return snapshot
+def _newest(where: Place, key: bytes | None) -> str:
+    found, root = surveyed(where.root, key), where.name
+    if found.newest:
+        return found.newest
     if found.snapshots:
-        raise Failed(f"{root} has no snapshot on the line in force: see quiesce list {root}")
+        raise Failed(f"{root} has no snapshot on the current line: see quiesce list {root}")
     raise Failed(f"no published snapshot below {root}: see quiesce status {root}")
 
 
 def _why_not(given: argparse.Namespace, verify: Verify) -> int:
+    named = given.why_not or given.snapshot
+    if "://" in (given.path or named):
+        url, snapshot = (given.path, named) if given.path else (named, None)
+        with looked_into(url, given.key, "newest", snapshot) as where:
+            return _explain(given, where, verify)
     # An id below a root, a path of its own, or the path with the bare option: one join for all.
-    path = Path(given.path or "") / given.why_not
+    path = path_of("." if given.path is None else given.path) / os.path.expanduser(named or "")
     if path.name.startswith("quarantine_") and path.is_dir():
         whole = f"all of its bytes are right; quiesce adopt {path.parent} {path.name}"
         why = f"put aside: {_refused(verify_aside, path, given.key) or whole}"
         answer(given, {"id": path.name, "why_not": why}, [f"{path.name}: {why}"])
         return OK
-    where = place(path)
+    return _explain(given, place(path), verify)
+
+
+def _explain(given: argparse.Namespace, where: Place, verify: Verify) -> int:
     if where.snapshot is None:
         raise Failed(
-            f"--why-not asks about one snapshot: name its id (see quiesce list {where.root})"
+            f"--why-not asks about one snapshot: name its id (see quiesce list {where.name})"
         )
     found = surveyed(where.root, given.key)
     snapshot = found.of(where.snapshot)
@@ -101,10 +111,10 @@ def _why(found: Catalog, snapshot: CatalogEntry, refused: str | None) -> str:
     if snapshot.left is not None:
         return f"{snapshot.left}{then}"
     if newer := found.eligible.index(snapshot.id):
-        return f"on the line in force, {newer} before the newest, {found.eligible[0]}{then}"
+        return f"on the current line, {newer} before the newest, {found.eligible[0]}{then}"
     if refused:
-        return f"the newest of the line in force, but refused: {refused}"
-    return "the newest of the line in force: restore() takes it"
+        return f"the newest of the current line, but refused: {refused}"
+    return "the newest of the current line: restore() takes it"
 
 
 def lines(shown: Mapping[str, Any], *, whole: bool = False) -> Iterator[str]:
@@ -115,6 +125,8 @@ def lines(shown: Mapping[str, Any], *, whole: bool = False) -> Iterator[str]:
     yield f"  went on from {shown['parent'] or 'nothing'}"
     yield f"  trainer checkpoint: {'none' if anchor is None else 'step ' + str(anchor['step'])}"
     yield f"  {shown['files']} files, {shown['size_bytes']} bytes"
+    if shown.get("strays"):
+        yield f"  {described(shown['strays'])}"
     for name, part in shown["parts"].items():
         yield f"{name} (format {shown['formats'].get(name)})"
         for key, value in part.items():

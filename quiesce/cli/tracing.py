@@ -11,7 +11,7 @@ from typing import Any
 
 from quiesce import timeline
 from quiesce.cli.command import OK, Command, Failed, answer
-from quiesce.cli.places import place
+from quiesce.cli.places import add_snapshot, path_of, place
 from quiesce.fsm.ports.strict import BadInput
 from quiesce.history import HISTORY, saving_of, savings
 from quiesce.page import page
@@ -20,19 +20,21 @@ MOST_COMPARED = 1000  # a week of saves, ten minutes apart
 
 
 def _arguments(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("path", type=Path, help="a snapshot, or a root: its last save")
-    parser.add_argument("--html", type=Path, metavar="FILE", help="write one page for a browser")
+    parser.add_argument("path", help="a snapshot, or a root: its last save")
+    add_snapshot(parser)
+    parser.add_argument("--html", metavar="FILE", help="write one page for a browser")
 
 
 def _run(given: argparse.Namespace) -> int:
-    where = place(given.path)
+    where = place(given.path, given.snapshot)
     attempt = saving_of(where.root, where.snapshot)
     if attempt is None or "trace" not in attempt:
         whose = where.snapshot or "a save"
         raise Failed(f"{where.root / HISTORY} has no trace of {whose}: it was saved without one")
     spans, usual = _spans(attempt, where.root / HISTORY), _usual(where.root, attempt)
     if given.html is not None:
-        given.html.write_text(page(attempt, spans), encoding="utf-8", errors="backslashreplace")
+        file = path_of(given.html)
+        file.write_text(page(attempt, spans), encoding="utf-8", errors="backslashreplace")
     head = timeline.headline(attempt, spans, usual)
     answer(given, attempt, [head, *timeline.lines(spans, usual)])
     return OK

@@ -9,20 +9,22 @@ from typing import Any
 
 from quiesce.cli.buckets import looked_into
 from quiesce.cli.command import OK, REFUSED, Command, Failed, say, tell, tell_data
-from quiesce.cli.places import Place, place, say_if_taken_away
+from quiesce.cli.places import Place, add_snapshot, say_if_taken_away
 from quiesce.fsm.ports.outcome import SnapshotRejected
 from quiesce.storage.disk import durable
 from quiesce.storage.folder.access import access_of, open_to_others
+from quiesce.storage.folder.strays import described
 from quiesce.storage.format import names
 
 
 def _arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("path", help="a snapshot, or a root (or its URL): all of its snapshots")
+    add_snapshot(parser)
 
 
 def _run(given: argparse.Namespace) -> int:
-    with looked_into(given.path, given.key, "all") as path:
-        return _verify(given, place(path))
+    with looked_into(given.path, given.key, "all", given.snapshot) as where:
+        return _verify(given, where)
 
 
 def _verify(given: argparse.Namespace, where: Place) -> int:
@@ -39,7 +41,7 @@ def _verify(given: argparse.Namespace, where: Place) -> int:
         elif not given.json:
             tell(_lines(verdict))
     if not verdicts:
-        raise Failed(f"no published snapshot below {where.root}: see quiesce status {where.root}")
+        raise Failed(f"no published snapshot below {where.name}: see quiesce status {where.name}")
     if given.json:
         tell_data(verdicts[0] if where.snapshot else verdicts)
     return REFUSED if wrong or any(verdict["problem"] is not None for verdict in verdicts) else OK
@@ -67,6 +69,8 @@ def _verdict(folder: Path, key: bytes | None) -> dict[str, Any]:
 
 def _lines(verdict: dict[str, Any]) -> Iterator[str]:
     yield f"{verdict['id']}: whole; {verdict['files']} files, {verdict['size_bytes']} bytes"
+    if verdict.get("strays"):
+        yield f"  {described(verdict['strays'])}"
     for name, count in verdict["references"].items():
         yield f"  every {name} that is named is there: {count}"
 

@@ -1,4 +1,4 @@
-"""`quiesce list`, and `show --why-not`: the line in force, and what left the others behind."""
+"""`quiesce list`, and `show --why-not`: the current line, and what left the others behind."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def test_list_marks_the_line_in_force(root: Path, capsys: pytest.CaptureFixture[
     assert f"left by going back to {FIRST} on " in left
     assert newest.startswith(f"* {NEWEST}  step 0  ")
     assert newest.endswith("<- restore() takes this one")
-    assert legend.startswith("* the line in force")
+    assert legend.startswith("* the current line")
 
 
 def test_list_as_data(root: Path, capsys: pytest.CaptureFixture[str]) -> None:
@@ -96,7 +96,7 @@ def test_a_large_snapshot_is_not_read_by_a_list(
     root: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(listing, "CHECKED_BYTES", 0)
-    monkeypatch.delattr(listing, "verify_snapshot")
+    monkeypatch.delattr(listing, "check_files")
     assert main(["list", str(root)]) == 0
     assert "takes this one, if it is whole (quiesce verify)" in capsys.readouterr().out
 
@@ -131,8 +131,8 @@ def test_list_of_a_root_that_is_a_link(root: Path, capsys: pytest.CaptureFixture
 @pytest.mark.parametrize(
     ("snapshot", "why"),
     [
-        (NEWEST, "the newest of the line in force: restore() takes it"),
-        (FIRST, f"on the line in force, 1 before the newest, {NEWEST}"),
+        (NEWEST, "the newest of the current line: restore() takes it"),
+        (FIRST, f"on the current line, 1 before the newest, {NEWEST}"),
         (LEFT, f"left by going back to {FIRST} on "),
     ],
 )

@@ -1,0 +1,35 @@
+"""Safeguards against mistyped roots, stray files and wrongly signed snapshots."""
+
+from __future__ import annotations
+
+from tests.mutants.safeguard import Safeguard
+
+SIGNING = "storage/folder/signing.py"
+OF_FOLDER = "tests/unit/storage/folder"
+OF_SIGNING = "tests/unit/quiesce/cli/test_signing.py"
+
+# fmt: off
+ROWS = (
+    Safeguard("storage/folder/root.py", "clear_parts(self.path / manifest.id, manifest)", "pass",
+              "F3.10: no participant loads a stray file",
+              f"{OF_FOLDER}/test_strays.py::test_a_participant_finds_only_the_files_that_it_saved"),
+    Safeguard("storage/disk/paths.py", "if not os.path.lexists(suspicious):", "if False:",
+              "F5.5: a URL or an unexpanded variable never becomes a folder",
+              f"{OF_FOLDER}/test_location.py::test_a_mistyped_path_is_refused_by_both_stores"),
+    Safeguard("storage/folder/location.py", "for folder in (path, *path.parents):",
+              "for folder in ():",
+              "F5.6: a snapshot never becomes a root",
+              f"{OF_FOLDER}/test_location.py::test_a_folder_of_a_root_is_refused_with_the_call_that_was_meant"),
+    Safeguard("storage/folder/key.py", "if name in variables:", "if False:",
+              "F10.1: an empty variable never turns signing off",
+              f"{OF_FOLDER}/test_key.py::test_an_empty_variable_never_turns_signing_off"),
+    Safeguard("storage/format/manifest.py", "normalized(key), key))", "normalized(key),))",
+              "F10.2: a signature made with a key file's exact bytes stays valid",
+              f"{OF_FOLDER}/test_key.py::test_a_signature_made_with_a_files_exact_bytes_stays_valid"),
+    Safeguard(SIGNING, "root.check(manifest)", "pass",
+              "F10.3: only a verified snapshot is signed",
+              f"{OF_SIGNING}::test_a_damaged_snapshot_is_not_signed"),
+    Safeguard(SIGNING, "raise _suspicious(root, snapshot)", "pass",
+              "F10.4: an unsigned snapshot after a signed one is signed only by name",
+              f"{OF_SIGNING}::test_a_snapshot_that_lost_its_signature_is_signed_only_by_name"),
+)
