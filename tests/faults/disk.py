@@ -19,7 +19,7 @@ from quiesce.storage.disk import durable, parallel, tree
 # fmt: off
 COUNTED = frozenset({
     "open", "read", "pread", "write", "pwrite", "ftruncate", "fsync", "close", "dup",
-    "mkdir", "listdir", "scandir", "lstat", "stat", "fstat", "fchmod",
+    "mkdir", "listdir", "scandir", "lstat", "stat", "fstat", "fchmod", "fchown",
     "link", "rename", "unlink", "rmdir", "utime",
 })
 # fmt: on
