@@ -16,6 +16,7 @@ from quiesce.cli.places import explained
 from quiesce.cli.planning import PLAN
 from quiesce.cli.pruning import PRUNE
 from quiesce.cli.showing import SHOW
+from quiesce.cli.signing import SIGN
 from quiesce.cli.status import STATUS
 from quiesce.cli.tracing import TRACE
 from quiesce.cli.verifying import VERIFY
@@ -28,6 +29,7 @@ COMMANDS: tuple[Command, ...] = (
     VERIFY,
     PRUNE,
     ADOPT,
+    SIGN,
     STATUS,
     TRACE,
     PLAN,

@@ -6,7 +6,6 @@ import argparse
 import contextlib
 import json
 import math
-import os
 import re
 import sys
 from collections.abc import Callable, Iterable
@@ -17,8 +16,6 @@ from attrs import frozen
 
 from quiesce.fsm.ports import spelling
 from quiesce.fsm.ports.plain import plain
-from quiesce.fsm.ports.secrets import KEY
-from quiesce.storage.folder.key import KEY_FILE, key_of, read_key
 
 OK, REFUSED, USAGE, INTERRUPTED = 0, 1, 2, 130
 
@@ -85,24 +82,6 @@ def _shortened(line: str) -> str:
 def tell_data(facts: Any, indent: int | None = 2) -> None:
     """Print facts for programs: JSON in ASCII, which is harmless in a terminal, too."""
     print(json.dumps(facts, indent=indent, default=str), flush=True)
-
-
-def add_key(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument(
-        "--key-file",
-        dest="key",
-        type=_key,
-        default=os.environ.get(KEY_FILE) or (key_of(None) if KEY in os.environ else None),
-        metavar="FILE",
-        help=f"for signed snapshots: the key that FolderStore was given; by default {KEY_FILE}",
-    )
-
-
-def _key(path: str) -> bytes:
-    try:
-        return read_key(path)
-    except OSError as error:
-        raise argparse.ArgumentTypeError(f"{path}: {error.strerror}") from error
 
 
 def answer(given: argparse.Namespace, facts: Any, lines: Iterable[str]) -> None:

@@ -9,7 +9,8 @@ from collections.abc import Mapping, Sequence
 from importlib import metadata
 from typing import NoReturn
 
-from quiesce.cli.command import USAGE, Command, add_key, tell
+from quiesce.cli.command import USAGE, Command, tell
+from quiesce.cli.keys import add_key
 from quiesce.fsm.ports.secrets import redacted
 from quiesce.fsm.ports.spelling import nearest
 

@@ -27,7 +27,7 @@ from quiesce.storage.folder.pruning import Pruned, Rule, prune, would_prune
 
 
 def _arguments(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("root", type=Path)
+    parser.add_argument("root")
     parser.add_argument(
         "--keep", type=at_least(1), metavar="N", help="keep the newest N on the current line"
     )

@@ -15,7 +15,7 @@ from attrs import frozen
 from quiesce import watch
 from quiesce._liveness import liveness
 from quiesce.cli.command import OK, Command, Failed, answer
-from quiesce.cli.places import place
+from quiesce.cli.places import path_of, place
 from quiesce.fsm.running.drive import Activity
 from quiesce.storage.disk import durable
 
@@ -41,11 +41,11 @@ class _Status:
 
 
 def _arguments(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("root", type=Path)
+    parser.add_argument("root")
 
 
 def _run(given: argparse.Namespace) -> int:
-    root = _root(given.root)
+    root = _root(path_of(given.root))
     path = root / watch.STATUS
     try:
         data: Any = json.loads(durable.read_file(path, LIMIT_BYTES))
