@@ -22,6 +22,7 @@ from quiesce.participants.controller.recovery_ledger import Ledger, Rollout, Slo
 from quiesce.participants.controller.replay_index import ReplayIndex
 from quiesce.participants.controller.restoring import GAVE_UP, Books, balance
 from quiesce.participants.controller.results import Assemble, put_row
+from quiesce.participants.controller.routing import Route, candidates
 from quiesce.participants.controller.state import Found, Loaded, Records, RlCut
 from quiesce.participants.controller.training_rows import assemble, owned
 from quiesce.participants.data_plane.participant import CAPTURE, TRAIN, Barrier, DataPlane
@@ -30,7 +31,6 @@ from quiesce.participants.trouble import Trouble
 
 _log = logger("quiesce.controller")
 RETIRE_TIMEOUT_S = 30.0
-NO_ANSWER = "no_answer"  # why a run starts over: its server gave none
 
 
 class RlController:
@@ -39,7 +39,8 @@ class RlController:
     servers: agent servers, by default all that `gym` has; siblings are spread over them in turn.
     group_size: rollouts per prompt. max_start_overs: of one rollout, then its group is dropped as
     `gave_up`. turns: a count that grows with every finished turn in Gym; without it a snapshot is
-    always worth taking while rollouts are in flight.
+    always worth taking while rollouts are in flight. route: for jobs with different agents; returns
+    the name of the agent that runs a task (`agent` for the replicas `agent/0` and `agent/1`).
     """
 
     def __init__(
@@ -54,11 +55,12 @@ class RlController:
         max_start_overs: int = 8,
         assemble: Assemble = assemble,
         turns: Callable[[], int] | None = None,
+        route: Route | None = None,
     ) -> None:
         if (servers is not None and not servers) or group_size < 1 or max_start_overs < 0:
             raise ValueError("RlController needs an agent server and a group_size of at least 1")
         self.plane, self.barrier, self.gym, self.loader = plane, barrier, gym, loader
-        self._servers, self.group_size = tuple(servers or ()), group_size
+        self._servers, self._route, self.group_size = tuple(servers or ()), route, group_size
         self.max_start_overs, self._assemble, self._turns = max_start_overs, assemble, turns
         self._first = loader.state_dict()  # where a start from nothing begins
         self.ledger, self.replay = Ledger(), ReplayIndex()
@@ -187,7 +189,8 @@ class RlController:
         entry, incarnation = self.ledger.get(rollout_id), self.incarnation
         if entry is None:
             return None
-        server = await self.gate.passed(*await self._servers_for(entry))
+        servers = candidates(entry, await self._agents(), self._route, self.loader)
+        server = await self.gate.passed(*servers)
         async with self.change("dispatch", incarnation) as slot:
             entry = self.ledger.get(rollout_id)
             if slot is None or entry is None or entry.state != "reserved":
@@ -344,15 +347,6 @@ class RlController:
         if not self._servers:
             self._servers = tuple(await self.gym.agents())
         return self._servers
-
-    async def _servers_for(self, entry: Rollout) -> Sequence[str]:
-        """Where this run may go, the best first. Without a history it is any: siblings are spread
-        over all servers, and one that is away must not cost every group."""
-        if not entry.begins_anew:
-            return (entry.server,)
-        servers = await self._agents()
-        first = servers.index(entry.server) + (entry.reason == NO_ANSWER)
-        return (*servers[first:], *servers[:first])
 
     def _replace(self, books: Books) -> None:
         """All or nothing. Raises ValueError for books that do not balance."""

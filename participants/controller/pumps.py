@@ -9,10 +9,11 @@ from itertools import chain
 
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import BadValue, InvariantError, Refused
-from quiesce.participants.controller.controller import NO_ANSWER, RlController
+from quiesce.participants.controller.controller import RlController
 from quiesce.participants.controller.gym_calls import answer_of
 from quiesce.participants.controller.restoring import GAVE_UP
 from quiesce.participants.controller.results import ROWS_MISSING
+from quiesce.participants.controller.routing import NO_ANSWER
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.trouble import Trouble, Troubles
 
