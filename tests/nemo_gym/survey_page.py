@@ -12,24 +12,34 @@ from attrs import frozen
 DOCS = Path(__file__).parents[2] / "docs"
 PAGES = {"0.4.0": DOCS / "nemo-gym-servers.md", "0.7.0": DOCS / "nemo-gym-servers-0.7.md"}
 GIVEN_UP, NOT_HERE = "starts over", "not run"
-HEAD = """# The environments of NeMo Gym {release}
+HEAD = """# NeMo Gym {release} environments
 
-All {count} resources servers of nemo-gym {version}, wrapped by `checkpointed`, each played with one
-rollout that the package has recorded. Before each request the session moved into a new process, as
-after a crash, and every answer was compared. What the recorded rollout never asks for is not; what
-it could not show was read in the server's code.
-`make survey-nemo-gym GYM={release}` writes this page, without a network and a GPU.
+This page lists how [`checkpointed`](nemo-gym.md) saves each of the {count} resources servers in
+nemo-gym {version}. It picks the `sessions` value shown here by default.
 
-| | servers |
+`make survey-nemo-gym GYM={release}` generates the page, with no network or GPU. It plays one
+recorded rollout per server, restores the session into a new process before each request, and
+compares every reply. Requests outside that rollout are untested. Where a rollout could not settle
+the question, the entry comes from reading the server's code.
+
+| Group | Servers |
 |---|---|
 """
-WORDS = {
-    "keeps nothing": "keep nothing between calls: `sessions=()`",
-    "dictionaries": 'keep dictionaries by session id, which are saved: `sessions="dictionaries"`',
-    "made again": 'are made again from their requests: `sessions="replay"`',
-    GIVEN_UP: "start over after a crash, unless somebody writes a codec",
-    NOT_HERE: "could not be run where this page was made",
-    "not tried yet": "are left for the next `make survey-nemo-gym`",
+# By the survey's result: the heading and the text of its section.
+SECTIONS = {
+    "keeps nothing": ("Stateless", "These keep no state between calls: `sessions=()`."),
+    "dictionaries": (
+        "Dictionaries",
+        'These keep sessions in dictionaries, which are saved: `sessions="dictionaries"`.',
+    ),
+    "made again": ("Replayed", 'A restore replays their requests: `sessions="replay"`.'),
+    GIVEN_UP: ("Not saved", "Their rollouts start over after a crash, unless you write a codec."),
+    NOT_HERE: (
+        "Not tested",
+        "The survey could not run these. Their rollouts start over after a crash, unless you\n"
+        "[pass `sessions` or a codec](nemo-gym.md#save-a-custom-server).",
+    ),
+    "not tried yet": ("Pending", "Run `make survey-nemo-gym` again to test these."),
 }
 # What servers raise, and what that means to somebody who wants to run them.
 MEANINGS = (
@@ -60,14 +70,14 @@ def page(found: list[Found], version: str) -> str:
     counts = Counter(server.how for server in found)
     release = version.rpartition(".")[0]
     lines = [HEAD.format(count=len(found), version=version, release=release).rstrip("\n")]
-    lines += [f"| {words} | {counts[how]} |" for how, words in WORDS.items() if counts[how]]
-    for how, words in WORDS.items():
+    lines += [f"| {title} | {counts[how]} |" for how, (title, _) in SECTIONS.items() if counts[how]]
+    for how, (title, text) in SECTIONS.items():
         these = [server for server in found if server.how == how]
         if not these:
             continue
-        lines += ["", f"## {how[0].upper()}{how[1:]}", "", f"They {words}.", ""]
+        lines += ["", f"## {title}", "", text, ""]
         if how in (GIVEN_UP, NOT_HERE):
-            lines += ["| server | why |", "|---|---|"]
+            lines += ["| Server | Reason |", "|---|---|"]
             lines += [f"| {server.name} | {reason(server.why)} |" for server in these]
         else:
             lines += textwrap.wrap(", ".join(server.name for server in these) + ".", 100)

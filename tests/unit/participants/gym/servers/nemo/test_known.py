@@ -46,7 +46,7 @@ def test_the_page_has_no_place_of_the_machine_that_made_it() -> None:
 
 def test_checkpointed_knows_what_the_page_says_can_be_restored() -> None:
     """And nothing else. A server is saved in the same way in every release."""
-    nothing, held, again = map(_listed, ("Keeps nothing", "Dictionaries", "Made again"))
+    nothing, held, again = map(_listed, ("Stateless", "Dictionaries", "Replayed"))
     assert KNOWN.keys() == nothing | held | again
     assert {KNOWN[name] for name in nothing} == {()}
     assert {KNOWN[name] for name in held} == {"dictionaries"}
