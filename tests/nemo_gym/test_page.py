@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import signal
-import sys
+import subprocess
+import time
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -13,34 +15,68 @@ import pytest
 pytest.importorskip("nemo_gym")
 
 from quiesce.demo.processes import MARK, marked
+from tests import sampling
 from tests.docs.snippets import play
+from tests.docs.walkthrough import ACTIVATED, on_free_ports
 
-PAGE = Path(__file__).parents[2] / "docs" / "nemo-gym.md"
+START, RESTORE = "bash start.sh", "python trainer.py"
+READY = "servers ready! Polling every 60s"
 # A Gym starts a Ray of twenty processes. None of these servers uses it, and a busy machine is too
 # slow for its time-outs.
 NO_RAY = "import ray; ray.is_initialized = lambda: True"
+# Starting the Gym takes most of the test's time.
+RESTARTS = [False, True] if sampling.name() == sampling.ALL else [False]
+
+
+class SecondTerminal:
+    """Where the reader leaves the Gym running."""
+
+    def __init__(self, folder: Path) -> None:
+        self.folder = folder
+        self.shell: subprocess.Popen[bytes] | None = None
+
+    def start(self) -> None:
+        site, screen = self.folder / "site", self.folder / "screen.log"
+        site.mkdir(exist_ok=True)
+        (site / "sitecustomize.py").write_text(NO_RAY)
+        own = {MARK: str(self.folder), "PYTHONUNBUFFERED": "1", "PYTHONPATH": str(site)}
+        environment = os.environ | ACTIVATED | own
+        with screen.open("wb") as output:
+            self.shell = subprocess.Popen(
+                START.split(), cwd=self.folder, env=environment, stdout=output, stderr=output
+            )
+        while READY not in (printed := screen.read_text(errors="replace")):
+            assert self.shell.poll() is None, printed
+            time.sleep(0.1)
+
+    def kill(self) -> None:
+        while pids := marked(str(self.folder)):
+            for pid in pids:
+                with contextlib.suppress(ProcessLookupError):
+                    os.kill(pid, signal.SIGKILL)
+        if self.shell is not None:
+            self.shell.wait()
 
 
 @pytest.fixture
-def mark() -> Iterator[str]:
-    """In the environment of everything that the page starts; all of it ends with the test."""
-    name = "the page of nemo-gym"
-    yield name
-    while pids := marked(name):
-        for pid in pids:
-            os.kill(pid, signal.SIGKILL)
+def terminal(tmp_path: Path) -> Iterator[SecondTerminal]:
+    second = SecondTerminal(tmp_path)
+    yield second
+    second.kill()
 
 
 @pytest.mark.timeout(600)
-def test_the_page_does_what_it_says(tmp_path: Path, mark: str) -> None:
-    """This environment stands in for the one of its first lines."""
-    (tmp_path / ".venv").symlink_to(sys.prefix)
-    (tmp_path / "site").mkdir()
-    (tmp_path / "site" / "sitecustomize.py").write_text(NO_RAY)
-    environment = {MARK: mark, "PYTHONUNBUFFERED": "1", "PYTHONPATH": str(tmp_path / "site")}
-    play(
-        PAGE,
-        tmp_path,
-        environment=environment,
-        skip=lambda line: line.startswith((".venv/bin/pip", "python3.12 -m venv")),
-    )
+@pytest.mark.parametrize("restart", RESTARTS)
+def test_the_page_does_what_it_says(
+    tmp_path: Path, terminal: SecondTerminal, restart: bool
+) -> None:
+    """restart: the Gym dies with the trainer, and its servers come back on other ports."""
+
+    def runs_elsewhere(line: str) -> bool:
+        if line == START or (restart and line == RESTORE):
+            terminal.kill()
+            terminal.start()
+        return line.startswith((START, "pip install"))
+
+    page = on_free_ports("nemo-gym.md", tmp_path, 8200, 8201, 11000)
+    play(page, tmp_path, environment=ACTIVATED, skip=runs_elsewhere)
