@@ -1,40 +1,32 @@
-"""Measure, print, and write what was measured.
-
-    python -m benchmarks [--full] [--only SECTION... | --rollouts N] [--json FILE] [--report PAGE]
-
---report puts the tables into a page between `<!-- benchmarks -->` and `<!-- end -->`.
-"""
+"""Run the benchmarks and print the report. docs/performance.md describes the method."""
 
 from __future__ import annotations
 
 import argparse
 import asyncio
-import json
 import logging
-import re
 import sys
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from pathlib import Path
 
-from attrs import asdict, frozen
+from attrs import frozen
 
-from benchmarks import report
+from benchmarks import pages
 from benchmarks.engine import overhead
 from benchmarks.fleet import Size
-from benchmarks.goals import reached
 from benchmarks.intervals import intervals
-from benchmarks.measure import Table, timed
+from benchmarks.measure import timed
 from benchmarks.parked import parked, parked_apart
 from benchmarks.peers import compared
+from benchmarks.report import Report, machine
 from benchmarks.rows import cuts, has_transfer_queue, top_logprobs
 from benchmarks.saves import growth
 from benchmarks.scale_out import actors_on_ray, scale_out
 from benchmarks.standing import standing
+from benchmarks.tables import Table
 from benchmarks.waits import waits
 from quiesce.demo.processes import end_once
-
-PART = re.compile(r"(<!-- benchmarks -->\n).*?(<!-- end -->)", re.DOTALL)
 
 
 @frozen
@@ -55,7 +47,7 @@ class Scale:
 QUICK = Scale(
     {
         "rollouts": tuple(Size(n) for n in (16, 250, 1000)),
-        "kB a rollout": tuple(Size(100, bytes_each=n) for n in (2_000, 200_000)),
+        "kB per rollout": tuple(Size(100, bytes_each=n) for n in (2_000, 200_000)),
     },
     {"agent servers": tuple(Size(100, agents=n) for n in (1, 8))},
     parked=tuple(Size(n, agents=8) for n in (1000, 4000)),
@@ -65,7 +57,7 @@ QUICK = Scale(
 FULL = Scale(
     {
         "rollouts": tuple(Size(n) for n in (16, 250, 1000, 4000, 10_000)),
-        "kB a rollout": tuple(Size(1000, bytes_each=n) for n in (2_000, 20_000, 200_000)),
+        "kB per rollout": tuple(Size(1000, bytes_each=n) for n in (2_000, 20_000, 200_000)),
     },
     {
         "agent servers": tuple(Size(1000, agents=n) for n in (4, 16, 64)),
@@ -120,7 +112,7 @@ async def measured(sections: Sections) -> list[Table]:
         with timed() as stretch:
             tables += await measure()
         print(f"{name}: {stretch.took_s:.0f} s", file=sys.stderr)
-    return reached(tables) + tables
+    return tables
 
 
 def chosen(scale: Scale, names: Sequence[str]) -> Sections:
@@ -135,10 +127,15 @@ def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m benchmarks", description=__doc__)
     parser.add_argument("--full", action="store_true", help="all sizes; about a quarter of an hour")
     parser.add_argument("--rollouts", type=int, metavar="N", help="only a fleet of this size")
-    parser.add_argument("--only", nargs="+", default=(), metavar="SECTION", help="as on stderr")
-    parser.add_argument("--json", type=Path, metavar="FILE")
-    parser.add_argument("--report", type=Path, metavar="PAGE")
+    parser.add_argument("--only", nargs="+", default=(), metavar="SECTION", help="by name")
+    parser.add_argument("--json", type=Path, metavar="FILE", help="also write the results here")
+    parser.add_argument("--record", action="store_true", help="replace the figures in the manual")
     given = parser.parse_args()
+    if given.record and (given.only or given.rollouts or not (given.full and has_transfer_queue())):
+        parser.error(
+            "--record replaces every stored figure, so it needs a complete run: "
+            "use `make bench-full`, without --only or --rollouts"
+        )
     logging.getLogger("quiesce").setLevel(logging.ERROR)
     scale = FULL if given.full else QUICK
     sections = chosen(scale, given.only)
@@ -146,14 +143,13 @@ def main() -> None:
         sections = {"one size": lambda: growth("rollouts", [Size(given.rollouts)], repeats=5)}
     end_once()
     tables = asyncio.run(measured(sections))
-    text = f"{report.machine()}\n\n{report.markdown(tables)}"
-    print(text)
+    report = Report(machine(), tables)
+    print(*filter(None, report.markdown().values()), sep="\n\n")
     if given.json:
-        data = {"machine": report.machine(), "tables": [asdict(table) for table in tables]}
-        given.json.write_text(json.dumps(data, indent=1))
-    if given.report:
-        page = given.report.read_text()
-        given.report.write_text(PART.sub(lambda m: f"{m[1]}\n{text}\n{m[2]}", page))
+        given.json.write_text(report.to_json(), encoding="utf-8")
+    if given.record:
+        pages.REFERENCE.write_text(report.to_json(), encoding="utf-8")
+        pages.update()
 
 
 if __name__ == "__main__":

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import statistics
 
-from benchmarks.measure import Table, timed
+from benchmarks.measure import timed
+from benchmarks.tables import Table
 from quiesce import Anchor, Attempt, Config, Engine, MemoryStore, Participant, Restore
 
 HOOKS = ("preflight", "pause", "prepare", "drain", "commit", "cut", "resume")
@@ -27,12 +28,7 @@ class Idle(Participant):
 
 
 async def overhead(counts: list[int], repeats: int) -> list[Table]:
-    table = Table(
-        "The engine's own cost of a save",
-        "Participants whose hooks return at once, a store in memory; `awaits`: the same hooks, "
-        "called in the same order without an engine.",
-        ("participants", "save ms", "its CPU", "awaits ms"),
-    )
+    table = Table("engine")
     for count in counts:
         idle = [Idle(f"idle{number}") for number in range(count)]
         engine = Engine(Config(), MemoryStore(), idle, anchor=lambda: Anchor(1, "weights"))

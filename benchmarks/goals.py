@@ -1,100 +1,91 @@
-"""What we want to reach, beside what was measured."""
+"""The headline figures and the goals, looked up in the measured tables."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 from attrs import frozen
 
-from benchmarks.measure import Table
+from benchmarks.tables import Table
 
 
 @frozen
-class Goal:
-    """limit: the most that `column` may say in the row where `where` holds, of the table whose
-    title begins so. of: another row; the value counts as a multiple of `times` that one's."""
+class Figure:
+    """One cell: `column` of the row that matches `where`, in a table of this `kind`.
 
-    text: str
-    limit: float
-    table: str
+    where: values of the row or of its table's setup. per_rollout_of: another row; the figure is
+    then the ratio of the two rows' values per rollout.
+    """
+
+    kind: str
     where: Mapping[str, Any]
     column: str
-    of: Mapping[str, Any] | None = None
-    times: int = 1
+    unit: str
+    per_rollout_of: Mapping[str, Any] | None = None
 
-    def measured(self, tables: Iterable[Table]) -> float | None:
-        """None: it was not."""
+    def value(self, tables: Sequence[Table]) -> float | None:
+        """None if the run did not measure it."""
+        if (row := self._row(tables, self.where)) is None:
+            return None
+        if self.per_rollout_of is None:
+            return float(row[self.column])
+        if (base := self._row(tables, self.per_rollout_of)) is None:
+            return None
+        return float(row[self.column] / row["rollouts"] / (base[self.column] / base["rollouts"]))
+
+    def _row(self, tables: Sequence[Table], where: Mapping[str, Any]) -> dict[str, Any] | None:
         for table in tables:
-            if table.title.startswith(self.table):
-                value = _value(table, self.where, self.column)
-                least = 1.0 if self.of is None else _value(table, self.of, self.column)
-                return None if value is None or least is None else value / least / self.times
+            for row in table.records():
+                if table.kind == self.kind and where.items() <= {**table.setup, **row}.items():
+                    return row
         return None
 
 
-LARGE = "Parked rollouts of 20 kB"
-MANY = "Parked rollouts of 2 kB"
-GOALS = (
-    Goal(
-        "the engine's own cost of a save, 8 participants: ms",
-        5, "The engine's own cost", {"participants": 8}, "save ms",
-    ),
-    Goal(
-        "pause, 10,000 live rollouts of which 1 % moved: ms",
-        200, "Pause by rollouts, after", {"rollouts": 10_000}, "pause",
-    ),
-    Goal(
-        "an event loop stands still while it serves 10,000 rollouts: ms",
-        50, "Pause by rollouts, after", {"rollouts": 10_000}, "serving",
-    ),
-    Goal(
-        "commit, cut, publish 10,000 parked rollouts of 20 kB over 4 agent servers: x floor",
-        2, LARGE, {"rollouts": 10_000}, "held x floor",
-    ),
-    Goal(
-        "their first save as a whole, copying ahead of the pause: x its floor",
-        2, LARGE, {"rollouts": 10_000}, "x floor",
-    ),
-    Goal("their restore: x its floor", 3, LARGE, {"rollouts": 10_000}, "x its floor"),
-    Goal(
-        "cut of as many rows with top-20 log-probabilities in TransferQueue: s",
-        10, "Cut of 10,000 rows", {"kept by": "TransferQueue"}, "first cut s",
-    ),
-    Goal(
-        "pause of 64 rollouts with calls of 30 s under way, released at the cut: ms",
-        1000, "Pause of 64 rollouts",
-        {"a call takes": "30 s", "with": "drain=none, release_at=cut"}, "paused ms",
-    ),
-    Goal(
-        "what journal, ledger and gate add to a turn with a call of 300 ms, 16 at once: %",
-        5, "Turns with no snapshot", {"way": "through our servers"}, "% longer",
-    ),
-    Goal(
-        "CPU time of a first save of 100,000 parked rollouts: x ten times that of 10,000",
-        1.2, MANY, {"rollouts": 100_000}, "save CPU", of={"rollouts": 10_000}, times=10,
-    ),
-    Goal(
-        "CPU time of their restore: x ten times that of 10,000",
-        1.2, MANY, {"rollouts": 100_000}, "restore CPU", of={"rollouts": 10_000}, times=10,
-    ),
-)  # fmt: skip
+LIVE = {"rollouts": 10_000}
+LARGE = {"size_kb": 20, "rollouts": 10_000}
+SMALL = {"size_kb": 2, "rollouts": 10_000}
+MANY = {"size_kb": 2, "rollouts": 100_000}
+PAUSE = Figure("pause", LIVE, "pause", " ms")
+TURN = Figure("turn", {"calls": "through the servers"}, "overhead %", "%")
 
 
-def reached(tables: list[Table]) -> list[Table]:
-    """One table, or none where nothing of it was measured."""
-    table = Table("Goals", "From the tables below.", ("goal", "at most", "measured", "reached"))
-    for goal in GOALS:
-        if (value := goal.measured(tables)) is not None:
-            table.rows.append(
-                (goal.text, goal.limit, value, "yes" if value <= goal.limit else "no")
-            )
-    return [table] if table.rows else []
+def _in_flight(settings: str) -> Figure:
+    return Figure("waits", {"model call": "30 s", "settings": settings}, "pause ms", " ms")
 
 
-def _value(table: Table, where: Mapping[str, Any], column: str) -> float | None:
-    for row in table.rows:
-        said = dict(zip(table.columns, row, strict=True))
-        if where.items() <= said.items():
-            return float(said[column])
-    return None
+# fmt: off
+HEADLINES = (
+    ("Pause of 10,000 live rollouts, after 1% took a turn", PAUSE),
+    ("First save of those rollouts, mostly outside the pause",
+     Figure("first save", LIVE, "save", " ms")),
+    ("Restore of those rollouts", Figure("first save", LIVE, "restore", " ms")),
+    ("Pause of 1,000 rollouts on 16 agent servers, one process per server",
+     Figure("processes", {"agent servers": 16}, "pause", " ms")),
+    ('Pause of 64 rollouts during 30 s model calls, `drain="none"`', _in_flight("drain=none")),
+    ('The same with the default, `drain="calls"`', _in_flight("drain=calls")),
+    ("Added pause for 20,000 rows in `TransferQueueRows`, 1% new",
+     Figure("cut", {"rows": 20_000, "data plane": "TransferQueueRows"}, "next cut ms", " ms")),
+    ("Overhead per turn between saves, with 300 ms model calls", TURN),
+)
+GOALS = (  # name, upper limit, figure
+    ("Engine overhead per save, 8 participants",
+     5, Figure("engine", {"participants": 8}, "save ms", " ms")),
+    ("Pause of 10,000 live rollouts, after 1% took a turn", 200, PAUSE),
+    ("Event-loop stall while serving 10,000 rollouts",
+     50, Figure("pause", LIVE, "serving stall", " ms")),
+    ("Commit to publish, 10,000 parked rollouts of 20 kB",
+     2, Figure("parked", LARGE, "held / floor", "x floor")),
+    ("Whole first save of those rollouts", 2, Figure("parked", LARGE, "save / floor", "x floor")),
+    ("Restore of those rollouts", 3, Figure("parked", LARGE, "restore / floor", "x floor")),
+    ("`TransferQueue` cut of 10,000 rows with top-20 logprobs",
+     10, Figure("top logprobs", {"data plane": "TransferQueue"}, "first cut s", " s")),
+    ("Pause of 64 rollouts during 30 s model calls, released at the cut",
+     1000, _in_flight("drain=none, release_at=cut")),
+    ("Overhead per turn between saves, with 300 ms model calls", 5, TURN),
+    ("First-save CPU per parked rollout, 100,000 vs. 10,000",
+     1.2, Figure("parked", MANY, "save CPU", "x", per_rollout_of=SMALL)),
+    ("Restore CPU per parked rollout, 100,000 vs. 10,000",
+     1.2, Figure("parked", MANY, "restore CPU", "x", per_rollout_of=SMALL)),
+)
+# fmt: on

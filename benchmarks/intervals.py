@@ -11,21 +11,14 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks.fleet import Fleet, Size, turns_taken_s
-from benchmarks.measure import Table
 from benchmarks.saves import Job
+from benchmarks.tables import Table
 from quiesce import Attempt, Participant, Saved
 from quiesce.planning import Job as Planned
 from quiesce.planning import waited_s
 
 SIZE = Size(16, turns=30, call_s=0.3, scattered=True)
 CUT_S = 0.15  # longer than noise: a pause of which a call is not much longer
-TEXT = (
-    f"{SIZE.rollouts} rollouts take {SIZE.turns} turns, with model calls of "
-    f"{SIZE.call_s * 1e3:g} ms on average, and a cut that is made to last {CUT_S * 1e3:g} ms. All "
-    "times are a hundredth of those of a job with calls of 30 s: the share that is lost is that of "
-    "intervals and pauses a hundred times as long. `plan`: what `quiesce plan` computes for the "
-    "same pause and period."
-)
 
 
 class SlowCut(Participant):
@@ -38,11 +31,8 @@ class SlowCut(Participant):
 
 
 async def intervals(intervals_s: Sequence[float]) -> list[Table]:
-    table = Table(
-        "Rollout time that snapshots cost, by interval",
-        TEXT,
-        ("interval s", "snapshots", "pause ms", "lost ms a snapshot", "plan", "lost %", "plan %"),
-    )
+    times_ms = {"call_ms": SIZE.call_s * 1e3, "cut_ms": CUT_S * 1e3}
+    table = Table("intervals", {"rollouts": SIZE.rollouts, "turns": SIZE.turns, **times_ms})
     without_s, _ = await _run(None)
     for interval_s in intervals_s:
         took_s, saves = await _run(interval_s)

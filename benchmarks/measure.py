@@ -1,5 +1,5 @@
-"""Clocks, floors and tables. A floor is the least that the hardware needs for the same bytes; it is
-taken next to what it is compared with, so that a busy machine slows both."""
+"""Clocks and floors. A floor is the least time that the hardware needs for the same bytes. It is
+measured right beside its benchmark, so that a busy machine slows both."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from contextlib import asynccontextmanager, contextmanager
 from pathlib import Path
 from typing import Any
 
-from attrs import define, field, frozen
+from attrs import define
 
 CHUNK_BYTES = 1 << 20
 LOOK_EVERY_S = 0.005  # each look takes CPU time, which is in the numbers
@@ -125,16 +125,3 @@ class Memory:
 def _status_mb(name: str) -> float:
     lines = Path("/proc/self/status").read_text().splitlines()
     return next(int(line.split()[1]) for line in lines if line.startswith(name)) / 1000
-
-
-@frozen
-class Table:
-    """One section of the report. rows: each with the columns' values in order. plot: columns to
-    draw over the first one, with the name of the axis."""
-
-    title: str
-    text: str
-    columns: tuple[str, ...]
-    rows: list[tuple[Any, ...]] = field(factory=list)
-    plot: tuple[str, ...] = ()
-    axis: str = ""

@@ -11,23 +11,12 @@ from attrs import evolve
 
 from benchmarks.copies import Template, park
 from benchmarks.fleet import Fleet, Size
-from benchmarks.measure import Memory, Table, cpu_s_of, reading_floor_s, writing_floor_s
+from benchmarks.measure import Memory, cpu_s_of, reading_floor_s, writing_floor_s
 from benchmarks.processes import Processes, processes
 from benchmarks.saves import Job, job, restored
+from benchmarks.tables import Table
 
-TEXT = (
-    "As servers have them after a restore, before anybody asks for them again: one was run and "
-    "saved, the others are copies of its records. They have journals, ledgers and sessions, and no "
-    "tasks and connections, which are most of a live rollout's memory. One process for all. "
-    "`save`: the first one, with the copy ahead; `held`: its commit, cut and publishing, for which "
-    "everybody waits; `pause`: of the second, after 1 % as many live ones were started; "
-    "`CPU`: of each in s, which a busy machine hardly changes. `peak GB`: of the process."
-)
 HELD = ("commit", "cut", "seal", "publish")
-COLUMNS = (
-    *("save s", "save CPU", "MB/s", "x floor", "held x floor", "pause s", "pause CPU"),
-    *("restore s", "restore CPU", "x its floor"),
-)
 
 
 async def template(size: Size) -> Template:
@@ -51,13 +40,7 @@ def park_all(fleet: Fleet, made_of: Template, names: Sequence[str]) -> None:
 
 async def parked(sizes: Sequence[Size]) -> list[Table]:
     """They differ in the number of rollouts only."""
-    table = Table(
-        f"Parked rollouts of {sizes[0].bytes_each // 1000} kB over {sizes[0].agents} agent servers",
-        TEXT,
-        ("rollouts", "MB", *COLUMNS, "peak GB"),
-        plot=("save CPU", "restore CPU"),
-        axis="s",
-    )
+    table = Table("parked", _setup(sizes[0]))
     for size in sizes:
         made_of = await template(size)
         with tempfile.TemporaryDirectory(prefix="quiesce_bench_") as folder:
@@ -68,6 +51,10 @@ async def parked(sizes: Sequence[Size]) -> list[Table]:
             row = await _measured(Job(root, fleet), fleet, made_of)
             table.rows.append((size.rollouts, *row, memory.peak_gb()))
     return [table]
+
+
+def _setup(size: Size) -> dict[str, int]:
+    return {"size_kb": size.bytes_each // 1000, "agents": size.agents}
 
 
 async def _measured(trainer: Job, fleet: Fleet, made_of: Template) -> tuple[float, ...]:
@@ -96,12 +83,7 @@ async def _measured(trainer: Job, fleet: Fleet, made_of: Template) -> tuple[floa
 
 async def parked_apart(size: Size) -> list[Table]:
     """The first save, with the servers as they run: each a process."""
-    table = Table(
-        f"First save of parked rollouts of {size.bytes_each // 1000} kB, each server a process",
-        f"As above, over {size.agents} agent servers. `trainer`, `servers`: their CPU time in s; "
-        f"they share {os.cpu_count()} processors here.",
-        ("rollouts", "MB", "save s", "MB/s", "x floor", "pause s", "trainer", "servers"),
-    )
+    table = Table("parked processes", {**_setup(size), "cores": os.cpu_count()})
     temporary = tempfile.TemporaryDirectory(prefix="quiesce_bench_")
     with temporary as folder, processes(Path(folder), size) as fleet:
         everybody, fleet.names = fleet.names, fleet.names[:1]

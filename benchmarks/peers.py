@@ -11,7 +11,8 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
-from benchmarks.measure import Table, median_of, writing_floor_s
+from benchmarks.measure import median_of, writing_floor_s
+from benchmarks.tables import Table
 
 Rollouts = dict[str, dict[str, Any]]
 
@@ -54,7 +55,7 @@ def torch_distributed(folder: Path, rollouts: Rollouts) -> None:
 
 def peers() -> dict[str, Callable[[Path, Rollouts], None]]:
     found: dict[str, Callable[[Path, Rollouts], None]] = {
-        "one JSON file a rollout": one_file_each,
+        "one JSON file per rollout": one_file_each,
         "the same, each fsynced": one_file_each_durable,
         "pickle": one_pickle,
     }
@@ -67,12 +68,7 @@ def compared(count: int, bytes_each: int, times: int = 3) -> list[Table]:
     """Everybody waits for as long as these take."""
     turn = {"role": "assistant", "content": "x" * (bytes_each // 2)}
     rollouts = {f"p{number}_g0": {"turns": [turn, dict(turn)]} for number in range(count)}
-    table = Table(
-        f"What others do with {count:,} rollouts of {bytes_each:,} bytes",
-        "All rollouts, every time, while everybody waits. `x floor`: against SHA-256, write and "
-        "fsync of as many bytes.",
-        ("way", "ms", "x floor"),
-    )
+    table = Table("others", {"rollouts": count, "size_bytes": bytes_each})
     with tempfile.TemporaryDirectory(prefix="quiesce_bench_") as folder:
         for number, (name, save) in enumerate(peers().items()):
             mine = Path(folder) / str(number)

@@ -1,18 +1,26 @@
-"""Tables as Markdown, with plots that GitHub and most viewers draw from text (Mermaid)."""
+"""A run's results as JSON, and as Markdown with Mermaid plots."""
 
 from __future__ import annotations
 
+import json
 import os
 import platform
-from collections.abc import Iterable
+import re
+import textwrap
+from collections.abc import Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, Self
 
-from benchmarks.measure import Table
+from attrs import frozen
+
+from benchmarks.goals import GOALS, HEADLINES
+from benchmarks.tables import Table
+
+PAGE_COLUMNS = 100
 
 
 def machine() -> str:
-    """Also how busy it was: that is in every number."""
+    """Includes the load, which affects every wall-clock time."""
     memory = Path("/proc/meminfo").read_text().split()[1]
     load = os.getloadavg()[0]
     return (
@@ -22,38 +30,90 @@ def machine() -> str:
     )
 
 
-def markdown(tables: Iterable[Table]) -> str:
-    return "\n".join(_section(table) for table in tables)
+@frozen
+class Report:
+    """Everything that one run measured, and where."""
+
+    machine: str
+    tables: Sequence[Table]
+
+    @classmethod
+    def from_json(cls, text: str) -> Self:
+        data, tables = json.loads(text), list[Table]()
+        for stored in data["tables"]:
+            table = Table(stored["kind"], stored["setup"])
+            table.rows.extend(tuple(row[name] for name in table.columns) for row in stored["rows"])
+            tables.append(table)
+        return cls(data["machine"], tables)
+
+    def to_json(self) -> str:
+        """One line per row, so that two runs can be compared with diff."""
+        tables = [
+            {"kind": table.kind, "setup": table.setup, "rows": table.records()}
+            for table in self.tables
+        ]
+        text = json.dumps({"machine": self.machine, "tables": tables}, indent=1)
+        return re.sub(r"\{[^{}]*\}", lambda row: json.dumps(json.loads(row[0])), text) + "\n"
+
+    def markdown(self) -> dict[str, str]:
+        """The report's blocks by name. A block is empty if nothing in it was measured."""
+        headlines = [
+            (name, _cell(value) + figure.unit)
+            for name, figure in HEADLINES
+            if (value := figure.value(self.tables)) is not None
+        ]
+        goals = [
+            (
+                name,
+                _cell(limit) + figure.unit,
+                _cell(value) + figure.unit,
+                "met" if value <= limit else "**missed**",
+            )
+            for name, limit, figure in GOALS
+            if (value := figure.value(self.tables)) is not None
+        ]
+        return {
+            "machine": f"Machine: {self.machine}.",
+            "headlines": _grid(("Benchmark", "Measured"), headlines),
+            "goals": _grid(("Goal", "At most", "Measured", "Result"), goals),
+            "tables": "\n\n".join(map(_section, self.tables)),
+        }
 
 
 def _section(table: Table) -> str:
-    rows = [table.columns, ["---"] * len(table.columns), *table.rows]
-    lines = ["| " + " | ".join(map(text, row)) + " |" for row in rows]
-    return "\n".join([f"### {table.title}", "", table.text, "", *lines, "", *_plot(table)])
+    title = table.layout.title.format_map(table.setup)
+    note = textwrap.fill(
+        table.layout.note.format_map(table.setup), PAGE_COLUMNS, break_on_hyphens=False
+    )
+    blocks = (f"## {title}", note, _grid(table.columns, table.rows), _plot(table))
+    return "\n\n".join(filter(None, blocks))
 
 
-def text(value: Any) -> str:
-    """Three digits are more than a measurement has."""
+def _grid(columns: Sequence[str], rows: Sequence[Sequence[Any]]) -> str:
+    lines = [columns, ["---"] * len(columns), *rows] if rows else []
+    return "\n".join(f"| {' | '.join(map(_cell, line))} |" for line in lines)
+
+
+def _cell(value: Any) -> str:
+    """No measurement is good to more than three digits."""
     if not isinstance(value, float):
         return f"{value:,}" if isinstance(value, int) else str(value)
     return f"{value:,.0f}" if value >= 100 else f"{value:.3g}"
 
 
-def _plot(table: Table) -> list[str]:
-    if not table.plot or len(table.rows) < 2:
-        return []
-    names = ", ".join(f'"{text(row[0])}"' for row in table.rows)
+def _plot(table: Table) -> str:
+    plot = table.layout.plot
+    if not plot or len(table.rows) < 2:
+        return ""
+    labels = ", ".join(f'"{_cell(row[0])}"' for row in table.rows)
+    series = [", ".join(f"{row[name]:g}" for row in table.records()) for name in plot]
     lines = [
-        f"    line [{', '.join(f'{row[table.columns.index(name)]:.1f}' for row in table.rows)}]"
-        for name in table.plot
-    ]
-    return [
         "```mermaid",
         "xychart-beta",
-        f'    title "{" and ".join(table.plot)}"',
-        f'    x-axis "{table.columns[0]}" [{names}]',
-        f'    y-axis "{table.axis}"',
-        *lines,
+        f'    title "{", ".join(plot)}"',
+        f'    x-axis "{table.columns[0]}" [{labels}]',
+        f'    y-axis "{table.layout.unit}"',
+        *(f"    line [{values}]" for values in series),
         "```",
-        "",
     ]
+    return "\n".join(lines)

@@ -12,7 +12,7 @@ from pathlib import Path
 
 from attrs import frozen
 
-from benchmarks.measure import Table
+from benchmarks.tables import Table
 from quiesce import Anchor, Attempt, Config, Engine, FolderStore, Participant, Saved
 from quiesce.participants.data_plane.memory import MemoryDataPlane
 from quiesce.participants.data_plane.participant import (
@@ -41,13 +41,7 @@ class Histories(Participant):
 
 async def cuts(counts: Sequence[int], on_ray: Mapping[str, Sequence[int]]) -> list[Table]:
     """on_ray: how many rows of a real TransferQueue, by participant."""
-    table = Table(
-        "Cut of the data plane (20 tokens a row)",
-        "First with all rows new, then with 1 % new. `TransferQueue`: its own checkpoint; "
-        "`TransferQueueRows`: rows by key. Both with two storage units on Ray. `keys ms`: to list "
-        "the keys of all rows, as the trainer does with each optimizer step.",
-        ("rows", "kept by", "first cut ms", "cut ms after 1 %", "ratio", "keys ms"),
-    )
+    table = Table("cut", {"tokens": len(ROW["token_ids"])})
     for count in counts:
         both = await _two_cuts(DataPlanePart(MemoryDataPlane()), count, ROW)
         table.rows.append((count, "memory", *both.row()))
@@ -66,11 +60,7 @@ async def top_logprobs(count: int) -> list[Table]:
     logprobs = [[-10 * draw.random() for _ in range(TOP)] for _ in range(TOKENS)]
     chosen = {"token_ids": [top[0] for top in ids], "logprobs": [top[0] for top in logprobs]}
     row = {**chosen, "top_ids": ids, "top_logprobs": logprobs}
-    table = Table(
-        f"Cut of {count:,} rows with top-{TOP} log-probabilities ({TOKENS} tokens a row)",
-        "As above. `MB`: of the snapshot.",
-        ("kept by", "MB", "first cut s", "MB/s", "cut s after 1 %"),
-    )
+    table = Table("top logprobs", {"rows": count, "top": TOP, "tokens": TOKENS})
     for kind in ("TransferQueue", "TransferQueueRows"):
         with transfer_queue() as plane:
             both = await _two_cuts(_participant(kind, plane), count, row)

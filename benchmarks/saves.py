@@ -16,13 +16,13 @@ from benchmarks.fleet import Fleet, Size
 from benchmarks.measure import (
     Memory,
     Stretch,
-    Table,
     cpu_s_of,
     reading_floor_s,
     watched,
     writing_floor_s,
 )
 from benchmarks.processes import Processes
+from benchmarks.tables import PHASES, Table
 from quiesce import (
     Anchor,
     Attempt,
@@ -35,25 +35,12 @@ from quiesce import (
 )
 from quiesce.gym import Gym
 
-PHASES = ("prepare", "drain", "commit", "cut", "seal", "publish", "resume")
 MS = 1000
 FACTORS: dict[str, Callable[[Size], int]] = {
     "rollouts": lambda size: size.rollouts,
     "agent servers": lambda size: size.agents,
-    "kB a rollout": lambda size: size.bytes_each // 1000,
+    "kB per rollout": lambda size: size.bytes_each // 1000,
 }
-PAUSES = (
-    "Medians in ms. `ahead` is before anybody is held. `floor`: SHA-256, write and fsync of the "
-    "bytes that are new in the snapshot. `its CPU`: what trainer and Gym servers, here in one "
-    "process, compute in the pause; a busy machine hardly changes it. `stall`: the most CPU time "
-    "between two turns of the event loop that they share; `serving`: before anybody is held."
-)
-WHOLES = (
-    "In ms. `save`: copying ahead and pause together, against SHA-256, write and fsync of as many "
-    "bytes; `restore` against reading, SHA-256 and JSON decoding. `CPU`: of each, trainer and Gym "
-    "servers together. `stall`: the most CPU time between two turns of their event loop in the "
-    "restore. `added MB`: memory that the save takes at its peak."
-)
 
 
 class Stopwatch(Participant):
@@ -152,32 +139,8 @@ async def job(size: Size, **config: Any) -> AsyncIterator[Job]:
 async def growth(factor: str, sizes: Sequence[Size], repeats: int) -> list[Table]:
     """Fleets that differ in one factor: first save, saves after 1 % has moved, a restore into new
     servers."""
-    pauses = Table(
-        f"Pause by {factor}, after 1 % of the rollouts took a turn",
-        PAUSES,
-        (factor, "pause", "its CPU", *PHASES, "ahead", "serving", "stall", "floor"),
-        plot=("its CPU", "floor"),
-        axis="ms",
-    )
-    wholes = Table(
-        f"First save and restore by {factor}, against the same bytes",
-        WHOLES,
-        (
-            factor,
-            "MB",
-            "pause",
-            "save",
-            "its CPU",
-            "x floor",
-            "restore",
-            "CPU",
-            "x its floor",
-            "stall",
-            "added MB",
-        ),
-        plot=("save", "restore"),
-        axis="ms",
-    )
+    pauses = Table("pause", {"factor": factor})
+    wholes = Table("first save", {"factor": factor})
     for size in sizes:
         level = FACTORS[factor](size)
         async with job(size) as trainer:

@@ -8,25 +8,19 @@ from collections.abc import Iterable, Sequence
 from pathlib import Path
 
 from benchmarks.fleet import Size
-from benchmarks.measure import Table, writing_floor_s
+from benchmarks.measure import writing_floor_s
 from benchmarks.processes import Processes, pid_of, processes
 from benchmarks.rows import transfer_queue
-from benchmarks.saves import FACTORS, PHASES, Job, after_one_percent, middle, pause_and_phases
+from benchmarks.saves import FACTORS, Job, after_one_percent, middle, pause_and_phases
+from benchmarks.tables import Table
 from quiesce import Participant
 
 REPEATS = 5
-TEXT = (
-    "As above, but each server is a process with a socket. CPU time in the pause: of the "
-    "`trainer`'s process, of the busiest NemoGym `actor`, which asks the servers, of all `servers` "
-    "together, and of the `busiest` of them. On machines of their own a pause takes about as long "
-    "as actor and busiest server compute, and the fsyncs."
-)
-COLUMNS = ("pause", *PHASES, "ahead", "trainer", "actor", "servers", "busiest", "floor")
 
 
 async def scale_out(factor: str, sizes: Sequence[Size]) -> list[Table]:
     """One NemoGym actor, in the trainer's process."""
-    table = _table(f"Pause by {factor}, each server a process", factor, TEXT)
+    table = Table("processes", {"factor": factor})
     for size in sizes:
         with _folder() as folder, processes(Path(folder), size) as fleet:
             row = await _pauses(Path(folder), fleet)
@@ -38,12 +32,7 @@ async def actors_on_ray(size: Size, shards: Sequence[int]) -> list[Table]:
     """shards: how many NemoGym actors."""
     from quiesce.transfer_queue import TransferQueueRows
 
-    text = (
-        f"{size.rollouts:,} rollouts on {size.agents} agent servers, each a process. Each actor "
-        "has a policy server and a resource server of its own, and its share of the agent servers. "
-        "Capture rows are in a real TransferQueue with two storage units. Columns as above."
-    )
-    table = _table("Pause by NemoGym actors on Ray", "actors", text)
+    table = Table("actors", {"rollouts": size.rollouts, "agents": size.agents})
     for count in shards:
         with transfer_queue() as plane, _folder() as folder:
             import ray
@@ -55,10 +44,6 @@ async def actors_on_ray(size: Size, shards: Sequence[int]) -> list[Table]:
     return [table]
 
 
-def _table(title: str, factor: str, text: str) -> Table:
-    return Table(title, text, (factor, *COLUMNS), plot=("pause", "actor", "busiest"), axis="ms")
-
-
 def _folder() -> tempfile.TemporaryDirectory[str]:
     return tempfile.TemporaryDirectory(prefix="quiesce_bench_")
 
@@ -66,7 +51,7 @@ def _folder() -> tempfile.TemporaryDirectory[str]:
 async def _pauses(
     folder: Path, fleet: Processes, parts: Iterable[Participant] = ()
 ) -> tuple[float, ...]:
-    """Medians in ms, as in COLUMNS."""
+    """Medians in ms, in the order of the table's columns."""
     await fleet.start()
     servers, actors = fleet.servers.values(), set(map(pid_of, fleet.actors))
     trainer = Job(folder / "root", fleet, {*servers, *actors}, parts)

@@ -10,22 +10,15 @@ from pathlib import Path
 import httpx
 
 from benchmarks.fleet import Fleet, Size, loop, turns_taken_s
-from benchmarks.measure import Table, timed
+from benchmarks.measure import timed
+from benchmarks.tables import Table
 
 Taken = tuple[float, float]  # seconds of a rollout on average, CPU seconds of all
 
 
 async def standing(size: Size, repeats: int) -> list[Table]:
     """All rollouts of `size` at once, each for its turns, with our servers and without."""
-    table = Table(
-        f"Turns with no snapshot under way ({size.call_s * 1e3:.0f} ms a model call, "
-        f"{size.rollouts} rollouts at once)",
-        "The same loop, model and tool: called directly, and through agent, policy and resource "
-        "server with journal, ledger and token capture. One process for all of it, network left "
-        "out. `CPU`: of one turn of one rollout; on a machine that has it to spare, that is what a "
-        "turn takes longer.",
-        ("way", "ms a turn", "% longer", "CPU ms"),
-    )
+    table = Table("turn", {"rollouts": size.rollouts, "call_ms": size.call_s * 1e3})
     ours, bare = list[Taken](), list[Taken]()
     for _ in range(repeats):
         with tempfile.TemporaryDirectory(prefix="quiesce_bench_") as folder:
@@ -38,7 +31,7 @@ async def standing(size: Size, repeats: int) -> list[Table]:
             await fleet.stop()
             bare.append(await _bare(Fleet(Path(folder) / "bare", size)))
     least_s = 0.0
-    for way, taken in (("directly", bare), ("through our servers", ours)):
+    for way, taken in (("direct", bare), ("through the servers", ours)):
         wall_s = statistics.median(took_s for took_s, _ in taken) / size.turns
         cpu_s = statistics.median(cpu_s for _, cpu_s in taken) / size.turns / size.rollouts
         least_s = least_s or wall_s

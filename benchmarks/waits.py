@@ -8,8 +8,8 @@ from collections.abc import Sequence
 from typing import Any
 
 from benchmarks.fleet import Size
-from benchmarks.measure import Table
 from benchmarks.saves import job
+from benchmarks.tables import Table
 from quiesce import Saved
 from quiesce.fsm.ports.outcome import Aborted
 
@@ -29,18 +29,14 @@ STRAGGLERS: tuple[dict[str, Any], ...] = (
 
 async def waits(calls_s: Sequence[float]) -> list[Table]:
     """calls_s: how long the model takes for each call."""
-    table = Table(
-        f"Pause of {ROLLOUTS} rollouts in the middle of model calls",
-        f"Median of {TIMES}; calls of more than {LONG_S:g} s once. The last rows: calls that do "
-        f"not end, and `prepare_timeout_s` = {DEADLINE_S:g}.",
-        ("a call takes", "with", "outcome", "paused ms"),
-    )
+    setup = {"rollouts": ROLLOUTS, "repeats": TIMES, "long_s": LONG_S, "deadline_s": DEADLINE_S}
+    table = Table("waits", setup)
     for call_s in calls_s:
         for choice in CHOICES:
             table.rows.append((f"{call_s:g} s", *await _pause(call_s, choice, {})))
     for choice in STRAGGLERS:
         limit = {"prepare_timeout_s": DEADLINE_S}
-        table.rows.append(("for ever", *await _pause(NEVER_S, choice, limit)))
+        table.rows.append(("never ends", *await _pause(NEVER_S, choice, limit)))
     return [table]
 
 

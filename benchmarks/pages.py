@@ -1,0 +1,35 @@
+"""Fill the manual's pages from the stored reference run, without measuring.
+
+    python -m benchmarks.pages
+
+Each block of the report goes between `<!-- benchmarks:NAME -->` and `<!-- end -->`.
+"""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+
+from benchmarks.report import Report
+
+REFERENCE = Path(__file__).with_name("reference.json")
+PAGES = [Path(__file__).parents[1] / "docs" / name for name in ("performance.md", "benchmarks.md")]
+_BLOCK = re.compile(r"(<!-- benchmarks:(\w+) -->\n).*?(<!-- end -->)", re.DOTALL)
+
+
+def reference() -> Report:
+    return Report.from_json(REFERENCE.read_text(encoding="utf-8"))
+
+
+def rendered(page: Path) -> str:
+    blocks, text = reference().markdown(), page.read_text(encoding="utf-8")
+    return _BLOCK.sub(lambda found: f"{found[1]}{blocks[found[2]]}\n{found[3]}", text)
+
+
+def update() -> None:
+    for page in PAGES:
+        page.write_text(rendered(page), encoding="utf-8")
+
+
+if __name__ == "__main__":
+    update()
