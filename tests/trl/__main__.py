@@ -126,11 +126,15 @@ def follow_the_page(folder: Path) -> None:
     """docs/trainers.md, as a reader would try it in a checkout; this environment is the one that
     its first lines make."""
     folder.mkdir()
-    (folder / ".venv").symlink_to(sys.prefix)
     (folder / "examples").symlink_to(EXAMPLE.parent)
     servers = folder / "game.pid"
     try:
-        play(EXAMPLE.parents[1] / "docs" / "trainers.md", folder, skip=lambda line: "pip" in line)
+        play(
+            EXAMPLE.parents[1] / "docs" / "trainers.md",
+            folder,
+            environment={"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"},
+            skip=lambda line: "pip" in line,
+        )
         servers.unlink()  # the page has ended them
     finally:
         if servers.exists():
