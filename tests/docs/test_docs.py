@@ -16,13 +16,12 @@ PARTICIPANT = DOCS / "write-a-participant.md"
 @pytest.mark.slow
 @pytest.mark.timeout(600)
 def test_write_a_participant(tmp_path: Path) -> None:
-    """Every command as it stands. The package index is asked for everything but quiesce."""
+    """Every command as printed, in a fresh environment that has only the `testing` extra."""
     fresh = Fresh(tmp_path / "fresh")
-    fresh.install("pip")
-    wheels = fresh.build("--wheel", fresh.source).parent
+    fresh.install("pip", f"{fresh.source}[testing]")
     folder = tmp_path / "author"
     folder.mkdir()
-    play(PARTICIPANT, folder, environment={"PIP_FIND_LINKS": str(wheels)})
+    play(PARTICIPANT, folder, environment={"PATH": f"{fresh.python.parent}:/usr/bin:/bin"})
 
 
 # -- the reader of documents -------------------------------------------------------------------
