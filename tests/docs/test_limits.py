@@ -1,4 +1,4 @@
-"""docs/limits.md says what the source has."""
+"""docs/limits.md matches the constants in the source."""
 
 from __future__ import annotations
 
@@ -21,37 +21,37 @@ from tests.fresh import REPOSITORY
 KIB, MIB = 1 << 10, 1 << 20
 PAGE = (REPOSITORY / "docs" / "limits.md").read_text()
 ROWS = [
-    ("nesting of lists and dicts", strict.MAX_NESTING),
-    ("one record", f"{writing.MAX_LINE_BYTES >> 30} GiB"),
-    ("facts and `describe`", f"{store.MANIFEST_BYTES // MIB} MiB"),
-    ("files of one participant", part.MAX_OPEN),
-    ("recorded answers of one session", sessions.MAX_ANSWERS),
-    ("the newest snapshot", f"{listing.CHECKED_BYTES >> 30} GiB"),
+    ("Nesting of saved", strict.MAX_NESTING),
+    ("One record", f"{writing.MAX_LINE_BYTES >> 30} GiB"),
+    ("Manifest", f"{store.MANIFEST_BYTES // MIB} MiB"),
+    ("Files per participant", part.MAX_OPEN),
+    ("Recorded replies", sessions.MAX_ANSWERS),
+    ("Snapshot size", f"{listing.CHECKED_BYTES >> 30} GiB"),
     ("`attempts.jsonl`", f"{history.LIMIT_BYTES // MIB} MiB"),
-    ("folders in each other", tree.MAX_LEVELS),
-    ("a line for people", command.MAX_LETTERS),
-    ("lines of one answer", command.MAX_LINES),
-    ("dimensions of a column", data_plane.MAX_DIMENSIONS),
-    ("digits of a number", reply.MAX_DIGITS),
-    ("messages for one server", retiring.MAX_WAITING),
-    ("threads of all runs", event_loop.MAX_THREADS),
-    ("names in one message", gate.MAX_NAMES),
-    ("names in one message", strict.MAX_PROBLEMS),
+    ("Folder depth", tree.MAX_LEVELS),
+    ("Line length", command.MAX_LETTERS),
+    ("Lines of output", command.MAX_LINES),
+    ("Dimensions of a column", data_plane.MAX_DIMENSIONS),
+    ("Digits of a number", reply.MAX_DIGITS),
+    ("Queued cleanup messages", retiring.MAX_WAITING),
+    ("Threads per agent server", event_loop.MAX_THREADS),
+    ("Names or problems", gate.MAX_NAMES),
+    ("Names or problems", strict.MAX_PROBLEMS),
 ]
 OF_SERVERS = {
-    "HEAD_BYTES": ("the head of a request", f"{limits.HEAD_BYTES // KIB} KiB"),
-    "HEADERS": ("the head of a request", f"{limits.HEADERS} headers"),
-    "HEAD_TIMEOUT_S": ("the time for a head", f"{limits.HEAD_TIMEOUT_S:g} s"),
-    "IDLE_TIMEOUT_S": ("a connection", f"{limits.IDLE_TIMEOUT_S} s"),
-    "MESSAGE_BYTES": ("a control message", f"{limits.MESSAGE_BYTES // MIB} MiB;"),
-    "LISTS_BYTES": ("a control message", f"; {limits.LISTS_BYTES // MIB} MiB"),
-    "CALL_BYTES": ("the body of `/run`", f"{limits.CALL_BYTES // MIB} MiB"),
-    "ROW_BYTES": ("a token-capture row", f"{limits.ROW_BYTES // MIB} MiB"),
-    "NESTING": ("nesting of lists and objects", limits.NESTING),
-    "BODY_TIMEOUT_S": ("the time for a body", f" {limits.BODY_TIMEOUT_S:g} s,"),
-    "BODY_BYTES_PER_S": ("the time for a body", f"each {limits.BODY_BYTES_PER_S // KIB} KiB"),
-    "DETAIL": ("an error that", f"{limits.DETAIL:,} letters"),
-    "RUNS": ("runs of one agent server", limits.RUNS),
+    "HEAD_BYTES": ("Request line and headers", f"{limits.HEAD_BYTES // KIB} KiB"),
+    "HEADERS": ("Request line and headers", f"{limits.HEADERS} headers"),
+    "HEAD_TIMEOUT_S": ("Time to send the headers", f"{limits.HEAD_TIMEOUT_S:g} s"),
+    "IDLE_TIMEOUT_S": ("Idle connection", f"{limits.IDLE_TIMEOUT_S} s"),
+    "MESSAGE_BYTES": ("Control message", f"{limits.MESSAGE_BYTES // MIB} MiB;"),
+    "LISTS_BYTES": ("Control message", f"; {limits.LISTS_BYTES // MIB} MiB"),
+    "CALL_BYTES": ("Body of `/run`", f"{limits.CALL_BYTES // MIB} MiB"),
+    "ROW_BYTES": ("Token-capture row", f"{limits.ROW_BYTES // MIB} MiB"),
+    "NESTING": ("Nesting in a control message", limits.NESTING),
+    "BODY_TIMEOUT_S": ("Time to send the body", f" {limits.BODY_TIMEOUT_S:g} s,"),
+    "BODY_BYTES_PER_S": ("Time to send the body", f"each {limits.BODY_BYTES_PER_S // KIB} KiB"),
+    "DETAIL": ("Error text", f"{limits.DETAIL:,} characters"),
+    "RUNS": ("Concurrent runs", limits.RUNS),
 }
 
 
