@@ -151,7 +151,7 @@ bench: .venv/test
 
 # All sizes, up to 10,000 rollouts, and torch's ways to save; the page is the reference report.
 bench-full: .venv/demo
-	$(BIN)/python -m benchmarks --full --report docs/performance.md $(ARGS)
+	$(BIN)/python -m benchmarks --full --record $(ARGS)
 
 # Stamps: a target is up to date until pyproject.toml changes.
 .venv/bin/uv:
