@@ -214,7 +214,7 @@ ROWS = (
               f"{OF_STORE}::test_a_controller_that_began_since_is_not_overtaken"),
     Safeguard(LINEAGE, "if any(order > (fence.incarnation, fence.sequence) for order in done):",
               "if False:",
-              "F6.6: a restore is taken over once",
+              "R8: a restore is taken over once",
               f"{OF_STORE}::test_only_one_process_goes_on"),
 
     Safeguard(CHOICE, "if newest_durable not in eligible:\n        return []",

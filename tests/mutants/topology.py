@@ -19,7 +19,7 @@ OF_PLACES = "tests/unit/participants/gym/protocol/test_placement.py"
 # fmt: off
 ROWS = (
     Safeguard(PLACES, "if not saved or saved.keys() == set(now):", "if True:",
-              "R10: each replica reads the parts of all, where the replicas changed",
+              "A11: each replica reads the parts of all, where the replicas changed",
               GOES_ON),
     Safeguard(PARTS, "not stage.among or placement.home(rollout_id, stage.among) == name", "True",
               "R10: a rollout has one home",
@@ -29,7 +29,7 @@ ROWS = (
               f"{TESTS}::test_a_rollout_that_two_agents_claimed_starts_over_on_one"),
     Safeguard(NEIGHBOURS, "placement.home(rollout_id, self.services[service])",
               "self.services[service][0]",
-              "R10: a call goes to where the rollout's state is",
+              "W22: a call goes to where the rollout's state is",
               GOES_ON),
     Safeguard(LEDGER, "(ledger is None and line.last_committed_model_call_id is None)", "False",
               "R10: a rollout that has asked no policy server yet is not lost",
@@ -47,7 +47,7 @@ ROWS = (
               "R10: agent servers and this side place rollouts among the same replicas",
               f"{OF_PLACES}::test_an_agent_server_knows_the_replicas_that_are_listed"),
     Safeguard(PARTICIPANT, "if differ := ours ^ staged:", "if differ := set():",
-              "R8: whoever takes over reaches everybody who was staged",
+              "A12: whoever takes over reaches everybody who was staged",
               f"{TESTS}::test_whoever_takes_a_restore_over_lists_the_same_servers"),
 )
 # fmt: on

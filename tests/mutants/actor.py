@@ -1,0 +1,58 @@
+"""Safeguards of the actor that calls the Gym servers (specs/wire.md, A1 to A13)."""
+
+from __future__ import annotations
+
+from tests.mutants.safeguard import Safeguard
+
+ACTOR = "participants/gym/client/actor.py"
+CLIENT = "participants/gym/client/client.py"
+TOPOLOGY = "participants/gym/client/topology.py"
+MERGE = "participants/gym/protocol/merge.py"
+PARTICIPANT = "participants/gym/participant.py"
+OF_ACTOR = "tests/unit/participants/gym/client/test_actor.py"
+OF_CLIENT = "tests/unit/participants/gym/client/test_client.py"
+OF_PARTICIPANT = "tests/unit/participants/gym/test_participant.py"
+
+# fmt: off
+ROWS = (
+    Safeguard(ACTOR, "for kind in wire.STOP_ORDER:", "for kind in wire.OPEN_ORDER:",
+              "A1: servers stop in the declared order",
+              f"{OF_ACTOR}::test_stop_order_then_quiet_then_frozen"),
+    Safeguard(ACTOR, "self._notified.add(message.fence, server.name)",
+              "await self._client.operate(operation, server, timed); "
+              "self._notified.add(message.fence, server.name)",
+              "A2: a server is released even if its prepare got no answer",
+              f"{OF_ACTOR}::test_a_server_whose_prepare_got_no_answer_is_released_too"),
+    Safeguard(ACTOR, "left_s() / kinds_left", "left_s()",
+              "A3: a silent server leaves time to release the others",
+              f"{OF_ACTOR}::test_a_silent_kind_leaves_time_for_the_others"),
+    Safeguard(ACTOR, "frozenset[str]() if message.activate else LET_GO", "LET_GO",
+              "A4: an expired hold does not count as activated",
+              f"{OF_ACTOR}::test_a_lapsed_hold_is_released_for_a_save_but_not_activated_for_a_restore"),
+    Safeguard(CLIENT, "group.create_task(call)",
+              "group.create_task(asyncio.wait_for(asyncio.shield(call), None))",
+              "A5: the first failure cancels the other calls",
+              f"{OF_CLIENT}::test_together_raises_the_first_failure_and_ends_the_others"),
+    Safeguard(CLIENT, "if pause_s is None:", "if True:",
+              "A6: a control message is retried after a broken connection",
+              f"{OF_CLIENT}::test_a_lost_answer_is_asked_for_again_and_done_once"),
+    Safeguard(ACTOR, "if names := merge.blockers(reports):", 'if names := "":',
+              "A7: a drain that times out names the rollouts it waited for",
+              f"{OF_ACTOR}::test_not_parked_names_servers_and_rollouts"),
+    Safeguard(ACTOR, "merge.lost_by_all(", "dict(",
+              "A8: a history is lost only if no policy server has it",
+              f"{OF_ACTOR}::test_a_history_that_one_policy_server_has_is_not_lost"),
+    Safeguard(MERGE, "wire.REVISION_MISMATCH: revision_mismatches(reports, out),", "",
+              "A8: a rollout whose session has the wrong revision is left out",
+              f"{OF_ACTOR}::test_a_session_that_does_not_fit_leaves_out_its_rollout_alone"),
+    Safeguard(PARTICIPANT, 'await self._stage(restore, "", ())', "pass",
+              "A9: a start from nothing closes older runs",
+              f"{OF_PARTICIPANT}::test_a_start_from_nothing_closes_older_runs_and_leaves_servers_open"),
+    Safeguard(TOPOLOGY, "if workers != 1:", "if False:",
+              "A10: a server with several workers is refused",
+              f"{OF_ACTOR}::test_a_server_that_cannot_be_saved_is_named_with_the_way_out"),
+    Safeguard(ACTOR, "capabilities.instance == holders.get(name)", "name in holders",
+              "A13: a restarted server is asked for its capabilities again",
+              f"{OF_ACTOR}::test_a_held_process_is_not_asked_again_what_it_can_do"),
+)
+# fmt: on

@@ -1,0 +1,37 @@
+"""Safeguards of a save as a whole: when it starts, its order, what it accepts (specs/save.md)."""
+
+from __future__ import annotations
+
+from tests.mutants.safeguard import Safeguard
+
+ENGINE = "fsm/running/engine.py"
+OPERATION = "fsm/running/operation.py"
+HEAP = "fsm/running/heap.py"
+STRICT = "fsm/ports/strict.py"
+OF_ENGINE = "tests/model/test_engine.py"
+OF_EMBEDDING = "tests/unit/quiesce/test_engine.py"
+OF_HEAP = "tests/unit/fsm/running/test_heap.py"
+OF_STRICT = "tests/unit/fsm/ports/test_strict.py"
+
+# fmt: off
+ROWS = (
+    Safeguard(OPERATION, "for rank in self.ranks:", "for rank in reversed(self.ranks):",
+              "S5: callers stop before their callees",
+              f"{OF_ENGINE}::test_order_is_callers_first_to_stop_and_callees_first_to_open"),
+    Safeguard(ENGINE, "if self._setting.held_off:", "if False:",
+              "S7: a save is skipped before any participant is paused",
+              f"{OF_ENGINE}::test_skips_are_decided_before_anybody_is_told"),
+    Safeguard(ENGINE, 'async with self._lock.take("exclusive"):', "if True:",
+              "S8: no other save runs inside `exclusive`",
+              f"{OF_EMBEDDING}::test_exclusive_takes_the_snapshot_that_belongs_to_its_body"),
+    Safeguard(ENGINE, "else SAVE_RELEASE_AT_CUT", "else SAVE",
+              "S10: releasing at the cut resumes rollouts before the seal",
+              f"{OF_ENGINE}::test_release_at_cut_lets_go_before_sealing"),
+    Safeguard(STRICT, "and _QUICK_DECODE(data) == value", "",
+              "S12: a value that JSON would change is refused",
+              f"{OF_STRICT}::test_what_would_not_come_back_is_refused_with_the_path_of_keys"),
+    Safeguard(HEAP, "_NEVER if _waiting else full", "full",
+              "H12: no full garbage collection runs during a save",
+              f"{OF_HEAP}::test_a_save_is_undisturbed_from_its_preflight_on"),
+)
+# fmt: on

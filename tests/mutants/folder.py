@@ -1,0 +1,120 @@
+"""Safeguards of the snapshot folder: files, verification, pruning, access (specs/folder.md)."""
+
+from __future__ import annotations
+
+from tests.mutants.safeguard import Safeguard
+
+DURABLE = "storage/disk/durable.py"
+PART = "storage/parts/part.py"
+NEW_FILE = "storage/parts/new_file.py"
+STORE = "storage/base/store.py"
+NAMES = "storage/format/names.py"
+SELECTION = "storage/format/selection.py"
+ROOT = "storage/folder/root.py"
+READER = "storage/folder/reader.py"
+PRUNING = "storage/folder/pruning.py"
+RENAME_BACK = "storage/folder/rename_back.py"
+ACCESS = "storage/folder/access.py"
+OUTCOME = "fsm/ports/outcome.py"
+RECORDS = "participants/replay/records.py"
+OF_SYSTEMS = "tests/unit/storage/folder/test_file_systems.py"
+OF_STORES = "tests/unit/storage/test_every_store.py"
+OF_PART = "tests/unit/storage/parts/test_part.py"
+OF_LOG = "tests/unit/storage/parts/test_log.py"
+OF_SELECTION = "tests/unit/storage/format/test_selection.py"
+OF_ROOT = "tests/unit/storage/folder/test_root_and_retention.py"
+OF_RESTORING = "tests/unit/storage/folder/test_restoring.py"
+OF_TRASH = "tests/unit/storage/folder/test_trash.py"
+OF_RENAME_BACK = "tests/unit/storage/folder/test_rename_back.py"
+OF_ACCESS = "tests/unit/storage/folder/test_access.py"
+OF_PRUNING = "tests/unit/quiesce/cli/test_pruning.py"
+OF_RELEASED = "tests/released/test_roots.py"
+
+# fmt: off
+ROWS = (
+    Safeguard(DURABLE, "if code in _NO_NOREPLACE:", "if False:",
+              "F1.5: saves work without RENAME_NOREPLACE",
+              f"{OF_SYSTEMS}::test_a_libc_without_renameat2_saves_and_warns_once"),
+    Safeguard(DURABLE, "with _ignoring(_UNSUPPORTED):", "if True:",
+              "F1.7: saves work where directories cannot be fsynced",
+              f"{OF_SYSTEMS}::test_without_directory_fsync_it_saves_and_warns_once"),
+    Safeguard(PART, "if len(files) == MAX_OPEN:", "if False:",
+              "F2.1: a part keeps few files open",
+              f"{OF_STORES}::test_a_part_may_have_more_files_than_a_process_may_open"),
+    Safeguard(NEW_FILE, "self._hash.update(data)", "pass",
+              "F2.2: files are hashed as they are written",
+              f"{OF_PART}::test_entries_say_what_is_on_the_disk"),
+    Safeguard(READER, "if path not in found:",
+              "if found.setdefault(path, expected[path].size_bytes) is None:",
+              "F3.3: a path in a manifest cannot lead out of the snapshot",
+              f"{OF_RESTORING}::test_verification_does_not_follow_a_path_in_the_manifest"),
+    Safeguard(SELECTION, "raise rejected[0]", "return None, rejected",
+              "F3.6: nothing is quarantined unless an older snapshot verifies",
+              f"{OF_ROOT}::test_if_every_snapshot_is_damaged_none_is_put_aside"),
+    Safeguard(OUTCOME, "{what}: {why}{then}", "{what}: {why}",
+              "F3.8: a refusal explains what to do",
+              f"{OF_RESTORING}::test_a_refusal_names_snapshot_file_reason_and_remedy"),
+    Safeguard(RECORDS, "VERSION = 2", "VERSION = 3",
+              "F3.9: snapshots of earlier releases still restore",
+              f"{OF_RELEASED}::test_a_released_root_is_restored"),
+    Safeguard(ROOT, "filter(names.is_draft,", 'filter(lambda name: name.startswith("tmp_"),',
+              "F4.3: folders with unknown names are never deleted",
+              f"{OF_ROOT}::test_unpublished_folders_are_swept_and_unknown_ones_never"),
+    Safeguard(PRUNING, "with root.locked_as_it_is():", "if True:",
+              "F4.5: `quiesce prune` takes the root's lock",
+              f"{OF_PRUNING}::test_prune_is_refused_while_a_trainer_has_the_root"),
+    Safeguard(PRUNING, "max(since_s, entry.created_s or 0.0)", "(entry.created_s or 0.0)",
+              "F4.6: an abandoned snapshot ages from when it was abandoned",
+              f"{OF_PRUNING}::test_what_a_rule_lets_go"),
+    Safeguard(PRUNING, "entry.created_s is not None and", "entry.created_s is None or",
+              "F4.7: a snapshot of unknown age is not pruned by age",
+              f"{OF_PRUNING}::test_what_a_rule_lets_go"),
+    Safeguard(NAMES, "if len(path.parts) > 1 and", "if False and",
+              "F5.1: a snapshot path must be inside the root",
+              f"{OF_RESTORING}::test_a_path_into_another_root_does_not_select_our_snapshot"),
+    Safeguard(DURABLE, " and index >= make_from", "",
+              "F5.3: a late commit does not recreate a discarded folder",
+              f"{OF_PART}::test_a_late_commit_does_not_bring_the_folder_back"),
+    Safeguard(ROOT, "durable.make_directory(self.path, self.modes.directory)",
+              "self.path.mkdir(self.modes.directory, parents=True)",
+              "F6.5: the root's parent is never created",
+              f"{OF_ROOT}::test_a_root_that_cannot_be_used_gives_one_clear_error"),
+    Safeguard(STORE, "self._sequence = max(self._sequence, taken)", "pass",
+              "F6.8: ids taken by other folders are skipped",
+              f"{OF_STORES}::test_ids_that_others_have_cost_no_attempt_and_are_named_once"),
+    Safeguard(RENAME_BACK, "if manifest.fence.root != identity:", "if False:",
+              "F6.9: a snapshot of another root is not adopted",
+              f"{OF_RENAME_BACK}::test_only_a_whole_snapshot_of_this_root_is_adopted"),
+    Safeguard(DURABLE, "os.fchmod(fd, wanted)", "pass",
+              "F7.1: `access` sets the modes, whatever the umask",
+              f"{OF_ACCESS}::test_one_choice_decides_for_everything_in_a_root"),
+    Safeguard(DURABLE, "mode | status.st_mode & stat.S_ISGID", "mode",
+              "F7.2: setgid is never removed",
+              f"{OF_ACCESS}::test_setgid_is_kept_and_given_to_the_roots_own_group"),
+    Safeguard(DURABLE, "_make(part, mode_in(fd), fd)", "_make(part, 0o700, fd)",
+              "F7.3: a server's folders inherit the snapshot's mode",
+              f"{OF_ACCESS}::test_one_choice_decides_for_everything_in_a_root"),
+    Safeguard(ROOT, "tree.set_modes(self._lineage, mode)", "pass",
+              "F7.4: a new `access` applies to the lineage at the next start",
+              f"{OF_ACCESS}::test_another_choice_than_before_changes_what_every_start_needs"),
+    Safeguard(ACCESS, "if root.st_uid != uid:", "if False:",
+              "F7.5: private access in another user's root gets a warning",
+              f"{OF_ACCESS}::test_what_does_not_fit_a_root_is_said_with_the_command"),
+    Safeguard(DURABLE, 'os.open(".", os.O_RDWR | os.O_TMPFILE | os.O_CLOEXEC,',
+              "os.open(secrets.token_hex(8), _NEW,",
+              "F8.3: a dead process leaves no segment behind",
+              f"{OF_LOG}::test_a_process_that_dies_leaves_nothing_of_what_it_wrote_ahead"),
+    Safeguard(PART, "evolve(written, path=path)", "self._digested(path, self.path / name)",
+              "F8.4: a damaged segment never gets a fresh digest",
+              f"{OF_RESTORING}::test_a_save_does_not_hide_damage_to_a_shared_segment"),
+    Safeguard(ROOT, "self._undeleted.add(trash)", "pass",
+              "F8.6: retention retries trash that was still open",
+              f"{OF_TRASH}::test_retention_retries_trash_that_was_still_open"),
+    Safeguard(SELECTION, 'eligible if if_bad == "older" else eligible[:1]', "eligible",
+              "R2: a restore falls back to an older snapshot only if asked to",
+              f"{OF_SELECTION}::test_raise_does_not_look_at_older_ones"),
+    Safeguard(STORE, "self._root.record(sequence, snapshot)", "self._root.record(sequence, None)",
+              "R5: after an interrupted restore, the next one takes the same snapshot",
+              f"{OF_RESTORING}::test_an_interrupted_restore_leaves_the_snapshot_for_the_next"),
+)
+# fmt: on

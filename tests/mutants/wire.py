@@ -1,0 +1,60 @@
+"""Safeguards of what Gym servers answer, forward and journal (specs/wire.md)."""
+
+from __future__ import annotations
+
+from tests.mutants.safeguard import Safeguard
+
+ASGI = "participants/gym/servers/http/asgi.py"
+PART = "storage/parts/part.py"
+RUNS = "participants/gym/servers/agent/runs.py"
+READING = "participants/gym/servers/policy/reading.py"
+UPSTREAM = "participants/gym/servers/policy/upstream.py"
+MCP = "participants/gym/servers/resource/mcp.py"
+STEPS = "participants/replay/steps.py"
+RECORDS = "participants/replay/records.py"
+OF_ROUTES = "tests/security/test_control_routes.py"
+OF_PART = "tests/unit/storage/parts/test_part.py"
+OF_AGENT = "tests/unit/participants/gym/servers/agent/test_server.py"
+OF_STREAMS = "tests/unit/participants/gym/servers/policy/test_streams.py"
+OF_POLICY = "tests/unit/participants/gym/servers/policy/test_transparent.py"
+OF_MCP = "tests/unit/participants/gym/servers/resource/test_subscriptions.py"
+OF_LOOPS = "tests/unit/participants/replay/test_shapes_of_loops.py"
+OF_VERSIONS = "tests/unit/participants/replay/test_versions.py"
+OF_STEPS = "tests/unit/participants/replay/test_steps.py"
+
+# fmt: off
+ROWS = (
+    Safeguard(ASGI, "raise Refused(wire.BAD_REQUEST, str(problem)[: limits.DETAIL]) from None",
+              "raise",
+              "W1: bad input is a 400, never a 500",
+              f"{OF_ROUTES}::test_bad_bodies_are_400_and_change_nothing"),
+    Safeguard(PART, "names.check_draft(folder)", "folder",
+              "W2: a server takes a folder id, never a path",
+              f"{OF_PART}::test_only_ids_and_plain_names_are_opened"),
+    Safeguard(RUNS, " if last is None else last.attempt_index", "",
+              "W8: the capture key belongs to the run that made the last call",
+              f"{OF_AGENT}::test_what_nobody_claimed_yet_is_in_the_next_snapshot"),
+    Safeguard(READING, "if not self.ended:", "if True:",
+              "W14: the end of a stream waits for its row",
+              f"{OF_STREAMS}::test_pieces_go_out_as_they_come_and_the_end_when_the_row_is_there"),
+    Safeguard(RUNS, "if self.scheduler.unrepeatable is not None:", "if False:",
+              "W17: a run that cannot be replayed starts over",
+              f"{OF_LOOPS}::test_what_no_journal_can_repeat_is_named_and_starts_over"),
+    Safeguard(STEPS, "await run.transport.step(name, digest, lambda: _outcome(bound))",
+              "await _outcome(bound)",
+              "W18: a replay does not run a step again",
+              f"{OF_STEPS}::test_a_step_is_done_once_and_gives_the_same_again"),
+    Safeguard(RECORDS, 'if data.get("version") != VERSION:', "if False:",
+              "W19: a journal of another version is refused",
+              f"{OF_VERSIONS}::test_a_journal_of_another_version_is_refused"),
+    Safeguard(MCP, "refusal)\n        return False", "refusal)\n        return True",
+              "W24: an MCP tool's question to its client never reaches the loop",
+              f"{OF_MCP}::test_a_tool_that_asks_is_told_that_nobody_answers"),
+    Safeguard(UPSTREAM, "await send(tries > 1)", "await send(False)",
+              "W36: a lost call is retried on a new connection",
+              f"{OF_POLICY}::test_a_lost_call_is_sent_again_on_a_new_connection"),
+    Safeguard(UPSTREAM, "headers=UNCOMPRESSED,", "",
+              "W37: model calls ask for uncompressed replies",
+              f"{OF_POLICY}::test_a_coding_is_undone_or_named_and_never_asked_for"),
+)
+# fmt: on
