@@ -1,6 +1,6 @@
 """`make mutants`: a safeguard is taken out of a copy of the tree, and its test must fail.
 
-    python -m tests.mutants [words]     words: only rows whose file or test has one of them
+    python -m tests.mutants [words]     words: clauses (S5), or parts of a file or test name
 
 Without words those rows are tried whose file or test was changed in the last day of the history,
 and a sample of the others; SAMPLE=all tries each. First every named test runs on an unchanged copy,
@@ -16,7 +16,7 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -90,7 +90,7 @@ def judge(rows: Iterable[Safeguard], whole: Path) -> Iterable[Verdict]:
     def verdict(numbered: tuple[int, Safeguard]) -> Verdict:
         number, safeguard = numbered
         begun = time.monotonic()
-        tree = _copied(whole, whole.parent / f"mutant-{number}")
+        tree = _copied(whole, whole.parent / f"mutant-{number}", os.link)
         apply(safeguard, tree)
         try:
             limit = f"--timeout={TEST_LIMIT_S}"
@@ -120,14 +120,14 @@ def report(verdicts: Iterable[Verdict]) -> int:
 
 
 def _has(row: Safeguard, words: Sequence[str]) -> bool:
-    return any(word in f"{row.file} {row.test}" for word in words)
+    return row.clause in words or any(word in f"{row.file} {row.test}" for word in words)
 
 
-def _copied(tree: Path, to: Path) -> Path:
+def _copied(tree: Path, to: Path, copy: Callable[[str, str], object] = shutil.copy2) -> Path:
     """Compiled files come along: their sources keep their times, so they are good there. Links stay
     links: what is imported through them is what a safeguard is taken out of."""
     leftovers = shutil.ignore_patterns(".?*", "build", "*.egg-info")
-    return shutil.copytree(tree, to, symlinks=True, ignore=leftovers)
+    return shutil.copytree(tree, to, symlinks=True, ignore=leftovers, copy_function=copy)
 
 
 def _unchanged(tree: Path, rows: Iterable[Safeguard]) -> str:

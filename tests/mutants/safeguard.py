@@ -48,6 +48,7 @@ def apply(safeguard: Safeguard, root: Path) -> None:
     """Take the safeguard out of the tree below `root`."""
     source = root / safeguard.file
     text = source.read_text(encoding="utf-8")
+    source.unlink()  # it is a hard link, shared with the other copies of the tree
     source.write_text(text.replace(safeguard.line, safeguard.without), encoding="utf-8")
 
 
