@@ -1,8 +1,8 @@
 """Fills the generated parts of the specs from the code: `python specs/generate.py [--check]`.
 
-A generated part stands between `<!-- KIND:NAME -->` and `<!-- end -->`; KIND is `table` or
-`diagram`, NAME a table of the engine; or `messages` of HOLD, or `rooms` of the source.
-`openapi.json` is generated whole. With --check nothing is written; drift is an error.
+A generated part sits between `<!-- KIND:NAME -->` and `<!-- end -->`. KIND is `table` or `diagram`
+(NAME is a table of the engine), `messages` (of HOLD), `rooms` (the source folders) or `clauses`
+(their index). `openapi.json` is generated whole. --check writes nothing and fails on drift.
 """
 
 from __future__ import annotations
@@ -12,14 +12,18 @@ import re
 import sys
 from pathlib import Path
 
-import openapi
+sys.path.insert(0, str(Path(__file__).parents[1]))  # `specs` and `tests` are not installed
 
 from quiesce.fsm.checking.diagram import markdown, mermaid
 from quiesce.fsm.checking.explore import EVERY_TABLE
 from quiesce.fsm.tables.hold import HOLD, MESSAGES
+from specs import clauses, openapi
+from tests.mutants.safeguards import SAFEGUARDS
 
 TABLES = {table.name: table for table in EVERY_TABLE}
-PART = re.compile(r"(<!-- (table|diagram|messages|rooms):(\w+) -->\n).*?(<!-- end -->)", re.DOTALL)
+PART = re.compile(
+    r"(<!-- (table|diagram|messages|rooms|clauses):(\w+) -->\n).*?(<!-- end -->)", re.DOTALL
+)
 HERE = Path(__file__).parent
 FILES = [
     *sorted(HERE.glob("*.md")),
@@ -30,10 +34,12 @@ OPENAPI = HERE / "openapi.json"
 
 
 def filled(text: str) -> str:
-    """`text` with every generated part made anew. Raises KeyError for an unknown table."""
+    """`text` with every generated part rebuilt. Raises KeyError for an unknown table."""
 
     def part(match: re.Match[str]) -> str:
         head, kind, name, end = match.groups()
+        if kind == "clauses":
+            return head + clauses.index(SAFEGUARDS) + end
         if kind in ("messages", "rooms"):
             return head + {"messages": messages, "rooms": rooms}[kind]() + end
         table = TABLES[name]
@@ -53,8 +59,8 @@ def messages() -> str:
 
 
 def rooms() -> str:
-    """Each package below the top, with the first sentence that it says of itself."""
-    lines = ["| folder | what is in it |", "| --- | --- |"]
+    """Each package below the top, with the first sentence of its docstring."""
+    lines = ["| folder | contents |", "| --- | --- |"]
     for top in ("fsm", "storage", "participants", "quiesce"):
         for init in sorted((HERE.parent / top).rglob("__init__.py")):
             if not any(parent.is_symlink() for parent in init.parents):
