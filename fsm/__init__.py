@@ -1,1 +1,1 @@
-"""The engine: saving and restoring as state machines. Knows no plugin and no disk."""
+"""The engine: save and restore as state machines, independent of participants and storage."""

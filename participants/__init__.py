@@ -1,1 +1,1 @@
-"""The plugins that come with quiesce. Each saves and restores one part of a job."""
+"""The built-in participants. Each saves and restores one part of a job."""

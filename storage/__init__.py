@@ -1,1 +1,1 @@
-"""Where snapshots are kept. Knows only the port that the engine has for stores."""
+"""Snapshot stores. They depend only on the engine's ports."""

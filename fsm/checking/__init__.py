@@ -1,1 +1,1 @@
-"""Checks the tables before anybody runs them: the explorer and the diagrams."""
+"""The model checker for the transition tables, and their diagrams."""

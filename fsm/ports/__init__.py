@@ -1,1 +1,1 @@
-"""What the engine asks of others and tells them: participants, stores, outcomes, settings."""
+"""The engine's interfaces and shared types: participants, stores, outcomes, configuration."""

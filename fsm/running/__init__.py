@@ -1,1 +1,1 @@
-"""Carries a table out: runs its steps, and turns what became of them into events."""
+"""Executes a table: runs each step and turns its result into an event."""

@@ -1,1 +1,1 @@
-"""The transition tables as data, and what each of them must fulfil."""
+"""The transition tables as data, and the invariants they must satisfy."""

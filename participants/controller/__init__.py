@@ -1,1 +1,1 @@
-"""The trainer's side of rollouts: what was drawn, what is owed, which run continues."""
+"""The trainer's rollout bookkeeping: prompts drawn, results pending, runs to continue."""

@@ -1,1 +1,1 @@
-"""Records what a loop does and hears, and lets it hear the same again. Knows no server."""
+"""Records a loop's calls and events and replays them, independent of any server."""

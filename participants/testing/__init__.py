@@ -1,1 +1,1 @@
-"""What helps authors of participants, agents and environments to test them."""
+"""Test helpers for authors of participants, agents and environments."""

@@ -1,1 +1,1 @@
-"""What every store does in the same way, wherever its snapshots are."""
+"""Logic that all stores share: ids, publishing, selection, retention."""

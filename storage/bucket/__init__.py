@@ -1,1 +1,1 @@
-"""Snapshots in an object store, with a folder on this host as their copy."""
+"""Snapshots in an object store, with a local folder as the working copy."""

@@ -1,1 +1,1 @@
-"""Snapshots as folders below one root."""
+"""Snapshots as folders under one root."""

@@ -1,1 +1,1 @@
-"""What is written in a snapshot, and what follows from it. Touches no disk."""
+"""Manifests, names, lineage and retention rules, without I/O."""

@@ -1,1 +1,1 @@
-"""Snapshots in memory, with faults on demand."""
+"""Snapshots in memory, with fault injection."""

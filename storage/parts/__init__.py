@@ -1,1 +1,1 @@
-"""One participant's files in a snapshot: written and read with digests, shared where unchanged."""
+"""Reads and writes one participant's files, with digests and shared segments."""

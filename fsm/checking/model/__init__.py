@@ -1,4 +1,4 @@
-"""What the explorer walks: small worlds of servers and rollouts around the real tables.
+"""Small models of servers and rollouts that the checker runs against the real tables.
 
 Two rules: which state follows which is asked of the `Table` objects that the engine and the
 servers use, never written down here; everything else that the engine and the gate do is

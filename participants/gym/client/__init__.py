@@ -1,1 +1,1 @@
-"""Who asks the Gym servers: the actor, connections, fan-out."""
+"""The trainer's client for Gym servers: the actor, connections, fan-out."""

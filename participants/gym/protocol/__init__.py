@@ -1,1 +1,1 @@
-"""Messages between trainer and Gym servers, and what follows from them. Data only."""
+"""Messages between the trainer and Gym servers, and functions on them."""

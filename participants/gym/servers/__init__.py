@@ -1,1 +1,1 @@
-"""What runs inside Gym servers."""
+"""Code that runs inside Gym servers."""

@@ -1,1 +1,1 @@
-"""Where a loop meets the world: clocks, HTTP clients, sockets, thread pools."""
+"""Intercepts a loop's clocks, HTTP clients, sockets and thread pools."""

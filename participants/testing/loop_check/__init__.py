@@ -1,4 +1,4 @@
-"""Cuts an agent's loop at every turn and compares it with a run that nobody cut.
+"""Restores an agent loop at every turn and compares it with an uninterrupted run.
 
 `check.py` runs it whole, and cut at every turn; `model.py` answers in place of a model;
 `observed.py` sees what the loop asked and heard; `steady.py` gives all its lives the same clock

@@ -1,4 +1,4 @@
-"""Does the same with an environment's sessions."""
+"""Checks that an environment's sessions behave the same after a restore."""
 
 from __future__ import annotations
 

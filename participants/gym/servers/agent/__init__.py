@@ -1,1 +1,1 @@
-"""Runs agents' loops, records them, and lets them go on."""
+"""Runs agent loops, records them and resumes them."""

@@ -1,1 +1,1 @@
-"""How one server stands still for a snapshot, and writes its part."""
+"""Pauses one server for a snapshot and writes its part."""

@@ -1,1 +1,1 @@
-"""Requests and answers, for every kind of server."""
+"""HTTP handling for all servers: authentication, limits, event streams."""

@@ -1,4 +1,4 @@
-"""Servers of NVIDIA NeMo Gym, unmodified: `checkpointed(StockClass)`.
+"""Wraps unmodified NVIDIA NeMo Gym servers: `checkpointed(StockClass)`.
 
 Tested with nemo-gym 0.4.0 and 0.7.0, and uses what they share: `setup_webserver()`,
 `run_webserver()`, `server_client`, and the session of a request.

@@ -1,1 +1,1 @@
-"""Passes model calls on, and captures their tokens."""
+"""Forwards model calls and captures their tokens."""
