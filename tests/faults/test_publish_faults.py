@@ -43,7 +43,7 @@ def test_no_operation_escapes_the_shim() -> None:
 
 
 def test_a_failed_fsync_of_data_ends_the_draft(tmp_path: Path) -> None:
-    """B17: NOT PUBLISHED; the file is not synced again, the folder not used again."""
+    """F1.4: NOT PUBLISHED; the file is not synced again, the folder not used again."""
 
     async def main() -> None:
         store = await root_with(tmp_path, 1)
@@ -88,7 +88,7 @@ def _raise(*_: object) -> None:
 
 
 def test_a_failed_fsync_of_the_parent_is_published_but_not_durable(tmp_path: Path) -> None:
-    """B19: the name is there, so it is published; nothing is pruned for it (F4)."""
+    """F1.6: the name is there, so it is published; nothing is pruned for it (F4)."""
 
     async def main() -> None:
         store = await root_with(tmp_path, 2, keep_latest=1)
@@ -126,7 +126,7 @@ THINGS: dict[str, Callable[[Path], object]] = {
 
 @pytest.mark.parametrize("thing", THINGS)
 def test_a_name_that_is_taken_is_left_alone(tmp_path: Path, thing: str) -> None:
-    """A16: NOT PUBLISHED; what is there is untouched."""
+    """F1.3: NOT PUBLISHED; what is there is untouched."""
 
     async def main() -> None:
         store = await root_with(tmp_path, 1)
@@ -205,7 +205,7 @@ AFTER_RENAME = ["renamed", "parent_synced", "claimed", "pruned_to_trash"]
 @pytest.mark.sampled(3)
 @pytest.mark.parametrize("point", BEFORE_RENAME + AFTER_RENAME)
 def test_killed_at_every_point(tmp_path: Path, point: str) -> None:
-    """A3, A4, A10: at most one unpublished folder, no torn name; the next start goes on."""
+    """F1: at most one unpublished folder, no torn name; the next start goes on."""
     asyncio.run(one_saved(tmp_path))
     child = subprocess.run(
         [sys.executable, "-m", "tests.faults.publisher", str(tmp_path)],

@@ -110,7 +110,7 @@ async def test_a_snapshot_of_another_root_is_refused(tmp_path: Path) -> None:
         await newest_id(tmp_path / "two")
 
 
-# -- damage (D44, D47) ---------------------------------------------------------------------------
+# -- damage (F3) ---------------------------------------------------------------------------------
 
 FILES = ["manifest.json", "tq/rows.jsonl", "tq/loader.json", f"{PART}/continuations.jsonl"]
 
