@@ -1,0 +1,12 @@
+"""Safeguards of the install commands that messages print."""
+
+from __future__ import annotations
+
+from tests.mutants.safeguard import Safeguard
+
+# fmt: off
+ROWS = (
+    Safeguard("fsm/ports/extras.py", "redacted_url(anonymous) == anonymous", "True",
+              "W29: an install command shows no password",
+              "tests/unit/fsm/ports/test_extras.py::test_an_unusable_source_gives_the_packages"),
+)
