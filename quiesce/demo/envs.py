@@ -27,13 +27,17 @@ class Start:
 
 
 class Env(Protocol):
+    @property
+    def waits_for_sink(self) -> bool:
+        """Whether its policy servers can start before the data plane has an address."""
+
     def servers(self, life: int) -> dict[str, Kind]:
         """The Gym servers of this life: name, and kind."""
 
     def prompt(self, seed: int) -> dict[str, Any]:
         """The task of a prompt group."""
 
-    def turns(self, seed: int, generation: int) -> int:
+    def turns(self, seed: int) -> int:
         """How many steps such a rollout takes in its environment, about."""
 
     def server(self, spec: Spec, name: str) -> Start: ...

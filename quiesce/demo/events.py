@@ -5,12 +5,14 @@ Kinds and their fields, all plain data:
 | event | fields |
 |---|---|
 | rollout | rollout, run, state (running, parked, finished, trained, dropped), turn if known |
+| starting | life: 0 before the first kill; turns: of the whole demo |
 | phase | phase: a state of the engine's table |
 | snapshot | a line of the engine's history: outcome, snapshot, pause_s, phases, reason, detail |
-| process | process, did: started, killed or exited; took_s |
+| process | process, did: started, killed or exited; took_s; processes: how many were killed |
 | restored | snapshot, took_s, continued, answered, started_over: how many rollouts |
 | step | step, rows: how many |
 | note | text |
+| detail | text, shown only with --verbose |
 """
 
 from __future__ import annotations

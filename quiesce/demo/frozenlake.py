@@ -1,8 +1,8 @@
 """FrozenLake as a tool server: stateful, random, and exact to the last bit after a restore.
 
 A rollout plays several episodes in a row on Gymnasium's slippery 8x8 lake, 12 to 20 turns in all
-(drawn from its seed). The server keeps one session per rollout, found by the header
-`x-quiesce-rollout`, and is its own codec.
+(drawn from its seed) unless its task gives a number. The server keeps one session per rollout,
+found by the header `x-quiesce-rollout`, and is its own codec.
 """
 
 from __future__ import annotations
@@ -21,11 +21,12 @@ from starlette.responses import JSONResponse
 from starlette.routing import Route
 
 from quiesce.demo.effects import EffectLog
+from quiesce.demo.options import MAX_TURNS
 from quiesce.fsm.ports import strict
 from quiesce.participants.gym.protocol import wire
 
 ACTIONS = ("left", "down", "right", "up")  # Gymnasium's numbers 0 to 3
-MIN_TURNS, MAX_TURNS = 12, 20
+MIN_TURNS = 12
 SIDE, GOAL = 8, 63
 CODES = {400: wire.BAD_REQUEST, 404: "no_session", 409: "rollout_over"}
 
@@ -41,7 +42,7 @@ class State:
     """A session as JSON. generator: numpy's bit generator state; its integers have 128 bits,
     which Python's json keeps exact. returns: of the episodes that ended; best: of the current."""
 
-    turns: int = field(validator=[validators.ge(MIN_TURNS), validators.le(MAX_TURNS)])
+    turns: int = field(validator=[validators.ge(1), validators.le(MAX_TURNS)])
     turn: int = field(validator=validators.ge(0))
     position: int = field(validator=[validators.ge(0), validators.le(GOAL)])
     generator: dict[str, Any]
@@ -62,10 +63,10 @@ class Session:
     token: str = ""
 
     @classmethod
-    def start(cls, seed: int) -> Session:
+    def start(cls, seed: int, turns: int) -> Session:
         env = _lake()
         env.reset(seed=seed)
-        return cls(env, turns_of(seed))
+        return cls(env, turns)
 
     def step(self, action: str) -> dict[str, Any]:
         """Apply one action; the next episode starts where one ends."""
@@ -140,10 +141,14 @@ class Lake:
         )
 
     async def _seed(self, request: Request) -> JSONResponse:
-        seed = (await _body(request)).get("seed")
+        body = await _body(request)
+        seed = body.get("seed")
         if type(seed) is not int or seed < 0:
             raise HTTPException(400, f"seed must be an int >= 0, not {seed!r}")
-        session = self.sessions[_rollout(request)] = Session.start(seed)
+        turns = body.get("turns", turns_of(seed))
+        if type(turns) is not int or not 1 <= turns <= MAX_TURNS:
+            raise HTTPException(400, f"turns must be an int from 1 to {MAX_TURNS}, not {turns!r}")
+        session = self.sessions[_rollout(request)] = Session.start(seed, turns)
         session.token = self.log.record("seed", request.headers, 0, "")
         return JSONResponse(session.view())
 

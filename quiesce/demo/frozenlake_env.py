@@ -8,7 +8,7 @@ from attrs import frozen
 
 from quiesce.demo.envs import Start
 from quiesce.demo.frozenlake import turns_of
-from quiesce.demo.options import Options
+from quiesce.demo.options import GENERATIONS, Options
 from quiesce.participants.gym.protocol.wire import Kind
 
 if TYPE_CHECKING:
@@ -32,16 +32,20 @@ def gym_servers(counts: str) -> dict[str, Kind]:
 @frozen
 class FrozenLake:
     options: Options
+    waits_for_sink = True
 
     def servers(self, life: int) -> dict[str, Kind]:
         onto = self.options.restore_onto
         return gym_servers(onto if onto and life % 2 else self.options.servers)
 
     def prompt(self, seed: int) -> dict[str, Any]:
-        return {"seed": seed}
+        return {"seed": seed} | ({"turns": self.turns(seed)} if self.options.turns else {})
 
-    def turns(self, seed: int, generation: int) -> int:
-        return turns_of(seed + generation)
+    def turns(self, seed: int) -> int:
+        if (longest := self.options.turns) is None:
+            return turns_of(seed)
+        # Every other group is half as long, so that training starts while other groups still run.
+        return longest if seed // GENERATIONS % 2 else (longest + 1) // 2
 
     def server(self, spec: Spec, name: str) -> Start:
         return Start("quiesce.demo.servers", [str(spec.places.spec), name])

@@ -30,9 +30,10 @@ SCHEMA = {
 async def play(task: dict[str, Any], http: httpx.AsyncClient) -> dict[str, Any]:
     """Play one rollout. Raises httpx.HTTPStatusError when the model or the lake says no.
 
-    task: `seed` of the lake, and `generation`, which sibling of the group this is (default 0).
+    task: the lake's `seed`, optionally its `turns`, and the rollout's `generation` in its group.
     """
-    seen = await _post(http, "http://tools/seed", {"seed": task["seed"]})
+    lake = {key: task[key] for key in ("seed", "turns") if key in task}
+    seen = await _post(http, "http://tools/seed", lake)
     history: list[list[Any]] = []  # [action, reward] of each turn
     while not seen["done"]:
         moves = [action for action, _ in history]

@@ -1,4 +1,4 @@
-"""What `quiesce demo` can be told."""
+"""The options of `quiesce demo`."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import re
 from collections.abc import Callable
 from typing import Any, Literal
 
-from attrs import Attribute, field, frozen
+from attrs import Attribute, Factory, field, frozen
 
 GENERATIONS = 4  # rollouts of one prompt group
 NEMO_GYM = "nemo-gym"
@@ -19,6 +19,7 @@ ENVS = (
 )
 MODEL_SERVERS = ("openai_model", "vllm_model")
 REWIND_LIFE, REWIND_BY = 2, 2  # goes back after the second kill, by two snapshots
+MAX_TURNS = 20  # of a FrozenLake rollout
 
 
 def _whole_groups(_: object, attribute: Attribute[int], value: int) -> None:
@@ -46,25 +47,25 @@ def _no_less_than(least: float) -> Callable[[object, Attribute[Any], float], Non
     return check
 
 
+def _short_for_llm(short: int, otherwise: int | None) -> Any:
+    """A default. On FrozenLake each LLM turn takes over half a second of CPU."""
+    return Factory(
+        lambda self: short if (self.policy, self.env) == ("llm", "frozenlake") else otherwise,
+        takes_self=True,
+    )
+
+
 @frozen(kw_only=True)
 class Options:
-    """env: what the rollouts play in: FrozenLake, or a stock environment on stock servers of NeMo
-    Gym. gym_python: the Python that has nemo-gym, if it is not this one. model_server: which of the
-    Gym's is in front of the model. policy: a small real LLM, or a deterministic scripted upstream.
-    data_plane: the real TransferQueue on a local Ray, or one in the trainer's memory. delay_s: of
-    a scripted reply.
-    drain: whether a pause waits for model replies; by default not for the LLM, whose one thread
-    makes calls wait for each other for longer than a turn takes. rewind: after the second kill go
-    back on purpose, two snapshots before the newest. servers: how many Gym servers there are.
-    restore_onto: how many after the first kill, and after every other one.
-    """
+    """One field per flag; docs/demo.md describes them."""
 
     env: str = "frozenlake"
     gym_python: str | None = None
     model_server: Literal["openai_model", "vllm_model"] = "vllm_model"
     policy: Literal["llm", "scripted"] = "llm"
     data_plane: Literal["transfer_queue", "memory"] = "transfer_queue"
-    rollouts: int = field(default=16, validator=_whole_groups)
+    rollouts: int = field(default=_short_for_llm(12, 16), validator=_whole_groups)
+    turns: int | None = field(default=_short_for_llm(9, None))
     crashes: int = field(default=2, validator=_no_less_than(0))
     seed: int = 0
     concurrency: int = field(default=8, validator=_no_less_than(1))
@@ -74,6 +75,7 @@ class Options:
     deadline_s: float = field(default=900.0, validator=_no_less_than(1))
     sabotage: str | None = None
     plain: bool = False
+    verbose: bool = False
     rewind: bool = False
     servers: str = field(default="1x1", validator=_counts)
     restore_onto: str | None = field(default=None, validator=_counts)
@@ -85,11 +87,16 @@ class Options:
             raise ValueError("--sabotage double_effect is for --env frozenlake")
         if self.policy == "llm" and self.env not in (*ENVS[:2], f"{NEMO_GYM}:blackjack"):
             raise ValueError(f"--env {self.env} is for --policy scripted: the LLM is too small")
+        if self.turns is not None and self.env.startswith(NEMO_GYM):
+            raise ValueError("--turns is for --env frozenlake")
+        if self.turns is not None and not 2 <= self.turns <= MAX_TURNS:
+            raise ValueError(f"--turns must be from 2 to {MAX_TURNS}, not {self.turns}")
         if self.rewind and self.crashes < REWIND_LIFE:
             raise ValueError(f"--rewind goes back after kill {REWIND_LIFE}: give --crashes as many")
 
     @property
     def drains(self) -> Literal["calls", "none"]:
+        """The LLM answers one call at a time, so waiting for its queue would prolong pauses."""
         return self.drain or ("none" if self.policy == "llm" else "calls")
 
     @property

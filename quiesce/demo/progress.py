@@ -38,6 +38,18 @@ class Progress:
     restores_s: list[float] = field(factory=list)
     crashes: list[str] = field(factory=list)  # names of the processes that were killed
     step: int = 0
+    turns: int = 0  # of the whole demo; an estimate on NeMo Gym
+    played: set[tuple[str, int]] = field(factory=set)  # rollout and turn
+    starting: bool = False
+
+    @property
+    def saved(self) -> list[Snapshot]:
+        return [snapshot for snapshot in self.snapshots if snapshot.outcome == "saved"]
+
+    @property
+    def status(self) -> str:
+        played = f"{len(self.played)} of {max(self.turns, len(self.played))} turns played"
+        return f"{played}, processes are starting" if self.starting else played
 
     def apply(self, event: Mapping[str, Any]) -> str | None:
         """Take in one event; returns it as a line for people, or None when it is too small for
@@ -47,6 +59,11 @@ class Progress:
                 name, run, state = event["rollout"], event["run"], event["state"]
                 turn = event.get("turn", self.rollouts[name].turn if name in self.rollouts else 0)
                 self.rollouts[name] = Rollout(name, run, turn, state)
+                if turn:
+                    self.played.add((name, turn))
+                return None
+            case "starting":
+                self.starting, self.turns = True, event["turns"]
                 return None
             case "phase":
                 self.phase = event["phase"]
@@ -67,7 +84,7 @@ class Progress:
                 states = ", ".join(f"{n} {state}" for state, n in sorted(self.counts().items()))
                 rows = f"train step {event['step']} on {event['rows']} rows"
                 return f"{rows}; rollouts: {states or 'none yet'}"
-            case "note":
+            case "note" | "detail":
                 return str(event["text"])
             case kind:
                 raise ValueError(f"no such event: {kind!r} (quiesce.demo.events has a table)")
@@ -86,6 +103,8 @@ class Progress:
         return f"snapshot {outcome}: {why}"
 
     def _process(self, name: str, did: str, took_s: float | None) -> str:
+        if (name, did) == ("everything", "started"):
+            self.starting = False
         if did == "killed":
             self.crashes.append(name)
         if took_s is None:

@@ -1,7 +1,5 @@
-"""The demo on the screen: a live picture while it runs, tables at the end.
-
-On a terminal the picture is redrawn in place; without one, each event that matters is a line.
-"""
+"""The demo's output: lines, a live progress display below them on a terminal, and the tables of
+--verbose."""
 
 from __future__ import annotations
 
@@ -12,14 +10,17 @@ from typing import Any, Self
 
 from rich.console import Console, Group, RenderableType
 from rich.live import Live
+from rich.progress_bar import ProgressBar
+from rich.spinner import Spinner
 from rich.table import Table
 from rich.text import Text
 
 from quiesce.demo.audit import Figures
 from quiesce.demo.progress import Progress, Rollout
+from quiesce.demo.story import Story
 from quiesce.fsm.ports.plain import plain
 
-GRID_ROWS, CELL_WIDTH, RECENT_LINES = 12, 16, 8
+GRID_ROWS, CELL_WIDTH, BAR_WIDTH = 12, 16, 24
 STYLES = {
     "running": "cyan",
     "parked": "yellow",
@@ -30,16 +31,18 @@ STYLES = {
 
 
 class Display:
-    """Context manager. `show` takes each event as it comes; the console may be a plain file."""
+    """A context manager that prints the story or, without one, a line for every event."""
 
-    def __init__(self, progress: Progress, console: Console | None = None) -> None:
-        self.progress = progress
+    def __init__(
+        self, progress: Progress, console: Console | None = None, story: Story | None = None
+    ) -> None:
+        self.progress, self._story = progress, story
         self.console = console or Console()
-        self._lines: list[str] = []
+        self._spinner = Spinner("line")
         self._live = Live(console=self.console, auto_refresh=False, transient=True)
 
     def __enter__(self) -> Self:
-        if self.console.is_terminal:
+        if self.console.is_terminal and not self.console.is_dumb_terminal:
             self._live.start()
         return self
 
@@ -48,18 +51,27 @@ class Display:
 
     def show(self, events: Iterable[Mapping[str, Any]]) -> None:
         """Take in a batch of events and draw once."""
-        lines = [plain(line) for event in events if (line := self.progress.apply(event))]
+        for event in events:
+            detail = self.progress.apply(event)
+            self.print(self._story.tell(event) if self._story else [detail] if detail else [])
+        if self._story:
+            self.print(self._story.waiting(live=self._live.is_started))
         if self._live.is_started:
-            self._lines = [*self._lines, *lines][-RECENT_LINES:]
-            self._live.update(picture(self.progress, self._lines, self.console.width), refresh=True)
-            return
-        for line in lines:
-            self.console.print(Text(line), soft_wrap=True)
+            frame = picture(self.progress, self._spinner, self.console.width)
+            self._live.update(frame, refresh=True)
+
+    def print(self, lines: Iterable[str]) -> None:
+        lines = [plain(line) for line in lines]
+        if lines:
+            self.console.print(Text("\n".join(lines)), soft_wrap=True)
 
 
-def picture(progress: Progress, lines: Iterable[str], width: int) -> RenderableType:
-    """One frame: what the engine does, the grid of rollouts, the last lines."""
-    saved = sum(snapshot.outcome == "saved" for snapshot in progress.snapshots)
+def picture(progress: Progress, spinner: Spinner, width: int) -> RenderableType:
+    """One frame: the progress bar, the engine's state and the grid of rollouts."""
+    bar = Table.grid(padding=(0, 1))
+    played = ProgressBar(progress.turns or None, len(progress.played), BAR_WIDTH)
+    bar.add_row(spinner, played, progress.status)
+    saved = len(progress.saved)
     head = Text(
         f"engine: {progress.phase}   snapshots: {saved}   kills: {len(progress.crashes)}   "
         f"restores: {len(progress.restores_s)}   train step: {progress.step}"
@@ -68,7 +80,7 @@ def picture(progress: Progress, lines: Iterable[str], width: int) -> RenderableT
         Text(f"{count} {state}", style=STYLES.get(state, ""))
         for state, count in sorted(progress.counts().items())
     )
-    return Group(head, legend, grid(progress.rollouts.values(), width), Text("\n".join(lines)))
+    return Group("", bar, head, legend, grid(progress.rollouts.values(), width))
 
 
 def grid(rollouts: Iterable[Rollout], width: int) -> RenderableType:
@@ -131,7 +143,7 @@ def totals(figures: Figures, rows: Mapping[str, Mapping[str, int]]) -> Table:
 def pauses(progress: Progress) -> Table:
     """Milliseconds of each save by phase; `waited` is what rollouts waited. Then the middle and
     the most of each column."""
-    saved = [snapshot for snapshot in progress.snapshots if snapshot.outcome == "saved"]
+    saved = progress.saved
     steps = list(dict.fromkeys(step for snapshot in saved for step in snapshot.phases))
     table = Table("snapshot", title=f"Pause of {len(saved)} snapshots, ms")
     for name in (*steps, "waited"):

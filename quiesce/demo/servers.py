@@ -7,7 +7,9 @@ SPEC is the file that all processes of a demo share (quiesce.demo.spec), NAME on
 
 from __future__ import annotations
 
+import importlib
 import sys
+import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -35,6 +37,10 @@ def agent(spec: Spec, name: str) -> ASGIApp:
 def policy(spec: Spec, name: str) -> ASGIApp:
     from quiesce.participants.gym.servers.policy.server import PolicyServer
 
+    if spec.options.data_plane == "transfer_queue":  # takes seconds, so do it while Ray starts
+        importlib.import_module("quiesce.transfer_queue")
+    while not spec.places.sink.is_file():
+        time.sleep(0.05)
     sink = sink_at(spec.places.sink.read_text(encoding="utf-8"), spec.token)
     return PolicyServer(name, spec.url("upstream"), sink, spec.places.snapshots, spec.token).app
 

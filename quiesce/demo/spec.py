@@ -88,11 +88,7 @@ class Spec:
     @property
     def turns(self) -> int:
         """Turns of all rollouts together, played once."""
-        return sum(
-            self.env.turns(seed, generation)
-            for seed in self.seeds
-            for generation in range(GENERATIONS)
-        )
+        return GENERATIONS * sum(map(self.env.turns, self.seeds))
 
     def write(self, path: Path) -> None:
         write_whole(path, json.dumps(write(self)))

@@ -1,10 +1,11 @@
-"""Runs the demo: starts the processes, kills them all at chosen instants, starts them again, and
-audits what is left. It holds no state of the rollouts: what survives is on the disk."""
+"""Runs the demo: starts its processes, kills and restarts them, and audits the result. It holds no
+rollout state, so only what is on disk survives a kill."""
 
 from __future__ import annotations
 
 import json
 import random
+import re
 import secrets
 import shutil
 import subprocess
@@ -16,7 +17,7 @@ from typing import Any
 
 from attrs import evolve, frozen
 
-from quiesce.demo import sabotage
+from quiesce.demo import local_ray, sabotage
 from quiesce.demo.audit import Audit, Evidence, Finish, audit
 from quiesce.demo.effects import read_effects
 from quiesce.demo.events import Follow
@@ -30,10 +31,12 @@ from quiesce.storage.folder.reader import read_manifest
 from quiesce.watch import STATUS
 
 LOOK_EVERY_S = 0.1
+RAY_ATTEMPTS = 3
+KILLS_WITHIN = 0.85  # share of all turns; a later kill might find no rollout running
 
 
 class DemoFailed(Exception):
-    """The demo could not be run to its end; says which process, and what it said last."""
+    """The demo could not finish. The message names the process and the cause."""
 
 
 @frozen
@@ -70,7 +73,6 @@ class Supervisor:
         self._events = Follow(self.places.events)
         self._history = Follow(self.places.snapshots / HISTORY)
         self._effects = Follow(self.places.effects)
-        self._played: set[tuple[str, int]] = set()  # turns, by rollout
         self._deadline = time.monotonic() + options.deadline_s
         self._saved_at_start = 0
         self._saved_by: list[tuple[str, ...]] = []  # the newest snapshot of each life
@@ -96,7 +98,6 @@ class Supervisor:
 
     def _live(self, life: int) -> None:
         begun = time.monotonic()
-        self.follow()  # what the last life still wrote belongs to it
         self._saved_at_start = self.saved()
         self.start(life)
         last = life == self.options.crashes
@@ -106,10 +107,14 @@ class Supervisor:
             self._look_who_saved()
             return
         self.until(lambda: self._ripe(life), f"the instant of kill {life + 1}")
-        time.sleep(self._random.uniform(0.0, 1.2 * self.options.interval_s))
+        # A random delay lets the kill land anywhere in the cycle of saves.
+        at = time.monotonic() + self._random.uniform(0.0, 1.2 * self.options.interval_s)
+        self.until(lambda: time.monotonic() >= at or self._played(KILLS_WITHIN), "the kill")
         killed = self.mortal.kill()
-        self._say("process", process=f"everything ({killed} processes, SIGKILL)", did="killed")
-        self._say("note", text=f"life {life + 1} lasted {time.monotonic() - begun:.1f} s")
+        self.follow()
+        everything = f"everything ({killed} processes, SIGKILL)"
+        self._say("process", process=everything, did="killed", processes=killed)
+        self._say("detail", text=f"life {life + 1} lasted {time.monotonic() - begun:.1f} s")
         self._look_who_saved()
         self._sabotage(sabotage.flip_bit)
 
@@ -118,23 +123,42 @@ class Supervisor:
         begun = time.monotonic()
         self.spec = evolve(self.spec, life=life)
         self.spec.write(self.places.spec)
-        servers = self.spec.servers
-        for name in (server for server, kind in servers.items() if kind != "policy"):
-            self.start_server(name)
-        self.start_trainer()
-        for name in (server for server, kind in servers.items() if kind == "policy"):
-            self.start_server(name)
+        self._say("starting", life=life, turns=self.spec.turns)
+        self._start_with_retries()
         self.until(lambda: self.places.started(life).is_file(), "the restore")
         self._say("process", process="everything", did="started", took_s=time.monotonic() - begun)
 
-    def start_trainer(self) -> None:
-        """Until its data plane can be reached. It waits for the servers, then restores."""
+    def _start_with_retries(self) -> None:
+        """Some of Ray's start-up timeouts are fixed, and a busy machine can miss them."""
+        for attempt in range(1, RAY_ATTEMPTS + 1):
+            try:
+                self._start_processes()
+                return
+            except DemoFailed:
+                if self.options.data_plane == "memory" or "trainer" not in self.mortal.exited():
+                    raise
+            self.mortal.kill()
+            if attempt < RAY_ATTEMPTS:
+                self._say("note", text=f"  Ray did not start. Attempt {attempt + 1} follows.")
+        local_ray.keep_logs(self._ray_folder, self.places.logs / "ray")
+        raise DemoFailed(
+            f"Ray and TransferQueue did not start in {RAY_ATTEMPTS} attempts: "
+            f"{_last_error(self.mortal.tail('trainer'))}\n"
+            f"The logs are in {self.places.logs}. To run without Ray, add --data-plane memory."
+        )
+
+    def _start_processes(self) -> None:
+        """Start the trainer and the servers together, and wait for the data plane."""
         self.places.sink.unlink(missing_ok=True)
         self.mortal.start("trainer", "quiesce.demo.trainer", str(self.places.spec), env=self._env)
+        for name, kind in self.spec.servers.items():
+            if kind == "policy" and not self.spec.env.waits_for_sink:
+                self.until(self.places.sink.is_file, "the data plane")
+            self.start_server(name)
         self.until(self.places.sink.is_file, "the data plane")
 
     def start_server(self, name: str) -> None:
-        """One Gym server, on its own port. The policy server needs the trainer's data plane."""
+        """Start one Gym server on its own port."""
         start = self.spec.env.server(self.spec, name)
         env = {**self._env, **start.env, "QUIESCE_TOKEN": self.spec.token}
         if self.spec.servers[name] == "agent":
@@ -165,11 +189,13 @@ class Supervisor:
             return False
         if self.options.rewind and life + 1 == REWIND_LIFE and self.saved() <= REWIND_BY:
             return False  # it needs that many to go back by
-        share = (life + 1) / (self.options.crashes + 1)
-        return len(self._played) >= share * 0.85 * self.spec.turns
+        return self._played(KILLS_WITHIN * (life + 1) / (self.options.crashes + 1))
+
+    def _played(self, share: float) -> bool:
+        return len(self.display.progress.played) >= share * self.spec.turns
 
     def saved(self) -> int:
-        return sum(snapshot.outcome == "saved" for snapshot in self.display.progress.snapshots)
+        return len(self.display.progress.saved)
 
     # -- waiting and telling -------------------------------------------------------------------
 
@@ -184,8 +210,8 @@ class Supervisor:
                         raise DemoFailed(f"{name} ended with code {code}:\n{group.tail(name)}")
             if time.monotonic() > self._deadline:
                 raise DemoFailed(
-                    f"waited for {what} until {self.options.deadline_s:.0f} s were over; "
-                    f"the logs are in {self.places.logs}"
+                    f"Timed out after {self.options.deadline_s:.0f} s, waiting for {what}. Raise "
+                    f"--deadline-s, or see the logs in {self.places.logs}."
                 )
             time.sleep(LOOK_EVERY_S)
         self.follow()
@@ -193,7 +219,6 @@ class Supervisor:
     def follow(self) -> None:
         told = self._events.new()  # read first and shown last: an end comes after all effects
         events = [_turn(effect) for effect in self._effects.new()]
-        self._played |= {(event["rollout"], event["turn"]) for event in events}
         events += told
         attempts = [line for line in self._history.new() if line["outcome"] != "restored"]
         events += [{**line, "event": "snapshot"} for line in attempts]
@@ -244,15 +269,17 @@ class Supervisor:
 
 
 def _environment() -> dict[str, str]:
-    """One Ray token for all: processes that join the trainer's cluster need the same."""
-    return {
-        "RAY_USAGE_STATS_ENABLED": "0",
-        "RAY_AUTH_MODE": "token",
-        "RAY_AUTH_TOKEN": secrets.token_hex(32),
-        "TQ_NUM_THREADS": "2",
-        "TQ_LOGGING_LEVEL": "WARNING",
-        "PYTHONUNBUFFERED": "1",
-    }
+    env = local_ray.environment() | {"PYTHONUNBUFFERED": "1"}
+    if Path.cwd() != Path(__file__).parents[2]:
+        # Otherwise `python -m` would import the user's ./random.py or ./quiesce.
+        env["PYTHONSAFEPATH"] = "1"
+    return env
+
+
+def _last_error(log: str) -> str:
+    """The last exception in a log without its traceback, or else the last line."""
+    errors = re.findall(r"^[\w.]*(?:Error|Exception)\b.*", log, re.MULTILINE)
+    return (errors or log.strip().splitlines() or ["the trainer exited without a message"])[-1]
 
 
 def _listens(port: int) -> bool:

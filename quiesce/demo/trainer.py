@@ -21,7 +21,7 @@ from typing import Any
 from attrs import frozen
 
 from quiesce import Config, Engine, FolderStore, Participant, Restored
-from quiesce.demo import evidence, sabotage
+from quiesce.demo import evidence, local_ray, sabotage
 from quiesce.demo.anchors import BOOTSTRAP, Anchors
 from quiesce.demo.effects import read_effects
 from quiesce.demo.events import EventLog
@@ -40,8 +40,6 @@ from quiesce.participants.gym.client.client import GymServer
 from quiesce.participants.gym.client.ray_handle import in_reach
 from quiesce.participants.gym.participant import Gym
 from quiesce.storage.folder.catalog import read_catalog
-
-UP_WITHIN_S = 120.0
 
 
 @frozen
@@ -118,7 +116,8 @@ class Trainer:
                 answered=len(facts["answered"]) + len(facts["kept"]),
             )
             onto = ", ".join(restored.facts["gym"]["servers"])
-            self.events.write("note", text=f"it goes on with {onto}")
+            kind = "note" if self.spec.options.restore_onto else "detail"
+            self.events.write(kind, text=f"  The servers are now {onto}.")
         return restored
 
     def _chosen(self) -> str | None:
@@ -127,7 +126,7 @@ class Trainer:
             return None
         newest, *older = read_catalog(self.spec.places.snapshots).eligible
         chosen = older[REWIND_BY - 1]
-        text = f"going back on purpose from {newest} to {chosen}"
+        text = f"  Going back on purpose from {newest} to {chosen}."
         self.events.write("note", text=text)
         return chosen
 
@@ -144,7 +143,7 @@ class Trainer:
             f"{name}: starts over, began after the snapshot" for name in begun if name not in known
         ]
         for decision in decisions:
-            self.events.write("note", text=decision)
+            self.events.write("detail", text=decision)
 
     async def _tell_states(self) -> None:
         told: dict[str, tuple[str, int]] = {}
@@ -218,16 +217,10 @@ async def transfer_queue(spec: Spec) -> AsyncIterator[Plane]:
     from quiesce.participants.transfer_queue.cluster import start
     from quiesce.participants.transfer_queue.participant import TransferQueue
 
-    ray.init(
-        num_cpus=12,  # TransferQueue's actors take a whole CPU each, and wait silently for it
-        include_dashboard=False,
-        log_to_driver=False,
-        logging_level=logging.ERROR,
-        object_store_memory=200 * 2**20,
-        _temp_dir=str(Path(spec.ray_folder) / str(spec.life)),
-    )
-    plane = start(2)
+    local_ray.start(Path(spec.ray_folder))
+    # First, so that its process starts while TransferQueue's do.
     actor = start_actor(_servers(spec), spec.token, run_token=spec.run_token)
+    plane = start(2)
     if spec.options.gym_python is None:
         address = ray.get_runtime_context().gcs_address
         yield Plane(plane, TransferQueue(plane), f"tq:{address}", actor)
@@ -265,7 +258,7 @@ async def main(path: Path) -> None:
             took_s=time.monotonic() - begun,
         )
         write_whole(places.sink, plane.sink)
-        await in_reach(plane.actor).until_up(UP_WITHIN_S)
+        await in_reach(plane.actor).until_up(spec.options.deadline_s)
         await Trainer(spec, plane, events).live()
 
 

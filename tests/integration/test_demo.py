@@ -29,8 +29,8 @@ def cli(*arguments: str) -> subprocess.CompletedProcess[str]:
 def assert_whole(ran: subprocess.CompletedProcess[str], folder: Path, crashes: int) -> None:
     assert ran.returncode == 0, ran.stdout + ran.stderr
     assert "every invariant holds" in ran.stdout
-    assert ran.stdout.count("SIGKILL) killed") == crashes
-    assert len(re.findall(r"continues after call-\d+", ran.stdout)) >= 1
+    assert ran.stdout.count("SIGKILL") == crashes
+    assert re.search(r"resumes at turn \d+|continues after call-\d+", ran.stdout)
     snapshots = sorted((folder / "snapshots").glob("snapshot_*"))
     assert snapshots
     for snapshot in snapshots:
@@ -45,17 +45,18 @@ def test_restored_onto_another_number_of_servers_and_back(tmp_path: Path) -> Non
     several = ("--servers", "2x3", "--restore-onto", "1x2x2", "--rollouts", "8")
     ran = demo(tmp_path, "--data-plane", "memory", *several)
     assert_whole(ran, tmp_path, 2)
-    assert "it goes on with agent, policy/0, policy/1, tools/0, tools/1\n" in ran.stdout
-    assert "it goes on with agent/0, agent/1, policy, tools/0, tools/1, tools/2\n" in ran.stdout
+    assert "are now agent, policy/0, policy/1, tools/0, tools/1.\n" in ran.stdout
+    assert "are now agent/0, agent/1, policy, tools/0, tools/1, tools/2.\n" in ran.stdout
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(LIMIT_S)
 def test_going_back_on_purpose_after_the_second_kill(tmp_path: Path) -> None:
-    ran = demo(tmp_path, "--data-plane", "memory", "--rewind")
+    ran = demo(tmp_path, "--data-plane", "memory", "--rewind", "--verbose")
     assert_whole(ran, tmp_path, 2)
-    (went,) = re.findall(r"going back on purpose from (\S+) to (\S+)", ran.stdout)
+    (went,) = re.findall(r"Going back on purpose from (\S+) to (\S+)\.", ran.stdout)
     assert f"restored {went[1]} in" in ran.stdout
+    assert "Rows of each rollout" in ran.stdout
     listed = cli("list", str(tmp_path / "snapshots"))
     assert f"left by going back to {went[1]}" in listed.stdout
 

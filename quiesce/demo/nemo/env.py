@@ -37,6 +37,7 @@ class NemoGym:
     mixed: bool
     model_server: str
     python: str
+    waits_for_sink = False
 
     @classmethod
     def of(cls, options: Options) -> NemoGym:
@@ -54,7 +55,7 @@ class NemoGym:
     def prompt(self, seed: int) -> dict[str, Any]:
         return self.stock.task(seed)
 
-    def turns(self, seed: int, _: int) -> int:
+    def turns(self, seed: int) -> int:
         return self.stock.turns(seed)
 
     def server(self, spec: Spec, name: str) -> Start:

@@ -197,7 +197,7 @@ def damaged(**changes: Any) -> Callable[[dict[str, Any]], dict[str, Any]]:
     ("damage", "words"),
     [
         (damaged(position=64), "position"),
-        (damaged(turns=11), "turns"),
+        (damaged(turns=0), "turns"),
         (damaged(extra=1), "unknown key 'extra'"),
         (damaged(turn="3"), "expected int, got '3'"),
         (damaged(generator={"bit_generator": "MT19937"}), "generator"),

@@ -14,7 +14,9 @@ pytest.importorskip("gymnasium", reason="the demo's lake is Gymnasium's (extra d
 
 from quiesce.demo.frozenlake import ACTIONS, Lake, turns_of
 from quiesce.demo.loop import FALLBACK, MOVES, play
+from quiesce.demo.options import GENERATIONS, Options
 from quiesce.demo.scripted import Scripted, answer
+from quiesce.demo.spec import Spec
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.servers.policy.formats.reply_format import ToolCall
 
@@ -53,6 +55,17 @@ def test_a_rollout_is_played_to_its_end_and_verified(tmp_path: Path) -> None:
     assert {action for action, _ in result["history"]} <= set(MOVES)
     assert 0 <= result["reward"] <= 1
     assert result["token"] == lake.export_session("p0_g0")["token"]
+
+
+@pytest.mark.parametrize(("policy", "turns"), [("llm", 76), ("scripted", 252)])
+def test_kills_are_planned_by_the_turns_really_played(
+    policy: Any, turns: int, tmp_path: Path
+) -> None:
+    options = Options(policy=policy)
+    spec = Spec(options=options, folder="", ray_folder="", token="", run_token="", ports={})
+    lake = Lake(tmp_path / "effects.jsonl")
+    played = sum(run(Scripted().app, lake, task)["turns"] for task in spec.prompts)
+    assert spec.turns == GENERATIONS * played == turns
 
 
 def test_the_same_task_gives_the_same_history_and_a_sibling_another(tmp_path: Path) -> None:

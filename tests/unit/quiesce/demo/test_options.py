@@ -16,6 +16,8 @@ from quiesce.demo.options import Options
         ({"env": "chess"}, "--env must be one of frozenlake, nemo-gym"),
         ({"env": "nemo-gym:workplace"}, "is for --policy scripted: the LLM is too small"),
         ({"rewind": True, "crashes": 1}, "--rewind goes back after kill 2"),
+        ({"turns": 21}, "--turns must be from 2 to 20"),
+        ({"turns": 5, "env": "nemo-gym"}, "--turns is for --env frozenlake"),
         ({"servers": "2"}, "--servers must be like 2x3"),
     ],
 )

@@ -1,0 +1,58 @@
+"""The demo's own Ray cluster: confined to this machine, and patient with a slow start."""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import os
+import secrets
+import shutil
+import site
+from pathlib import Path
+
+START_TIMEOUT_S = 300
+
+
+def environment() -> dict[str, str]:
+    """Variables for every process that starts or joins the cluster. They share one token."""
+    return {
+        "RAY_USAGE_STATS_ENABLED": "0",
+        "RAY_AUTH_MODE": "token",
+        "RAY_AUTH_TOKEN": secrets.token_hex(32),
+        "RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "0",  # selects the loopback address, on Linux too
+        "RAY_gcs_server_port_wait_time_s": str(START_TIMEOUT_S),
+        "RAY_worker_register_timeout_seconds": str(START_TIMEOUT_S),
+        "RAY_agent_register_timeout_ms": str(1000 * START_TIMEOUT_S),
+        "TQ_NUM_THREADS": "2",
+        "TQ_LOGGING_LEVEL": "WARNING",
+    }
+
+
+def private_home(folder: Path) -> dict[str, str]:
+    """Variables that make `folder` Ray's home, with an empty cluster configuration in it.
+
+    Without that file Ray queries the cloud metadata services, even with usage statistics off.
+    """
+    (folder / "ray_bootstrap_config.yaml").write_text("{}\n", encoding="utf-8")
+    return {"PYTHONUSERBASE": site.getuserbase(), "HOME": str(folder)}
+
+
+def start(folder: Path) -> None:
+    import ray
+
+    os.environ.update(private_home(folder))
+    ray.init(
+        address="local",  # never the user's cluster, whatever RAY_ADDRESS says
+        num_cpus=12,  # TransferQueue's actors take a whole CPU each, and wait silently for it
+        include_dashboard=False,
+        log_to_driver=False,
+        logging_level=logging.ERROR,
+        object_store_memory=200 * 2**20,
+        _temp_dir=str(folder),
+    )
+
+
+def keep_logs(folder: Path, target: Path) -> None:
+    """Copy the logs of the last start, if it got far enough to write any."""
+    with contextlib.suppress(OSError):
+        shutil.copytree(folder / "session_latest" / "logs", target)

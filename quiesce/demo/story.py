@@ -1,0 +1,130 @@
+"""The demo's default output: about twenty lines, built from its events (quiesce.demo.events)."""
+
+from __future__ import annotations
+
+import statistics
+import time
+from collections.abc import Callable, Mapping
+from typing import Any
+
+from quiesce.demo.audit import Audit
+from quiesce.demo.options import NEMO_GYM, Options
+from quiesce.demo.progress import Progress
+
+QUIET_S = 30.0  # without a live display, the longest time between two lines
+SLOW_START_S = 60.0
+
+
+class Story:
+    """Turns events into sentences. `progress` has already seen each event."""
+
+    def __init__(
+        self, options: Options, progress: Progress, clock: Callable[[], float] = time.monotonic
+    ) -> None:
+        self._options, self._progress, self._clock = options, progress, clock
+        self._on_ray = options.data_plane == "transfer_queue"
+        self._printed_at = self._started_at = clock()
+        self._explained = self._has_trained = False
+        self._runs: set[tuple[str, int]] = set()
+        self._wants_example = False
+
+    def tell(self, event: Mapping[str, Any]) -> list[str]:
+        if lines := self._lines(event):
+            self._printed_at = self._clock()
+        return lines
+
+    def waiting(self, *, live: bool) -> list[str]:
+        """Lines that are due because time has passed. live: a progress bar is on the screen."""
+        now = self._clock()
+        if (
+            self._progress.starting
+            and not self._explained
+            and now - self._started_at > SLOW_START_S
+        ):
+            self._explained, self._printed_at = True, now
+            cause = (
+                "Ray's workers each import torch" if self._on_ray else "Python loads many modules"
+            )
+            return [
+                f"  Slow start: {cause}, which is slow on busy cores or without",
+                f"  cached bytecode. Still waiting (--deadline-s is {self._options.deadline_s:g}).",
+            ]
+        if live or now - self._printed_at < QUIET_S:
+            return []
+        self._printed_at = now
+        return [f"  ... {self._progress.status}"]
+
+    def ending(self, audit: Audit) -> list[str]:
+        """The figures of a clean audit. A failed audit lists its problems instead."""
+        if audit.problems:
+            return []
+        figures, pauses_s = audit.figures, [one.pause_s for one in self._progress.saved]
+        lines = [
+            f"Audit: {figures.rollouts} rollouts finished once each, and no training row is lost "
+            "or duplicated.",
+            f"  Their {figures.turns_finished} turns left {figures.effects_surviving} tool "
+            "effects: none was applied twice.",
+        ]
+        if self._progress.crashes:
+            lines.append(
+                f"  The kills cost {_count(figures.turns_redone, 'turn')}. Starting over would "
+                f"have cost {figures.turns_redone_from_prompt}."
+            )
+        if pauses_s:
+            lines.append(
+                f"  {_count(len(pauses_s), 'snapshot')} paused the rollouts for "
+                f"{statistics.median(pauses_s):.2f} s each (median)."
+            )
+        return lines
+
+    def _lines(self, event: Mapping[str, Any]) -> list[str]:
+        match event:
+            case {"event": "starting", "life": life}:
+                self._started_at = self._clock()
+                return ["Restarting from what is on disk."] if life else self._opening()
+            case {"event": "snapshot", "outcome": "saved"} if len(self._progress.saved) == 1:
+                every_s = self._options.interval_s
+                return [f"Saved the first snapshot. Another follows every {every_s:g} s."]
+            case {"event": "process", "did": "killed", "processes": processes}:
+                running = self._progress.counts().get("running", 0)
+                return [
+                    f"Kill {len(self._progress.crashes)} of {self._options.crashes}: SIGKILL to "
+                    f"{processes} processes, with {_count(running, 'rollout')} unfinished."
+                ]
+            case {"event": "restored", "snapshot": snapshot, "continued": continued}:
+                self._wants_example = True
+                return [
+                    f"  Restored {snapshot} in {event['took_s']:.2f} s, with "
+                    f"{_count(continued, 'rollout')} to continue."
+                ]
+            case {"event": "rollout", "rollout": name, "run": run, "turn": turn}:
+                return self._example(name, run, turn)
+            case {"event": "step", "step": 1, "rows": rows} if not self._has_trained:
+                self._has_trained = True  # a restore may repeat the step
+                return [f"The trainer took its first step, on {rows} finished rollouts."]
+            case {"event": "note", "text": text}:
+                return [text]
+        return []
+
+    def _opening(self) -> list[str]:
+        options = self._options
+        player = "A small LLM" if options.policy == "llm" else "A scripted policy"
+        game = options.env if options.env.startswith(NEMO_GYM) else "FrozenLake"
+        plane = "Ray and TransferQueue" if self._on_ray else "an in-memory data plane"
+        return [
+            f"{player} plays {options.rollouts} multi-turn rollouts of {game}.",
+            f"Starting a trainer, the Gym servers{',' if self._on_ray else ' and'} {plane}.",
+        ]
+
+    def _example(self, name: str, run: int, turn: int) -> list[str]:
+        """One continued rollout per restore, as the tool server's own log shows it."""
+        is_first = (name, run) not in self._runs
+        self._runs.add((name, run))
+        if not (self._wants_example and is_first and turn > 1):
+            return []
+        self._wants_example = False
+        return [f"  Rollout {name}, for example, resumes at turn {turn}."]
+
+
+def _count(number: int, noun: str) -> str:
+    return f"{number} {noun}{'' if number == 1 else 's'}"
