@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import shutil
 import subprocess
 import sys
@@ -45,6 +46,25 @@ class Fresh:
     def install(self, *packages: str) -> None:
         """From local paths, or from the package index."""
         self._run("pip", "install", "--quiet", "--python", str(self.python), *packages)
+
+    def shell(self, line: str, cwd: Path, status: int = 0) -> str:
+        """Run a command as a user would in the activated environment, and return its output."""
+        tools = self.folder / "tools"  # uv alone: its own folder also has our `quiesce`
+        if not tools.exists():
+            tools.mkdir()
+            (tools / "uv").symlink_to(self._uv)
+        path = os.pathsep.join([str(self.python.parent), str(tools), os.environ["PATH"]])
+        done = subprocess.run(
+            ["bash", "-c", line],
+            cwd=cwd,
+            env=os.environ | {"PATH": path, "PYTHONPATH": ""},
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            text=True,
+            check=False,
+        )
+        assert done.returncode == status, f"{line}\n{done.stdout}"
+        return done.stdout
 
     def _run(self, *arguments: str) -> None:
         done = subprocess.run(

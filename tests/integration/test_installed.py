@@ -1,18 +1,23 @@
-"""What is installed: one import name, and nothing that stands in the way of the user's own."""
+"""Each way of docs/install.md, in an empty environment, with the demo run outside the checkout."""
 
 from __future__ import annotations
 
 import csv
 import io
+import re
+import shlex
 import shutil
-import subprocess
 import zipfile
 from pathlib import Path
 
 import pytest
 
+from tests.docs.snippets import commands, prints_as_said, snippets
 from tests.fresh import REPOSITORY, Fresh
 
+pytestmark = [pytest.mark.install, pytest.mark.timeout(900)]
+
+SHORT_DEMO = "quiesce demo --rollouts 4 --crashes 1 --interval-s 0.5 --delay-s 0.2"
 OWN = ("storage.py", "fsm/__init__.py", "participants/__init__.py")
 
 
@@ -24,11 +29,68 @@ def record(wheel: Path) -> list[list[str]]:
         return sorted(row for row in rows if row[0] != name)
 
 
-@pytest.mark.slow
-@pytest.mark.timeout(600)
-def test_a_trainer_with_modules_of_our_folders_names(tmp_path: Path) -> None:
-    """Wheel and sdist, in an empty environment: its `storage` stays its own, and ours works."""
-    fresh = Fresh(tmp_path / "fresh")
+@pytest.fixture
+def fresh(tmp_path: Path) -> Fresh:
+    return Fresh(tmp_path / "my work")  # the space tests the quoting of printed commands
+
+
+@pytest.fixture
+def elsewhere(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """The user's working directory. Demos leave their folders beside it."""
+    monkeypatch.setenv("TMPDIR", str(tmp_path))
+    (tmp_path / "elsewhere").mkdir()
+    return tmp_path / "elsewhere"
+
+
+def documented(words: str) -> str:
+    """The first command of docs/install.md that contains `words`."""
+    blocks = snippets(REPOSITORY / "docs" / "install.md")
+    return next(one.line for block in blocks for one in commands(block) if words in one.line)
+
+
+def assert_the_advice_makes_the_demo_run(fresh: Fresh, folder: Path, source: str) -> None:
+    advice = fresh.shell("quiesce demo", folder, status=2).partition("Run: ")[2]
+    assert source in advice
+    fresh.shell(advice, folder)
+    assert "resumes at turn" in fresh.shell(SHORT_DEMO, folder)
+
+
+def test_from_a_checkout(fresh: Fresh, elsewhere: Path) -> None:
+    fresh.shell("python -m ensurepip --default-pip", elsewhere)
+    fresh.shell(documented("'.[demo]'"), fresh.source)
+    shutil.rmtree(fresh.source)
+    (elsewhere / "random.py").write_text("raise SystemExit('a script of the user')")
+    (demo,) = commands(snippets(REPOSITORY / "docs" / "demo.md")[0])
+    output = fresh.shell(demo.line, elsewhere)
+    assert prints_as_said(output, demo.prints), output
+    (listing,) = re.findall("To see the snapshots: (.*)", output)
+    assert "snapshot_" in fresh.shell(listing, elsewhere)
+
+
+def test_from_a_git_address(fresh: Fresh, elsewhere: Path) -> None:
+    git = "git -c user.name=test -c user.email=test@example.invalid -c commit.gpgsign=false"
+    fresh.shell(f"git init -q && git add . && {git} commit -qm test", fresh.source)
+    fresh.install("pip")
+    fresh.shell(f"REPOSITORY={fresh.source.as_uri()}; {documented('git+')}", elsewhere)
+    assert_the_advice_makes_the_demo_run(fresh, elsewhere, "git+file://")
+
+
+def test_from_a_wheel_in_an_environment_without_pip(fresh: Fresh, elsewhere: Path) -> None:
+    wheel = fresh.build("--wheel", fresh.source)
+    assert wheel.name in documented(".whl")
+    shutil.rmtree(fresh.source)
+    fresh.install(str(wheel))
+    assert_the_advice_makes_the_demo_run(fresh, elsewhere, wheel.name)
+
+    wheel.unlink()
+    needs_an_extra = "python -c 'import quiesce.metrics'"
+    error = fresh.shell(needs_an_extra, elsewhere, status=1)
+    fresh.shell(error.rpartition("needs prometheus_client: ")[2], elsewhere)
+    fresh.shell(needs_an_extra, elsewhere)
+
+
+def test_a_trainer_with_modules_of_our_folders_names(fresh: Fresh, tmp_path: Path) -> None:
+    """The sdist builds the same wheel, and that leaves a trainer's own `storage` alone."""
     wheel = fresh.build("--wheel", fresh.source)
     sdist = fresh.build("--sdist", fresh.source)
     assert record(fresh.build("--wheel", sdist)) == record(wheel)
@@ -45,13 +107,7 @@ def test_a_trainer_with_modules_of_our_folders_names(tmp_path: Path) -> None:
     program += "assert storage.MINE == fsm.MINE == participants.MINE; "
     program += "runpy.run_path('embed.py', run_name='__main__')"
     first, second = (
-        subprocess.run(
-            [str(fresh.python), "-c", program, "root"],
-            capture_output=True,
-            text=True,
-            check=True,
-            cwd=trainer,
-        ).stdout.splitlines()
+        fresh.shell(f"python -c {shlex.quote(program)} root 2>log", trainer).splitlines()
         for _ in range(2)
     )
     assert first[0].startswith("from nothing")
