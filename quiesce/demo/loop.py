@@ -32,7 +32,7 @@ async def play(task: dict[str, Any], http: httpx.AsyncClient) -> dict[str, Any]:
 
     task: the lake's `seed`, optionally its `turns`, and the rollout's `generation` in its group.
     """
-    lake = {key: task[key] for key in ("seed", "turns") if key in task}
+    lake: dict[str, Any] = {key: task[key] for key in ("seed", "turns") if key in task}
     seen = await _post(http, "http://tools/seed", lake)
     history: list[list[Any]] = []  # [action, reward] of each turn
     while not seen["done"]:
