@@ -2,6 +2,7 @@
 
 from typing import TYPE_CHECKING, Any
 
+from quiesce.fsm.ports.extras import missing_extra
 from quiesce.participants.gym.client.actor import NemoGymActor, start_actor
 from quiesce.participants.gym.client.client import GymServer
 from quiesce.participants.gym.participant import Gym
@@ -59,7 +60,5 @@ def __getattr__(name: str) -> Any:
     try:
         module = import_module(f"quiesce.{_SERVERS[name]}")
     except ModuleNotFoundError as error:
-        raise ModuleNotFoundError(
-            f"{name} needs {error.name}: pip install 'quiesce[server]'", name=error.name
-        ) from error
+        raise missing_extra(name, "server", error) from error
     return getattr(module, name)

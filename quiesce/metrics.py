@@ -10,13 +10,17 @@ from __future__ import annotations
 
 from collections import Counter as Counted
 
-from prometheus_client import REGISTRY, CollectorRegistry, Counter, Gauge, Histogram
-
 from quiesce.blocking import BlockingEngine
 from quiesce.engine import Engine
+from quiesce.fsm.ports.extras import missing_extra
 from quiesce.fsm.ports.observer import Outcome
 from quiesce.fsm.ports.outcome import Aborted, Restored, Saved, Skipped, SkipReason
 from quiesce.watch import described
+
+try:
+    from prometheus_client import REGISTRY, CollectorRegistry, Counter, Gauge, Histogram
+except ModuleNotFoundError as error:
+    raise missing_extra("Metrics", "metrics", error) from error
 
 # From a pause of a few rollouts to one that waits for a straggler.
 BUCKETS_S = (0.01, 0.03, 0.1, 0.3, 1, 3, 10, 30, 100, 300)

@@ -3,11 +3,11 @@
 >>> from quiesce.object_store import BucketStore
 """
 
+from quiesce.fsm.ports.extras import missing_extra
+
 try:
     from quiesce.storage.bucket.store import BucketStore
 except ModuleNotFoundError as error:
-    raise ModuleNotFoundError(
-        f"BucketStore needs {error.name}: pip install 'quiesce[object-store]'", name=error.name
-    ) from error
+    raise missing_extra("BucketStore", "object-store", error) from error
 
 __all__ = ["BucketStore"]

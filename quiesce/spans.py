@@ -11,16 +11,20 @@ from __future__ import annotations
 
 import time
 
-from opentelemetry import trace
-from opentelemetry.context import Context
-from opentelemetry.trace import Status, StatusCode, Tracer
-
 from quiesce.blocking import BlockingEngine
 from quiesce.engine import Engine
+from quiesce.fsm.ports.extras import missing_extra
 from quiesce.fsm.ports.observer import Outcome
 from quiesce.fsm.ports.outcome import Skipped
 from quiesce.timeline import Span, read, recorded
 from quiesce.watch import described
+
+try:
+    from opentelemetry import trace
+    from opentelemetry.context import Context
+    from opentelemetry.trace import Status, StatusCode, Tracer
+except ModuleNotFoundError as error:
+    raise missing_extra("Spans", "otel", error) from error
 
 
 class Spans:

@@ -12,6 +12,8 @@ others are for what a trainer may bring itself: `RlState`, `DataPlane`, `Capture
 import importlib
 from typing import TYPE_CHECKING, Any
 
+from quiesce.fsm.ports.extras import missing_extra
+
 try:
     from quiesce.participants.testing.conformance import Conformance
     from quiesce.participants.testing.conformance.barrier import BarrierConformance
@@ -23,10 +25,7 @@ try:
     from quiesce.participants.testing.conformance.rl_state import RlStateConformance
     from quiesce.participants.testing.conformance.servers import ServerConformance
 except ModuleNotFoundError as error:
-    raise ModuleNotFoundError(
-        f"the conformance suite needs {error.name}: pip install 'quiesce[testing]'",
-        name=error.name,
-    ) from error
+    raise missing_extra("the conformance suite", "testing", error) from error
 
 if TYPE_CHECKING:
     from quiesce.participants.testing.loop_check import LoopReport, ToolCall, check_loop
@@ -60,7 +59,5 @@ def __getattr__(name: str) -> Any:
     try:
         module = importlib.import_module(f"quiesce.{_OF_SERVERS[name]}")
     except ModuleNotFoundError as error:
-        raise ModuleNotFoundError(
-            f"{name} needs {error.name}: pip install 'quiesce[testing,server]'", name=error.name
-        ) from error
+        raise missing_extra(name, "testing,server", error) from error
     return getattr(module, name)

@@ -1,14 +1,14 @@
 """TransferQueue as data plane (extra `tq`)."""
 
+from quiesce.fsm.ports.extras import missing_extra
+
 try:
     from quiesce.participants.transfer_queue.cluster import connect, start, stop
     from quiesce.participants.transfer_queue.participant import TransferQueue, TransferQueueRows
     from quiesce.participants.transfer_queue.plane import TransferQueuePlane
     from quiesce.participants.transfer_queue.sink import TransferQueueSink
 except ModuleNotFoundError as error:
-    raise ModuleNotFoundError(
-        f"TransferQueue needs {error.name}: pip install 'quiesce[tq]'", name=error.name
-    ) from error
+    raise missing_extra("TransferQueue", "tq", error) from error
 
 __all__ = [
     "TransferQueue",

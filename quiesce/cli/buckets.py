@@ -10,6 +10,7 @@ from typing import Literal
 
 from quiesce.cli.command import Failed
 from quiesce.cli.places import Place, chosen, place, surveyed
+from quiesce.fsm.ports.extras import install_command
 from quiesce.fsm.ports.outcome import SnapshotRejected
 from quiesce.fsm.ports.secrets import redacted_url
 from quiesce.storage.disk import tree
@@ -34,7 +35,7 @@ def opened_root(given: str, snapshot: str | None = None) -> Iterator[tuple[Root,
         from quiesce.storage.bucket.requests import Bucket
         from quiesce.storage.bucket.root import BucketRoot
     except ModuleNotFoundError as error:
-        why = f"needs {error.name}: install the object-store extra (docs/install.md)"
+        why = f"needs {error.name}: {install_command('object-store')}"
         raise Failed(f"{redacted_url(given)} {why}") from error
     url, in_url = names.split_url(given)
     snapshot = in_url if snapshot is None else snapshot

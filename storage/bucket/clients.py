@@ -11,6 +11,7 @@ from urllib.parse import urlsplit
 
 from obstore.store import ObjectStore, S3Store, from_url
 
+from quiesce.fsm.ports.extras import install_command
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.secrets import redacted_url
 from quiesce.storage.disk.paths import unexpanded
@@ -73,7 +74,9 @@ def _profile_options(bucket: str) -> dict[str, Any]:
         from botocore.exceptions import BotoCoreError
         from botocore.session import Session
     except ImportError:
-        log.warning("AWS profiles are not read without botocore: install the object-store extra")
+        log.warning(
+            "AWS profiles are not read without botocore: %s", install_command("object-store")
+        )
         return {}
     session, has_keys = Session(), _variable("AWS_ACCESS_KEY_ID")
     try:

@@ -316,7 +316,7 @@ def test_a_demo_without_its_extra_says_what_to_install(
     """Whatever options it was given."""
     monkeypatch.setattr(demo.importlib.util, "find_spec", lambda _: None)
     for given in ([], ["--rollouts", "8"], ["--policy", "scripted", "--plain"]):
-        assert "pip install 'quiesce[demo]'" in told(["demo", *given], 2)
+        assert "[demo]" in told(["demo", *given], 2)
 
 
 def test_a_demo_wants_a_folder_of_its_own(root: Path, told: Told) -> None:
