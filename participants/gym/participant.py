@@ -9,6 +9,7 @@ from typing import Any
 
 from attrs import asdict
 
+from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import NotReleased, Refused, SnapshotRejected
 from quiesce.fsm.ports.participant import Attempt, Facts, Participant, Restore
 from quiesce.fsm.ports.store import Fence, FileEntry, SavedPart
@@ -20,6 +21,8 @@ from quiesce.participants.gym.client.ray_handle import in_reach
 from quiesce.participants.gym.client.timings import Timing
 from quiesce.participants.gym.protocol import merge, placement, wire
 from quiesce.participants.gym.protocol.offload import offload_if_long
+
+log = logger("quiesce.gym")
 
 DISCOVER_TIMEOUT_S = 30.0
 SAY_EVERY_S = 5.0
@@ -115,12 +118,14 @@ class Gym(Participant):
         timeout_s = min(self._discover_timeout_s, restore.remaining_s() / 10)
         message = wire.Control(fence=restore.fence, label=restore.label, timeout_s=timeout_s)
         if wrong := await self._ask(restore, lambda actor: actor.wrong_roots(message)):
-            self._refused = restore.fence
-            raise Refused(
-                wire.IO_ERROR,
+            detail = (
                 f"{wrong[min(wrong)]}. The trainer's root is {restore.root}: start "
-                f"{merge.some(wrong)} with that folder, mounted and given as an absolute path",
+                f"{merge.some(wrong)} with that folder, mounted and given as an absolute path"
             )
+            if not restore.allow_foreign:
+                self._refused = restore.fence
+                raise Refused(wire.IO_ERROR, detail)
+            log.warning("every save will fail: %s", detail)
 
     async def _keep(self, restore: Restore) -> None:
         """Renew while the fence waits: the engine begins when it has answered, and a model call may

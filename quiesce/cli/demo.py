@@ -13,7 +13,7 @@ from typing import Any
 
 from attrs import fields
 
-from quiesce.cli.command import INTERRUPTED, OK, REFUSED, USAGE, Command, Failed
+from quiesce.cli.command import INTERRUPTED, OK, REFUSED, USAGE, Command, Failed, tell
 from quiesce.demo import sabotage
 from quiesce.demo.options import ENVS, MODEL_SERVERS, NEMO_GYM, Options
 from quiesce.fsm.ports.extras import install_command, pip_install
@@ -120,7 +120,7 @@ def _run(given: argparse.Namespace) -> int:
     if replaced:
         flags = " ".join(f"--{key.replace('_', '-')} {value}" for key, value in fallbacks.items())
         notice = f"Using what is installed: {flags}. For the full demo, run: {_install(replaced)}"
-        print(plain(notice), file=sys.stderr)
+        tell([notice], wrong=True)
     return _show(options, folder)
 
 

@@ -13,6 +13,7 @@ import contextlib
 import hashlib
 from abc import abstractmethod
 from collections.abc import Callable, Mapping
+from pathlib import Path
 from typing import Any, Generic, TypeVar
 
 from attrs import evolve
@@ -67,6 +68,11 @@ class BaseStore(Store, Generic[D]):
     @property
     def incarnation(self) -> int:
         return self._root.incarnation
+
+    @property
+    def unrestored(self) -> Path | None:
+        """The snapshot that has to be restored before this store accepts a save (R2)."""
+        return self._root.path / self._at_open[0] if self._at_open and not self._goes_on else None
 
     # -- open ----------------------------------------------------------------------------------
 

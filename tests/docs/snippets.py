@@ -48,9 +48,6 @@ def snippets(document: Path) -> list[Snippet]:
     return found
 
 
-KEY = {"QUIESCE_KEY": "of the pages"}  # what they say to make first
-
-
 def commands(snippet: Snippet) -> Iterator[Command]:
     for part in re.split(r"^\$ ", snippet.text, flags=re.MULTILINE)[1:]:
         line, _, prints = part.partition("\n")
@@ -76,7 +73,7 @@ def play(
         elif snippet.language == "console":
             for command in commands(snippet):
                 if not skip(command.line):
-                    _run(command, folder, {**os.environ, **KEY, **(environment or {})}, where)
+                    _run(command, folder, {**os.environ, **(environment or {})}, where)
         else:
             raise AssertionError(f"{where}: neither a file nor commands: nothing checks this block")
 

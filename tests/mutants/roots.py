@@ -32,4 +32,10 @@ ROWS = (
     Safeguard(SIGNING, "raise _suspicious(root, snapshot)", "pass",
               "F10.4: an unsigned snapshot after a signed one is signed only by name",
               f"{OF_SIGNING}::test_a_snapshot_that_lost_its_signature_is_signed_only_by_name"),
+    Safeguard("storage/bucket/root.py", "self._refresh_manifest(snapshot)", "pass",
+              "F10.5: an old staging folder gets the signed manifests",
+              f"{OF_SIGNING}::test_a_bucket_is_signed_and_its_old_staging_folder_follows"),
+    Safeguard("storage/format/names.py", "long_id(name_in(root, snapshot))",
+              "name_in(root, snapshot)", "F5.7: a restore takes a short id",
+              f"{OF_FOLDER}/test_location.py::test_a_restore_takes_a_short_id"),
 )

@@ -43,7 +43,7 @@ MAY_IMPORT = {
     ),
     f"{SERVERS}/http": ("fsm/ports", "storage/format", "participants/gym/protocol"),
     f"{SERVERS}/hold": (
-        *("fsm", "storage/disk", "storage/folder/root", "storage/format", "storage/parts"),
+        *("fsm", "storage/disk", "storage/folder", "storage/format", "storage/parts"),
         *("participants/gym/protocol", f"{SERVERS}/http"),
     ),
     f"{SERVERS}/agent": (

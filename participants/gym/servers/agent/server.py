@@ -104,7 +104,7 @@ class AgentServer(Rollouts):
         itself = None if app is None else (name, app)
         self._neighbours = Neighbours(servers, inner, policy, itself)
         self._tasks: set[asyncio.Task[None]] = set()
-        self.gate = Gate(self, Path(root))
+        self.gate = Gate(self, root)
         extra = {
             wire.ACKNOWLEDGE: Route(wire.Acknowledge, self._acknowledge, limits.LISTS_BYTES),
             wire.RETIRE: Route(wire.Retire, self._retire, limits.LISTS_BYTES),

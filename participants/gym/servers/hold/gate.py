@@ -23,6 +23,7 @@ from quiesce.participants.gym.protocol import placement, wire
 from quiesce.participants.gym.servers.hold.part import Part, check_root, on_disk, read_part
 from quiesce.participants.gym.servers.hold.state import Hold, now_s
 from quiesce.participants.gym.servers.hold.writing import Writer
+from quiesce.storage.folder.location import root_path
 from quiesce.storage.format import names
 from quiesce.storage.format.jsontext import canonical
 
@@ -46,14 +47,14 @@ class _Answer:
 class Gate(Hold):
     """Opens and closes one server. root: the snapshot root as this server sees it."""
 
-    def __init__(self, part: Part[Any], root: Path) -> None:
+    def __init__(self, part: Part[Any], root: Path | str) -> None:
         super().__init__(part)
         self._instance = uuid4().hex  # a server that was started again is another one
-        self._root = root = root.expanduser().absolute()  # a tool may change the working directory
+        self._root = root_path(root)
         self._answers: dict[str, _Answer] = {}  # by event of HOLD
         self._give_up_at = math.inf
         place = placement.place_of(part.kind, placement.check_server(part.name))
-        self._writer = Writer(root, place, part)
+        self._writer = Writer(self._root, place, part)
         self._writing: asyncio.Task[wire.Report] | None = None
 
     def capabilities(

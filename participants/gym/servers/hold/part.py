@@ -148,7 +148,10 @@ def check_root(root: Path, fence: Fence) -> None:
     """W41: raises Refused(io_error) unless a save of this trainer could write here."""
     try:
         if read_identity(root) != fence.root:
-            problem = "belongs to another job"
+            problem = (
+                f"belongs to another job ({wire.FOREIGN_ROOT}); restore(if_foreign='take_over') "
+                "ends that job's rollouts, but does not change the root"
+            )
         elif not (root / "lineage" / incarnation_name(fence.incarnation)).exists():
             problem = "is an older copy of the trainer's"
         elif os.statvfs(root).f_flag & os.ST_RDONLY:

@@ -82,7 +82,7 @@ class PolicyServer(Part[Ledger]):
         self._oldest_incarnation = 0
         self._heard = DeltaReceiver()
         self._part = ledgers.LedgerPart(self._ledgers, self._heard.books["continuations"])
-        self.gate = Gate(self, Path(root))
+        self.gate = Gate(self, root)
         extra = {
             f"{wire.CHECKPOINT}/status": Route(wire.Control, self._status),
             wire.RETIRE: Route(wire.Retire, self._retire, limits.LISTS_BYTES),

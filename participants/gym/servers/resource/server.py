@@ -87,7 +87,7 @@ class ResourceServer(Part[Session]):
         self._oldest_incarnation = 0
         self._used, self._life = False, next(self._lives)
         self._tasks: set[asyncio.Task[Response]] = set()
-        self.gate = Gate(self, Path(root))
+        self.gate = Gate(self, root)
         extra = {wire.RETIRE: Route(wire.Retire, self._retire, limits.LISTS_BYTES)}
         self.app = ControlPlane(self._serve, self.gate, self.capabilities, token, extra)
 

@@ -153,6 +153,12 @@ async def test_a_server_with_another_root_stops_the_start(root, problem, tmp_pat
     assert await saves(policy(root=tmp_path / "ours"), FolderStore(tmp_path / "ours"))
 
 
+async def test_taking_over_a_server_with_another_root_warns(tmp_path, caplog):
+    async with job(policy(root=tmp_path / "other"), FolderStore(tmp_path / "ours")) as engine:
+        await engine.restore(if_none="start", if_foreign="take_over")
+    assert "every save will fail: policy server 'policy'" in caplog.text
+
+
 async def test_a_server_that_cannot_write_stops_the_start(tmp_path, monkeypatch):
     def denied(root):
         raise PermissionError(errno.EACCES, "Permission denied")

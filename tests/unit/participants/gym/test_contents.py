@@ -113,7 +113,7 @@ def test_a_session_is_found_on_whichever_replica_has_it() -> None:
 
 
 def test_it_is_read_where_no_server_is_installed() -> None:
-    """`pip install quiesce` has none of the packages that the extra `server` brings."""
+    """The base installation has none of the packages that the extra `server` brings."""
     absent = (
         "import sys; sys.modules |= dict.fromkeys(('httptools', 'orjson', 'starlette', 'uvicorn'))"
     )

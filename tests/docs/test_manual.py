@@ -1,0 +1,72 @@
+"""The manual agrees with the code, and its links lead somewhere."""
+
+import json
+import re
+import signal
+import subprocess
+import sys
+from typing import get_args, get_type_hints
+
+import attrs
+import pytest
+
+from quiesce import Config
+from tests.docs.snippets import snippets
+from tests.fresh import REPOSITORY
+
+README = REPOSITORY / "README.md"
+PAGES = sorted(
+    page for pattern in ("*.md", "docs/*.md", "specs/**/*.md") for page in REPOSITORY.glob(pattern)
+)
+
+
+def prose(page):
+    return re.sub(r"(?ms)^```.*?^```$", "", page.read_text(encoding="utf-8"))
+
+
+def links(page):
+    """The file and the heading of each relative link."""
+    found = re.findall(r"\]\(([\w./-]*)(?:#([\w-]+))?\)", re.sub("`[^`\n]*`", "", prose(page)))
+    return [((page.parent / (path or page.name)).resolve(), heading) for path, heading in found]
+
+
+def headings(page):
+    titles = re.findall(r"(?m)^#+ (.*)", prose(page))
+    return [re.sub(r"[^\w -]", "", title).lower().replace(" ", "-") for title in titles]
+
+
+@pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(REPOSITORY)))
+def test_every_link_leads_somewhere(page):
+    for target, heading in links(page):
+        assert target.exists()
+        assert not heading or heading in headings(target)
+
+
+def test_every_page_is_at_most_two_clicks_from_the_readme():
+    first = {target for target, _ in links(README) if target.suffix == ".md"}
+    second = {target for page in first for target, _ in links(page)}
+    assert set(REPOSITORY.resolve().glob("docs/*.md")) <= first | second
+
+
+def test_every_key_is_documented_with_its_values_and_default():
+    page = prose(REPOSITORY / "docs" / "configuration.md")
+    rows = re.findall(r"(?m)^\| `([a-z_]+)` \| (.+?) \| `(.+?)` \| .+ \| .+ \|$", page)
+    expected, types = [], get_type_hints(Config)
+    for name, default in attrs.asdict(Config()).items():
+        choices = ", ".join(f'`"{choice}"`' for choice in get_args(types[name]))
+        shown = json.dumps(default).removesuffix(".0").replace("null", "None")
+        expected.append((name, "seconds" if name.endswith("_s") else choices or "count", shown))
+    assert sorted(rows) == sorted(expected)
+
+
+def test_the_example_of_the_readme_continues_after_a_kill(tmp_path):
+    (example,) = [block.text for block in snippets(README) if block.language == "python"]
+
+    def run(killed_in):
+        model_call = f"time.sleep = lambda _: turn == {killed_in} and os.kill(os.getpid(), 9)"
+        command = [sys.executable, "-c", f"import os, time\n{model_call}\n{example}"]
+        done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
+        return done.returncode, "".join(re.findall(r"\d", done.stdout)), done.stderr
+
+    assert run(killed_in=4) == (-signal.SIGKILL, "0123", "")
+    assert run(killed_in=None) == (0, "456789", "")
