@@ -5,7 +5,9 @@ from __future__ import annotations
 import argparse
 import asyncio
 import logging
+import os
 import sys
+import tempfile
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from pathlib import Path
@@ -26,6 +28,7 @@ from benchmarks.scale_out import actors_on_ray, scale_out
 from benchmarks.standing import standing
 from benchmarks.tables import Table
 from benchmarks.waits import waits
+from quiesce.demo.local_ray import private_home
 from quiesce.demo.processes import end_once
 
 
@@ -142,7 +145,9 @@ def main() -> None:
     if given.rollouts:
         sections = {"one size": lambda: growth("rollouts", [Size(given.rollouts)], repeats=5)}
     end_once()
-    tables = asyncio.run(measured(sections))
+    with tempfile.TemporaryDirectory(prefix="quiesce_bench_") as home:
+        os.environ.update(private_home(Path(home)))
+        tables = asyncio.run(measured(sections))
     report = Report(machine(), tables)
     print(*filter(None, report.markdown().values()), sep="\n\n")
     if given.json:

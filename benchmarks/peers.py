@@ -66,8 +66,16 @@ def peers() -> dict[str, Callable[[Path, Rollouts], None]]:
 
 def compared(count: int, bytes_each: int, times: int = 3) -> list[Table]:
     """Everybody waits for as long as these take."""
-    turn = {"role": "assistant", "content": "x" * (bytes_each // 2)}
-    rollouts = {f"p{number}_g0": {"turns": [turn, dict(turn)]} for number in range(count)}
+    # Every text differs, because pickle writes a shared string only once.
+    rollouts = {
+        f"p{number}_g0": {
+            "turns": [
+                {"role": "assistant", "content": os.urandom(bytes_each // 4).hex()}
+                for _ in range(2)
+            ]
+        }
+        for number in range(count)
+    }
     table = Table("others", {"rollouts": count, "size_bytes": bytes_each})
     with tempfile.TemporaryDirectory(prefix="quiesce_bench_") as folder:
         for number, (name, save) in enumerate(peers().items()):

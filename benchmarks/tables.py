@@ -94,9 +94,7 @@ LAYOUTS = {
     ),
     "others": Layout(
         "Other ways to save {rollouts:,} rollouts of {size_bytes:,} bytes",
-        "Each method writes every rollout on every save, while all rollouts wait. The rollouts "
-        "share one string, which pickle and `torch.save` write only once, so those two rows "
-        "understate the real cost.",
+        "Each method writes every rollout on every save, while all rollouts wait.",
         ("method", "save ms", "save / floor"),
     ),
     "cut": Layout(

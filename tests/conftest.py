@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import tempfile
 from collections.abc import Iterator
 from itertools import chain
+from pathlib import Path
 from typing import Any
 
 import pytest
 
 from quiesce import watch
+from quiesce.demo.local_ray import private_home
 from quiesce.fsm.running.drive import Drive
 from quiesce.participants.gym.servers.hold.last_seen import LastSeen, Still
 from tests import own_mounts
@@ -18,14 +21,31 @@ from tests.traces import problems
 pytest_plugins = ("tests.skips", "tests.counts", "tests.loop_table", "tests.sampling")
 pytest.register_assert_rewrite("tests.kills.job")  # its assertions say what they compared
 
+RAY_HOME = pytest.StashKey[str]()
+
 
 @pytest.fixture
 def anyio_backend() -> str:
     return "asyncio"
 
 
-def pytest_configure() -> None:
+def pytest_configure(config) -> None:
     own_mounts.have()
+    home = tempfile.TemporaryDirectory(prefix="quiesce_home_")
+    config.stash[RAY_HOME] = home.name
+    config.add_cleanup(home.cleanup)
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_protocol(item):
+    """A test's Ray must not query cloud metadata services. This is a hook because fixtures of any
+    scope start Ray."""
+    if ("ray",) not in [mark.args for mark in item.iter_markers("xdist_group")]:
+        return (yield)
+    with pytest.MonkeyPatch.context() as patch:
+        for name, value in private_home(Path(item.config.stash[RAY_HOME])).items():
+            patch.setenv(name, value)
+        return (yield)
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
