@@ -199,6 +199,7 @@ class BaseStore(Store, Generic[D]):
         wanted: Wanted = NEWEST,
     ) -> SavedSnapshot | None:
         self._check_open()
+        self._before = None  # a new restore: its rollback must not withdraw the previous one
         if wanted.snapshot is not None:
             wanted = evolve(wanted, snapshot=self._id_of(wanted.snapshot))
         return await self._run(self._newest, topology, formats, if_bad, wanted)

@@ -586,6 +586,20 @@ def immediately(main: Coroutine[Any, Any, Any]) -> Any:
     raise AssertionError("it waits")
 
 
+def test_a_restore_that_never_reached_the_store_withdraws_no_earlier_one() -> None:
+    machine = EngineMachine()
+    machine.begin(seed=0, release_at="publish", latency_s=0.0)
+    for step in (machine.restore, machine.save):
+        step()
+        machine.jobs_end_as_their_outcome_says()
+    saved = machine.head
+    machine.disk_is_slow("begin_restore", LONGEST_DELAY_S)
+    machine.restore()
+    machine.teardown()
+    assert saved is not None
+    assert machine.world.disk.records[-1].restored == saved
+
+
 def test_anything_in_any_order() -> None:
     EngineMachine.reached.clear()
     run_state_machine_as_test(EngineMachine)
