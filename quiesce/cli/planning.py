@@ -79,7 +79,7 @@ def _job(given: argparse.Namespace) -> Job:
         mtbf_s = duration_s(given.mtbf)
     except argparse.ArgumentTypeError as error:
         raise Failed(f"argument --mtbf: {error}", USAGE) from None
-    if number(given.mtbf) is not None and mtbf_s < max(MIN_BARE_MTBF_S, given.calls * given.turns):
+    if number(given.mtbf) is not None and mtbf_s < MIN_BARE_MTBF_S:
         raise Failed(
             f"--mtbf {mtbf_s:g} means a crash every {mtbf_s:g} seconds; did you mean "
             f"--mtbf {mtbf_s:g}h? For seconds, write {mtbf_s:g}s",

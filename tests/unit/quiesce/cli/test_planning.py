@@ -82,7 +82,7 @@ def test_times_that_are_none(wrong: str, capsys: pytest.CaptureFixture[str]) -> 
     [
         ("--mtbf 8", "did you mean --mtbf 8h?"),
         ("--mtbf 0.5", "did you mean --mtbf 0.5h?"),
-        ("--mtbf 720 --turns 40", "did you mean --mtbf 720h?"),
+        ("--mtbf 168", "did you mean --mtbf 168h?"),
         ("--mtbf 8s", "no interval helps a job that crashes every 8 s"),
         ("--mtbf 8h --calls 30h", "check the units"),
         ("--mtbf 1M", "argument --mtbf: '1M' is not a positive duration"),
