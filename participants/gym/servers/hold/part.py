@@ -145,7 +145,7 @@ def _below(root: Path, path: str) -> str:
 
 
 def check_root(root: Path, fence: Fence) -> None:
-    """W41: raises Refused(io_error) unless a save of this trainer could write here."""
+    """W41: raises Refused(io_error) or OSError unless a save of this trainer could write here."""
     try:
         if read_identity(root) != fence.root:
             problem = (
@@ -160,8 +160,9 @@ def check_root(root: Path, fence: Fence) -> None:
             return
     except (FileNotFoundError, NotADirectoryError):
         problem = "is not the trainer's" if root.exists() else "does not exist"
-    except PermissionError:
-        problem = 'is closed to this user; see FolderStore(access="group_write")'
+    except PermissionError as error:
+        why = f'{error.strerror}; a server of another user needs FolderStore(access="group_write")'
+        raise PermissionError(error.errno, why, error.filename) from None
     raise Refused(wire.IO_ERROR, f"its snapshot root {problem}")
 
 
