@@ -66,9 +66,12 @@ class Rollouts(Part[SavedRun | KeptResult]):
         moving, replies_held = list[Run](), self.gate.holds_replies
         for name in list(self._restless):
             run = self._known.entries.get(name)
+            threaded = isinstance(run, Run) and run.scheduler.jobs.any
+            if threaded and self.gate.still:
+                continue  # H5: the drain found it parked, and nothing reaches its journal since
             if isinstance(run, Run) and not run.parked(replies_held=replies_held):
                 moving.append(run)
-            elif not (isinstance(run, Run) and run.scheduler.jobs.any):  # threads stir nobody
+            elif not threaded:  # threads stir nobody
                 del self._restless[name]
                 self._at_model = self._at_model or replies_held
         return sorted(run.rollout_id for run in moving if run.start_over_reason() is None)

@@ -2,6 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
+import threading
+from concurrent.futures import ThreadPoolExecutor
+
+import httpx
+
 from quiesce.participants.gym.protocol import wire
 from tests.gym_world import (
     TIMED,
@@ -52,3 +58,50 @@ async def test_who_stood_at_a_model_call_is_waited_for_by_the_next_hold(tmp_path
     await world.release(by)
     world.upstream.open.set()
     assert (await task).status_code == 200
+
+
+async def test_a_thread_that_starts_another_after_the_drain_is_saved(tmp_path, monkeypatch):
+    """A thread whose child waits for a call counts as waiting, though it may only be slow."""
+    drained, started = threading.Event(), threading.Event()
+
+    def ask(text):
+        body = {"messages": [{"role": "user", "content": text}]}
+        return httpx.post("http://policy/v1/chat/completions", json=body, timeout=None).status_code
+
+    def fan_out():
+        with ThreadPoolExecutor(2) as pool:
+            first = pool.submit(ask, "a")
+            drained.wait()
+            second = pool.submit(ask, "b")
+            started.set()
+            return [first.result(), second.result()]
+
+    async def loop(task, http):
+        return await asyncio.to_thread(fan_out)
+
+    old = World(tmp_path, loop)
+    export = old.agent.export
+
+    def late_export(commit):
+        drained.set()
+        started.wait()
+        return export(commit)
+
+    monkeypatch.setattr(old.agent, "export", late_export)
+    old.upstream.open.clear()
+    task = old.start()
+    while not old.upstream.asked:  # noqa: ASYNC110  a thread takes its own time
+        await asyncio.sleep(0.001)
+    try:
+        snapshot, saved = await old.save(fence(1), drain="none")
+    finally:
+        drained.set()
+        await old.release(fence(1))
+        old.upstream.open.set()
+        assert (await task).json()["result"] == [200, 200]
+
+    new = World(tmp_path, loop)
+    await new.stage(fence(1, 2), snapshot, saved)
+    await new.release(fence(1, 2))
+    reply = await new.run(attempt_index=1, incarnation=2, expect="continuation")
+    assert reply.result == [200, 200]
