@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator, Mapping
 from typing import Any
 
@@ -11,11 +12,15 @@ MODELS = "responses_api_models"
 def addresses_of(server: Any) -> dict[str, str]:
     """Name to URL, of every server that this one may call, itself included."""
     config, policy = server.config, policy_of(server)
-    found = {name: f"http://{at['host']}:{at['port']}" for name, _, at in _servers(server)}
+    found = {name: _url(at["host"], at["port"]) for name, _, at in _servers(server)}
     # In tests there may be no whole configuration: then loops find the model by its name.
-    return (
-        {policy: f"http://{policy}"} | found | {config.name: f"http://{config.host}:{config.port}"}
-    )
+    by_name = "http://" + re.sub(r"[^\w.-]", "-", policy)
+    return {policy: by_name} | found | {config.name: _url(config.host, config.port)}
+
+
+def _url(host: str, port: int) -> str:
+    """A server with an empty host listens on every interface."""
+    return f"http://{host or '127.0.0.1'}:{port}"
 
 
 def policy_of(server: Any) -> str:
