@@ -29,6 +29,13 @@ def current_run() -> Any:
     return None if scheduler is None or scheduler.over else scheduler
 
 
+def calling_run() -> Any:
+    """As `current_run`, but a cancelled run still counts. Its code may swallow the cancellation,
+    and must not then reach a restored session as an unknown caller (R4)."""
+    scheduler = CURRENT.get()
+    return scheduler if scheduler is not None and scheduler.cancelled else current_run()
+
+
 class _Here(threading.local):
     """job: what this thread works on."""
 

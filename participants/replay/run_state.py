@@ -11,7 +11,7 @@ from typing import Any
 
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.running.machine import IllegalEvent
-from quiesce.fsm.tables.run import REST, RUN, STIR
+from quiesce.fsm.tables.run import CANCELLED, REST, RUN, STIR
 
 log = logger("quiesce.gym.agent")
 
@@ -47,6 +47,10 @@ class RunState:
     def over(self) -> bool:
         """Nothing is ordered or recorded any more."""
         return self.state in _OVER
+
+    @property
+    def cancelled(self) -> bool:
+        return self.state == CANCELLED
 
     def stir(self) -> None:
         """Something of the run may be ready, or something for it has arrived."""

@@ -20,6 +20,10 @@ ASKED_BEFORE = "test_what_was_asked_for_before_a_restore_has_no_effect_after_it"
 
 # fmt: off
 ROWS = (
+    Safeguard("participants/replay/context.py", "scheduler.cancelled", "False",
+              "R4: a cancelled loop cannot change a restored session",
+              "tests/unit/participants/replay/patches/test_cancelled_runs.py"
+              "::test_a_cancelled_run_reaches_no_server"),
     Safeguard(RESTORE, "chosen = self.snapshot if self.choices.wanted.chosen else None",
               "chosen = None",
               "R9: the choice is durable before anybody is told",

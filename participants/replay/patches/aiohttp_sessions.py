@@ -17,7 +17,7 @@ from aiohttp.client_proto import ResponseHandler
 from aiohttp.connector import Connection
 
 from quiesce.participants.gym.protocol.reply import headers_of
-from quiesce.participants.replay.context import GUARD, current_run
+from quiesce.participants.replay.context import GUARD, calling_run
 from quiesce.participants.replay.event_loop import AT_A_TIME_BYTES, let_others_run
 from quiesce.participants.replay.patches.replacing import replace
 
@@ -31,9 +31,12 @@ def install() -> None:
 
 def _connect(real: Any) -> Any:
     async def connect(self: BaseConnector, req: Any, *args: Any, **kwargs: Any) -> Connection:
-        scheduler, guard, url = current_run(), GUARD.get(), httpx.URL(str(req.url))
+        scheduler, guard, url = calling_run(), GUARD.get(), httpx.URL(str(req.url))
         try:
             if scheduler is not None and scheduler.transport.knows(url):
+                if scheduler.cancelled:  # NeMo Gym repeats a call for ever after any other error
+                    await asyncio.sleep(0)
+                    raise asyncio.CancelledError
                 answer = await scheduler.transport.handle_async_request(await _request(req, url))
                 return _Answered(self, req, _as_sent(answer, await answer.aread()))
             if guard is not None and guard.may_be_control(url):

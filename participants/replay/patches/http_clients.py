@@ -1,5 +1,5 @@
 """The HTTP clients that a loop may make itself. For another library: a module like these two, which
-leads what a run asks to `current_run().transport`, asks `GUARD` about the rest, and has its
+leads what a run asks to `calling_run().transport`, asks `GUARD` about the rest, and has its
 `install` here."""
 
 from __future__ import annotations

@@ -17,7 +17,7 @@ from typing import Any
 import httpx
 from attrs import frozen
 
-from quiesce.participants.replay.context import GUARD, current_run
+from quiesce.participants.replay.context import GUARD, calling_run
 from quiesce.participants.replay.event_loop import AT_A_TIME_BYTES, in_good_time
 from quiesce.participants.replay.patches.replacing import replace
 from quiesce.participants.replay.scheduler import Scheduler
@@ -38,7 +38,7 @@ def _chosen(library: Any, real: Any) -> Any:
     """The transport of a client for a URL: the run's, if that knows the server."""
 
     def transport_for_url(self: Any, url: Any) -> Any:
-        transport, scheduler, guard = real(self, url), current_run(), GUARD.get()
+        transport, scheduler, guard = real(self, url), calling_run(), GUARD.get()
         if scheduler is not None:
             if transport is scheduler.transport:
                 return transport

@@ -10,7 +10,7 @@ from typing import Any
 
 import anyio.to_thread
 
-from quiesce.participants.replay.context import CURRENT, GUARD, IN_POOLS, current_run
+from quiesce.participants.replay.context import CURRENT, GUARD, IN_POOLS, calling_run
 from quiesce.participants.replay.patches.replacing import replace
 
 
@@ -39,7 +39,7 @@ def _run_sync(real: Any) -> Any:
 
 def _of_the_run(work: Any) -> Any:
     """The work as a job of the run, whether or not its thread gets the context of the caller."""
-    scheduler = current_run()
+    scheduler = calling_run()
     if scheduler is None:
         return work
     job, guard = scheduler.jobs.adopt(work), GUARD.get()
