@@ -14,10 +14,10 @@ from quiesce.fsm.ports.outcome import SnapshotRejected
 from quiesce.fsm.ports.store import SavedPart
 from quiesce.participants.data_plane.participant import CAPTURE_ROW, INSPECTED
 from quiesce.participants.gym.protocol import merge, placement, wire
-from quiesce.participants.gym.servers.agent.saved import checked as checked_agent
 from quiesce.participants.gym.servers.hold.part import Read
 from quiesce.participants.gym.servers.policy import ledger
 from quiesce.participants.gym.servers.resource import sessions
+from quiesce.participants.gym.servers.runs.saved import checked as checked_agent
 from quiesce.storage.format import names
 
 # By kind: the records by which our own servers are known, and with what such a server checks them.

@@ -16,10 +16,10 @@ from quiesce.participants.gym.client.actor import NemoGymActor
 from quiesce.participants.gym.client.client import GymServer
 from quiesce.participants.gym.participant import Gym
 from quiesce.participants.gym.protocol import wire
-from quiesce.participants.gym.servers.agent.runs import KeptResult
 from quiesce.participants.gym.servers.agent.server import AgentServer
 from quiesce.participants.gym.servers.policy.server import PolicyServer
 from quiesce.participants.gym.servers.resource.server import ResourceServer
+from quiesce.participants.gym.servers.runs.known import KeptResult
 from quiesce.participants.testing.conformance.hand_over import HandOverRules
 from quiesce.participants.testing.conformance.plugin import Plugin
 from quiesce.participants.testing.conformance.restoring import RestoreRules

@@ -18,7 +18,7 @@ ROWS = (
     Safeguard(ADMISSION, "hmac.compare_digest(given, secret)", "True",
               "W26: control routes need the token",
               f"{OF_ROUTES}::test_every_route_and_method_needs_the_token"),
-    Safeguard(f"{SERVERS}/agent/server.py",
+    Safeguard(f"{SERVERS}/runs/server.py",
               "self._run_admission.check(request, NO_RUN_TOKEN)  # W13\n        what", "what",
               "W13: a rollout is started by who has its token",
               f"{OF_RUN_TOKEN}::test_without_it_nothing_starts"),

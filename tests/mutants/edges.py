@@ -10,7 +10,8 @@ ADDRESSES = f"tests/unit/{AGENT}/test_addresses.py"
 
 # fmt: off
 ROWS = (
-    Safeguard(f"{AGENT}/calls.py", "reply = correction.applied(reply)", "pass",
+    Safeguard("participants/gym/servers/runs/calls.py",
+              "reply = correction.applied(reply)", "pass",
               "W15: a loop hears nothing of a try that was given up",
               f"{HEARD}::test_a_lost_call_is_sent_again_on_a_new_connection"),
     Safeguard("participants/replay/records.py", "if entry.no_turn else", "if False else",

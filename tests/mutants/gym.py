@@ -7,7 +7,7 @@ from tests.mutants.safeguard import Safeguard
 GATE = "participants/gym/servers/hold/gate.py"
 HOLD = "participants/gym/servers/hold/state.py"
 HOLD_RULES = "fsm/tables/hold.py"
-AGENT = "participants/gym/servers/agent/server.py"
+AGENT = "participants/gym/servers/runs/server.py"
 ROLLOUTS = "participants/gym/servers/agent/rollouts.py"
 TRANSPORT = "participants/gym/servers/agent/transport.py"
 CALLS = "participants/gym/servers/agent/calls.py"
@@ -22,7 +22,7 @@ OF_LEFT_OUT = "tests/unit/participants/gym/servers/hold/test_left_out.py"
 DELTAS = "participants/gym/protocol/deltas.py"
 LEDGER = "participants/gym/servers/policy/ledger.py"
 CAPTURE = "participants/gym/servers/policy/capture.py"
-AGENT_PART = "participants/gym/servers/agent/saved.py"
+AGENT_PART = "participants/gym/servers/runs/saved.py"
 REQUEST_LOG = "participants/gym/servers/resource/request_log.py"
 TOOL_CALLS = "participants/gym/servers/resource/calls.py"
 OF_TOOL_CALLS = "tests/unit/participants/gym/servers/resource/test_calls.py"
@@ -32,6 +32,8 @@ PARTICIPANT = "participants/gym/participant.py"
 OF_PARTICIPANT = "tests/unit/participants/gym/test_participant.py"
 OF_GATE = "tests/unit/participants/gym/servers/hold/test_gate.py"
 OF_OVERTAKEN = "tests/unit/participants/gym/servers/hold/test_gate_overtaken.py"
+MODEL_CALLS = "participants/gym/servers/runs/calls.py"
+KNOWN = "participants/gym/servers/runs/known.py"
 RUNS = "participants/gym/servers/agent/runs.py"
 OF_SEEN = "tests/unit/participants/gym/servers/hold/test_last_seen.py"
 OF_RESTLESS = "tests/unit/participants/gym/servers/agent/test_restless.py"
@@ -129,7 +131,7 @@ ROWS = (
     Safeguard(AGENT, "request.incarnation < self._oldest_incarnation", "False",
               "R4: a run of an older incarnation is stale, known or not",
               f"{OF_CALLS}::test_runs_of_older_incarnations_are_stale_whatever_their_name"),
-    Safeguard(AGENT, "await asyncio.wait([older.loop], timeout=CLOSE_TIMEOUT_S)", "pass",
+    Safeguard(AGENT, "await asyncio.wait([older.work], timeout=CLOSE_TIMEOUT_S)", "pass",
               "W5: a run begins when the older one's loop has ended",
               f"{OF_CALLS}::test_a_newer_run_begins_when_the_older_loop_has_ended"),
     Safeguard(AGENT, "await self.gate.until_open()  # H6: no finish", "pass  # H6: no finish",
@@ -144,14 +146,14 @@ ROWS = (
     Safeguard(AGENT, "digest_of(request.task) != known.task_digest", "False",
               "W9: a continuation goes on with its own task",
               f"{OF_AGENT}::test_a_continuation_is_claimed_by_who_knows_it"),
-    Safeguard(ROLLOUTS, 'run.cancel(wire.STALE_ATTEMPT, "a snapshot was restored")', "pass",
+    Safeguard(AGENT, 'run.cancel(wire.STALE_ATTEMPT, "a snapshot was restored")', "pass",
               "R4: activation closes what lived",
               f"{OF_CALLS}::test_a_loop_that_returned_before_a_restore_leaves_no_result"),
 
     Safeguard(ROLLOUTS, "(moving := self._moving())", "False",
               "H4: whoever may have moved is asked again before anything is saved",
               f"{OF_RESTLESS}::test_a_run_that_a_drain_has_overlooked_is_in_no_snapshot"),
-    Safeguard(RUNS, "partial(stir, request.rollout_id)", "lambda: None",
+    Safeguard(KNOWN, "partial(stir, request.rollout_id)", "lambda: None",
               "H4: a run that may have changed is looked at in the pause",
               f"{OF_SEEN}::test_what_an_agent_and_its_tools_did_since_the_last_look_is_seen"),
     Safeguard(RESOURCE, "self._sessions.stir(rollout_id)\n            self.gate", "self.gate",
@@ -172,7 +174,7 @@ ROWS = (
               "R4: a run that is over reaches nobody",
               f"{OF_CALLS}::test_a_run_that_is_over_reaches_nobody"),
 
-    Safeguard(CALLS, "headers[wire.EXPECT_REVISION] = ", "headers.get(wire.RUN)  # ",
+    Safeguard(MODEL_CALLS, "headers[wire.EXPECT_REVISION] = ", "headers.get(wire.RUN)  # ",
               "H5: a call says which state it depends on",
               f"{OF_CALLS}::test_a_tool_that_lost_its_session_is_noticed"),
     Safeguard(CALLS, "self._gate.still)\n                self._check",
@@ -200,7 +202,7 @@ ROWS = (
     Safeguard(CALLS, "lambda: not self._gate.holds_replies", "lambda: True",
               "H5: no model reply is handed on before the release",
               f"{OF_CALLS}::test_a_models_reply_waits_for_the_release"),
-    Safeguard(CALLS, "lambda: not self._gate.closed)\n            outcome",
+    Safeguard(MODEL_CALLS, "lambda: not self._gate.closed)\n            outcome",
               "lambda: True)\n            outcome",
               "H5: a closed agent's model calls wait at its gate",
               f"{OF_AGENT}::test_tool_calls_of_the_turn_under_way_go_through"),

@@ -7,6 +7,7 @@ from tests.mutants.safeguard import Safeguard
 ASGI = "participants/gym/servers/http/asgi.py"
 PART = "storage/parts/part.py"
 RUNS = "participants/gym/servers/agent/runs.py"
+KNOWN = "participants/gym/servers/runs/known.py"
 READING = "participants/gym/servers/policy/reading.py"
 UPSTREAM = "participants/gym/servers/policy/upstream.py"
 MCP = "participants/gym/servers/resource/mcp.py"
@@ -31,7 +32,7 @@ ROWS = (
     Safeguard(PART, "names.check_draft(folder)", "folder",
               "W2: a server takes a folder id, never a path",
               f"{OF_PART}::test_only_ids_and_plain_names_are_opened"),
-    Safeguard(RUNS, " if last is None else last.attempt_index", "",
+    Safeguard(KNOWN, " if last is None else last.attempt_index", "",
               "W8: the capture key belongs to the run that made the last call",
               f"{OF_AGENT}::test_what_nobody_claimed_yet_is_in_the_next_snapshot"),
     Safeguard(READING, "if not self.ended:", "if True:",

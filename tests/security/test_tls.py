@@ -25,8 +25,8 @@ from quiesce.fsm.ports.outcome import Refused
 from quiesce.gym import GymServer, HttpSink, NemoGymActor, PolicyServer, ResourceServer
 from quiesce.participants.gym.client import tls
 from quiesce.participants.gym.client.connections import Connections
-from quiesce.participants.gym.servers.agent.neighbours import Neighbours
 from quiesce.participants.gym.servers.policy.sink import receiver
+from quiesce.participants.gym.servers.runs.neighbours import Neighbours
 from quiesce.participants.gym.servers.serve import serve
 from tests.docs.snippets import play
 from tests.fresh import REPOSITORY

@@ -46,10 +46,14 @@ MAY_IMPORT = {
         *("fsm", "storage/disk", "storage/folder", "storage/format", "storage/parts"),
         *("participants/gym/protocol", f"{SERVERS}/http"),
     ),
-    f"{SERVERS}/agent": (
-        *("fsm/ports", "fsm/tables/run", "storage/format", "participants/replay"),
+    f"{SERVERS}/runs": (
+        *("fsm/ports", "storage/format", "participants/replay"),
         *("participants/gym/client", "participants/gym/protocol"),
         *(f"{SERVERS}/http", f"{SERVERS}/hold"),
+    ),
+    f"{SERVERS}/agent": (
+        *("fsm/ports", "fsm/tables/run", "participants/replay", "participants/gym/protocol"),
+        *(f"{SERVERS}/http", f"{SERVERS}/hold", f"{SERVERS}/runs"),
     ),
     f"{SERVERS}/policy": (
         *("fsm/ports", "participants/trouble", "participants/data_plane"),

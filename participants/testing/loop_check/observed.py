@@ -10,12 +10,12 @@ import httpx
 from attrs import frozen
 
 from quiesce.participants.gym.protocol.reply import Reply
-from quiesce.participants.gym.servers.agent.neighbours import Neighbours
-from quiesce.participants.gym.servers.agent.runs import Run
+from quiesce.participants.gym.servers.agent.runs import LoopRun
 from quiesce.participants.gym.servers.agent.server import AgentServer
 from quiesce.participants.gym.servers.agent.transport import JournalTransport
 from quiesce.participants.gym.servers.http.asgi import App
 from quiesce.participants.gym.servers.resource.request_log import is_made_again
+from quiesce.participants.gym.servers.runs.neighbours import Neighbours
 from quiesce.participants.replay.journal import STEP, Entry, Failure
 from quiesce.participants.testing.in_process import body_of
 
@@ -86,14 +86,14 @@ class ObservedAgent(AgentServer):
         self.trace: Trace = []
         self.effects: list[Asked] = []
 
-    def _transport_of(self, run: Run, neighbours: Neighbours) -> JournalTransport:
+    def _transport_of(self, run: LoopRun, neighbours: Neighbours) -> JournalTransport:
         transport = ObservedTransport(run, self.gate, neighbours)
         transport.trace, transport.effects = self.trace, self.effects
         return transport
 
     def what_no_journal_can_repeat(self) -> str:
         """What runs did that keeps them from being saved."""
-        done = [run.scheduler.unrepeatable for run in self._runs()]
+        done = [run.scheduler.unrepeatable for run in self._runs() if isinstance(run, LoopRun)]
         return "; ".join(f"the loop {what}" for what in done if what)
 
 

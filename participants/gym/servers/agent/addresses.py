@@ -9,15 +9,15 @@ import hashlib
 import httpx
 
 from quiesce.participants.gym.protocol.reply import Reply
-from quiesce.participants.gym.servers.agent.neighbours import Neighbours
-from quiesce.participants.gym.servers.agent.runs import Run
+from quiesce.participants.gym.servers.agent.runs import LoopRun
+from quiesce.participants.gym.servers.runs.neighbours import Neighbours
 from quiesce.participants.replay.journal import Address, Entry
 
 
 class Addresses:
     """Of one run, whose journal learns where its servers are in this life."""
 
-    def __init__(self, run: Run, neighbours: Neighbours) -> None:
+    def __init__(self, run: LoopRun, neighbours: Neighbours) -> None:
         self._journal, self._neighbours = run.journal, neighbours
         before = self._in_run(run.run.attempt_index)
         for service in neighbours.services:

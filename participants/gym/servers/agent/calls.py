@@ -8,45 +8,38 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import re
 from collections import defaultdict
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextvars import Context
 from functools import partial
-from typing import Any
 
 import httpx
 
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import Refused
 from quiesce.participants.gym.protocol import wire
-from quiesce.participants.gym.protocol.loose_json import json_of, mapping
-from quiesce.participants.gym.protocol.reply import UNCOMPRESSED, Reply, headers_of, whole_number
-from quiesce.participants.gym.servers.agent.neighbours import Neighbours
-from quiesce.participants.gym.servers.agent.runs import GATE, MODEL, RESOURCE, RETRY, STEP, Run
+from quiesce.participants.gym.protocol.reply import UNCOMPRESSED, Reply, whole_number
+from quiesce.participants.gym.servers.agent.runs import LoopRun
 from quiesce.participants.gym.servers.agent.streams import NO_SUBSCRIPTION
 from quiesce.participants.gym.servers.hold.gate import Gate
-from quiesce.participants.gym.servers.http import correction
-from quiesce.participants.gym.servers.http.sse import is_stream, subscribes
+from quiesce.participants.gym.servers.http.sse import subscribes
+from quiesce.participants.gym.servers.runs.calls import PAUSES_S, UNSENDABLE, Calls, Outcome
+from quiesce.participants.gym.servers.runs.known import RESOURCE, RETRY, STEP
+from quiesce.participants.gym.servers.runs.neighbours import Neighbours
 from quiesce.participants.replay.journal import Entry, Failure
 
 log = logger("quiesce.gym.agent")
 
-# After each try, for about a minute: a neighbour that is started again takes that long.
-PAUSES_S = (0.05, 0.1, 0.2, 0.5, *[1.0] * 55, None)
-_NEVER_SENT = (httpx.ConnectError, httpx.ConnectTimeout, httpx.PoolTimeout)
-_UNSENDABLE = httpx.LocalProtocolError.__name__  # such as a header with a line break: it stays so
-_FINAL = ("Timeout", _UNSENDABLE)
-_QUOTED_HEADER = re.compile("(?<=^Illegal header value).*")  # may be a key, which no journal keeps
-Outcome = Reply | Failure
 Told = Outcome | httpx.TransportError
 
 
-class OutgoingCalls:
-    """Of one run."""
+class OutgoingCalls(Calls):
+    """Of one loop."""
 
-    def __init__(self, run: Run, gate: Gate, neighbours: Neighbours) -> None:
-        self._run, self._gate, self._neighbours = run, gate, neighbours
+    _run: LoopRun
+
+    def __init__(self, run: LoopRun, gate: Gate, neighbours: Neighbours) -> None:
+        super().__init__(run, gate, neighbours)
         self._tasks: dict[int, asyncio.Task[None]] = {}
         self._sent: set[int] = set()  # calls to resource servers of which something was sent
         self._locks = defaultdict[str, asyncio.Lock](asyncio.Lock)  # by resource server
@@ -115,28 +108,11 @@ class OutgoingCalls:
                 error = self._run.cancel(wire.UNCERTAIN, repr(error))
             return httpx.TransportError(str(error), request=request)
 
-    # -- model calls ---------------------------------------------------------------------------
-
     async def _model_call(self, entry: Entry, request: httpx.Request) -> Outcome:
-        """Parks at the gate while it is closed. A repeat is safe: the policy server knows calls
-        by their number."""
-        for pause_s in PAUSES_S:
-            await self._wait_at_gate(entry, lambda: not self._gate.closed)
-            outcome, headers, _ = await self._send(entry, MODEL, request)
-            code = self._check_refusal(outcome)
-            lost = isinstance(outcome, Failure) and not outcome.kind.endswith(_FINAL)
-            if pause_s is None or not (code == wire.PARKED or lost):
-                break
-            # H5: between two tries it is not parked; when our own gate closes it parks at once.
-            await self._pause(entry, pause_s)
+        outcome, row = await self.ask_model(entry, request)
         await self._wait_at_gate(entry, lambda: not self._gate.holds_replies)
-        self.settle(entry, outcome, row=headers.get(wire.ROW))
+        self.settle(entry, outcome, row=row)
         return outcome
-
-    async def _pause(self, entry: Entry, pause_s: float) -> None:
-        self._move(entry, RETRY)
-        with contextlib.suppress(TimeoutError):
-            await asyncio.wait_for(self._gate.until(lambda: self._gate.closed), pause_s)
 
     # -- calls to other servers ----------------------------------------------------------------
 
@@ -187,7 +163,7 @@ class OutgoingCalls:
         maybe_applied, kind = False, ""
         for pause_s in PAUSES_S:
             outcome, headers, never_sent = await self._send(entry, RESOURCE, request)
-            if isinstance(outcome, Reply) or outcome.kind == _UNSENDABLE:
+            if isinstance(outcome, Reply) or outcome.kind == UNSENDABLE:
                 return outcome, headers
             maybe_applied, kind = maybe_applied or not never_sent, outcome.kind
             if kind.endswith("Timeout") and not never_sent:
@@ -207,68 +183,6 @@ class OutgoingCalls:
         self.settle(entry, failure)
         self._run.scheduler.tell(entry.number, failure)
 
-    # -- one try -------------------------------------------------------------------------------
-
-    async def _send(
-        self, entry: Entry, place: str, request: httpx.Request
-    ) -> tuple[Outcome, dict[str, str], bool]:
-        """The outcome, the reply's headers, and whether it is certain that nothing was sent."""
-        self._move(entry, place)
-        request.headers.update(self._identity(entry))
-        server = self._neighbours.server_for(entry.server, self._run.rollout_id)
-        try:
-            transport = self._neighbours.transports[server]
-            response = await transport.handle_async_request(request)
-            content = await response.aread()
-            await response.aclose()
-        except httpx.TransportError as error:
-            failure = Failure(type(error).__name__, _QUOTED_HEADER.sub("", str(error)))
-            return failure, {}, isinstance(error, _NEVER_SENT)
-        reply = Reply(response.status_code, headers_of(response.headers.raw), content)
-        if entry.call is not None and is_stream(response.headers):
-            reply = correction.applied(reply)
-        return reply, dict(reply.headers), False
-
-    def _identity(self, entry: Entry) -> dict[str, str]:
-        run, journal = self._run, self._run.journal
-        headers = {
-            wire.ROLLOUT: run.rollout_id,
-            wire.RUN: str(run.run),
-            wire.LINEAGE: str(run.lineage),
-        }
-        if entry.call is not None:
-            headers |= {wire.CALL: entry.call, correction.HEADER: "yes"}
-            if (after := journal.after()) is not None:
-                headers[wire.AFTER] = after
-        else:
-            headers[wire.REQUEST] = f"{run.lineage}.{entry.number}"
-            headers[wire.EXPECT_REVISION] = str(journal.revisions.get(entry.server, 0))
-        return headers
-
-    # -- bookkeeping ---------------------------------------------------------------------------
-
-    def _move(self, entry: Entry, place: str) -> None:
-        self._run.move(entry.number, place)
-        self._gate.stir()
-
-    async def _wait_at_gate(self, entry: Entry, condition: Callable[[], bool]) -> None:
-        if not condition():
-            self._move(entry, GATE)
-            self._run.stand_still_if_parked()
-            await self._gate.until(condition)
-
-    def settle(self, entry: Entry, outcome: Outcome, **named: Any) -> None:
-        run = self._run
-        run.journal.settle(entry, outcome, run.run.attempt_index, **named)
-        self._gate.touch()
-
-    def _check_refusal(self, outcome: Outcome) -> str | None:
-        """The code of a refusal by one of our servers. Raises if the rollout has to start over."""
-        code = _code_of(outcome)
-        if code in wire.LOST:
-            raise self._run.cancel(code, "a server refused to go on with this history")
-        return code
-
 
 def _outgoing(url: httpx.URL, request: httpx.Request, body: bytes) -> httpx.Request:
     headers = httpx.Headers(request.headers)
@@ -277,10 +191,3 @@ def _outgoing(url: httpx.URL, request: httpx.Request, body: bytes) -> httpx.Requ
     headers.pop("transfer-encoding", None)  # a loop may send it in pieces: here it is whole
     extensions = dict(request.extensions)
     return httpx.Request(request.method, url, headers=headers, content=body, extensions=extensions)
-
-
-def _code_of(outcome: Outcome) -> str | None:
-    if isinstance(outcome, Failure) or outcome.status != httpx.codes.CONFLICT:
-        return None
-    code = mapping(mapping(json_of(outcome.body)).get("error")).get("code")
-    return code if isinstance(code, str) else None

@@ -19,10 +19,10 @@ from quiesce.participants.gym.protocol.reply import Reply, body_digest
 from quiesce.participants.gym.servers.agent import control_messages
 from quiesce.participants.gym.servers.agent.addresses import Addresses
 from quiesce.participants.gym.servers.agent.calls import OutgoingCalls
-from quiesce.participants.gym.servers.agent.neighbours import Neighbours
-from quiesce.participants.gym.servers.agent.runs import Run, error_of
+from quiesce.participants.gym.servers.agent.runs import LoopRun, error_of
 from quiesce.participants.gym.servers.agent.streams import response_of
 from quiesce.participants.gym.servers.hold.gate import Gate
+from quiesce.participants.gym.servers.runs.neighbours import Neighbours
 from quiesce.participants.replay.context import CURRENT, JOB
 from quiesce.participants.replay.journal import STEP, Entry, Failure, ReplayMismatch
 from quiesce.participants.replay.steps import outside
@@ -31,7 +31,7 @@ from quiesce.participants.replay.steps import outside
 class JournalTransport(httpx.AsyncBaseTransport):
     """One per run."""
 
-    def __init__(self, run: Run, gate: Gate, neighbours: Neighbours) -> None:
+    def __init__(self, run: LoopRun, gate: Gate, neighbours: Neighbours) -> None:
         self._run, self._neighbours = run, neighbours
         self._addresses = Addresses(run, neighbours)
         self.calls = OutgoingCalls(run, gate, neighbours)

@@ -382,8 +382,9 @@ async def test_a_broken_connection_is_repeated_and_applied_once(tmp_path, server
 
 @pytest.fixture
 def no_pauses(monkeypatch):
-    pauses = "quiesce.participants.gym.servers.agent.calls.PAUSES_S"
-    monkeypatch.setattr(pauses, (0.0, 0.0, 0.0, 0.0, None))
+    for folder in ("agent", "runs"):
+        pauses = f"quiesce.participants.gym.servers.{folder}.calls.PAUSES_S"
+        monkeypatch.setattr(pauses, (0.0, 0.0, 0.0, 0.0, None))
 
 
 async def test_a_tool_call_that_stays_unknown_starts_the_rollout_over(tmp_path, no_pauses):

@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 
 from quiesce.participants.gym.protocol import wire
-from quiesce.participants.gym.servers.agent import saved
 from quiesce.participants.gym.servers.hold import writing
+from quiesce.participants.gym.servers.runs import saved
 from tests.gym_world import TIMED, World, code, commit, fence, folder_of, send, until
 
 ODD, OTHERS = "p0_g0", ["p1_g0", "p2_g0"]

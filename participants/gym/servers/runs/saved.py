@@ -1,4 +1,4 @@
-"""The agent server's part of a snapshot: continuations, journals, results that nobody has yet.
+"""An agent server's part of a snapshot: continuations, journals, results that nobody has yet.
 
 continuations.jsonl   one `wire.Continuation` a line, exactly: what others read
 journals.jsonl        the journal of each
@@ -15,14 +15,6 @@ from attrs import frozen
 from quiesce.fsm.ports import strict
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.protocol.tracked import TrackedDict
-from quiesce.participants.gym.servers.agent.runs import (
-    KeptResult,
-    Known,
-    Run,
-    SavedRun,
-    continuation_of,
-    reply_record,
-)
 from quiesce.participants.gym.servers.hold.growing import (
     GrowingRecords,
     part_in,
@@ -31,6 +23,14 @@ from quiesce.participants.gym.servers.hold.growing import (
 )
 from quiesce.participants.gym.servers.hold.last_seen import LastSeen
 from quiesce.participants.gym.servers.hold.part import Export, Keyed, Read, own_line
+from quiesce.participants.gym.servers.runs.known import (
+    KeptResult,
+    Known,
+    Run,
+    SavedRun,
+    continuation_of,
+    reply_record,
+)
 from quiesce.participants.replay.journal import Journal, Record
 from quiesce.participants.replay.records import OLDER_FORM, journal_of, record_of
 from quiesce.storage.format import jsontext
@@ -69,7 +69,7 @@ class AgentPart(LastSeen):
         elif isinstance(known, KeptResult):
             self._keep(known)
         else:
-            self._stand(known)
+            self._stand(known.standing())
 
     def _start_over_reason(self, known: Known) -> str | None:
         """Why it may not be saved."""
@@ -106,9 +106,8 @@ class AgentPart(LastSeen):
 
     def _journal(self, name: str) -> tuple[Any, Record]:
         run = self._runs[name]
-        if isinstance(run, Run):
-            run.scheduler.save_reads()
-        return _version(run), run.journal.record()
+        record = run.record()
+        return _version(run), record
 
     def _journal_line(self, name: str, journal: Record, number: int) -> bytes:
         return _journal_line(self._runs[name], journal, number)

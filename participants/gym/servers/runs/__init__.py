@@ -1,0 +1,1 @@
+"""What servers that run rollouts share: POST /run, model calls, results, their saved part."""

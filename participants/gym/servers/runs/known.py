@@ -1,0 +1,170 @@
+"""What a server knows of a rollout: a run under way, a kept result, or a saved place."""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import json
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+from attrs import asdict, define, field, frozen
+
+from quiesce.fsm.ports.outcome import BadValue, Refused
+from quiesce.participants.gym.protocol import wire
+from quiesce.participants.gym.protocol.values import as_json
+from quiesce.participants.replay.journal import Journal, Record
+from quiesce.storage.format.jsontext import canonical
+
+# Where a call is. A model call's place may be the gate; only the gate counts as parked (H5).
+GATE, MODEL, RESOURCE, RETRY, STEP = "gate", "model", "resource", "retry", "step"
+RESULT = 0  # the number of no call: a loop's result waits at the gate like one (H6)
+
+
+class Run:
+    """One run of a rollout: its journal, and where each of its calls is. stir: told its rollout's
+    name whenever it may have begun to move."""
+
+    def __init__(
+        self, request: wire.RunRequest, journal: Journal, stir: Callable[[str], None]
+    ) -> None:
+        self.rollout_id, self.run, self.lineage = request.rollout_id, request.run, request.lineage
+        self.task, self.task_digest = request.task, digest_of(request.task)
+        self.journal, self._stir = journal, partial(stir, request.rollout_id)
+        self.under_way: dict[int, str] = {}  # number of a call under way: where it is
+        self.refusal: Refused | None = None  # why it was cancelled, if it was
+        self.work: asyncio.Task[Any] | None = None  # plays it
+        self.reply: asyncio.Future[wire.RunReply] = asyncio.get_running_loop().create_future()
+        self.reply.add_done_callback(lambda reply: reply.cancelled() or reply.exception())
+
+    @property
+    def over(self) -> bool:
+        return self.reply.done()
+
+    def finish(self, reply: wire.RunReply) -> None:
+        """Its work has ended, and this is the result."""
+        self.reply.set_result(reply)
+
+    def cancel(self, code: str, detail: str) -> Refused:
+        """No result: answer so, cancel its work. Its calls are refused from now on."""
+        refusal = Refused(code, f"{self.rollout_id} run {self.run}: {detail}")
+        if not self.over:
+            self.refusal = refusal
+            self.reply.set_exception(refusal)
+        self._stop()
+        return refusal
+
+    def _stop(self) -> None:
+        self._stir()
+        if self.work is not None:
+            self.work.cancel()
+
+    def move(self, number: int, place: str) -> None:
+        """The call is there now."""
+        self.under_way[number] = place
+        self._stir()
+
+    def leave(self, number: int) -> None:
+        """The call is over."""
+        self.under_way.pop(number, None)
+        self._stir()
+
+    def stand_still_if_parked(self) -> None:
+        """One of its calls has just stopped at the gate."""
+
+    def start_over_reason(self) -> str | None:
+        """Why it may not be saved."""
+        return None if self.refusal is None else self.refusal.code
+
+    def standing(self) -> Run | SavedRun:
+        """What a snapshot holds of it."""
+        return self
+
+    def record(self) -> Record:
+        return self.journal.record()
+
+
+@define(eq=False)
+class SavedRun:
+    """A saved continuation that nobody has claimed yet. run: as which it will be continued."""
+
+    rollout_id: str
+    run: wire.RunId
+    lineage: int
+    task_digest: str
+    journal: Journal
+
+    def standing(self) -> SavedRun:
+        return self
+
+    def record(self) -> Record:
+        return self.journal.record()
+
+
+@frozen
+class KeptResult:
+    """A result, until it is acknowledged. incarnation: of the run in `reply`. restored: from a
+    snapshot, and not asked for since."""
+
+    reply: wire.RunReply
+    incarnation: int
+    restored: bool = field(default=False)
+
+    @property
+    def rollout_id(self) -> str:
+        return self.reply.rollout_id
+
+    @property
+    def run(self) -> wire.RunId:
+        return wire.RunId(self.incarnation, self.reply.attempt_index)
+
+    def finished(self) -> wire.Finished:
+        reply = self.reply
+        return wire.Finished(reply.rollout_id, reply.attempt_index, reply.result_digest)
+
+
+Known = Run | SavedRun | KeptResult
+
+
+def digest_of(value: Any) -> str:
+    """Raises ValueError or TypeError for what JSON cannot hold."""
+    return hashlib.sha256(canonical(value)).hexdigest()
+
+
+def result_of(run: Run, result: Any, error: str | None) -> wire.RunReply:
+    """The answer to /run. A result that no snapshot could hold becomes an error; any other is kept
+    as the caller gets it (lists for tuples), so that it is the same after a restore."""
+    try:
+        result = json.loads(canonical(as_json(result, "result", wire.UNSENDABLE)))
+    except BadValue as problem:
+        result, error = None, str(problem)
+    return wire.RunReply(
+        rollout_id=run.rollout_id,
+        attempt_index=run.run.attempt_index,
+        result=result,
+        result_digest=digest_of({"result": result, "error": error}),
+        rows=run.journal.rows(),
+        turns=len(run.journal.committed()),
+        replayed=run.journal.replayed_turns,
+        error=error,
+    )
+
+
+def reply_record(reply: wire.RunReply) -> dict[str, Any]:
+    """As `strict.write`, for a result of any depth that JSON can have."""
+    return asdict(reply, recurse=False) | {"rows": list(reply.rows)}
+
+
+def continuation_of(known: Run | SavedRun) -> wire.Continuation:
+    """One line of the continuation index. capture_key: of the run that made the last call."""
+    last = known.journal.last_call()
+    made_by = known.run.attempt_index if last is None else last.attempt_index
+    return wire.Continuation(
+        schema_version=wire.SCHEMA_VERSION,
+        rollout_id=known.rollout_id,
+        attempt_index=known.run.attempt_index,
+        capture_key=wire.capture_key(known.rollout_id, made_by),
+        last_committed_model_call_id=None if last is None else last.call,
+        resource_state_revisions=dict(known.journal.revisions),
+    )

@@ -1,0 +1,296 @@
+"""A server that runs rollouts: starts and continues runs, and keeps their results."""
+
+from __future__ import annotations
+
+import asyncio
+from abc import abstractmethod
+from collections import OrderedDict
+from collections.abc import Coroutine, Iterator, Sequence
+from pathlib import Path
+from typing import Any, Generic, Literal, TypeVar
+
+from attrs import evolve
+from starlette.requests import Request
+from starlette.responses import Response
+
+from quiesce.fsm.ports.outcome import Refused
+from quiesce.participants.gym.protocol import wire
+from quiesce.participants.gym.protocol.tracked import TrackedDict
+from quiesce.participants.gym.servers.hold.gate import Gate
+from quiesce.participants.gym.servers.hold.part import Export, Part
+from quiesce.participants.gym.servers.hold.routes import ControlPlane, Route
+from quiesce.participants.gym.servers.http import limits
+from quiesce.participants.gym.servers.http.admission import Admission
+from quiesce.participants.gym.servers.http.asgi import (
+    answered,
+    check_rollout_id,
+    json_answer,
+    message_from,
+    no_request,
+    not_found,
+)
+from quiesce.participants.gym.servers.runs.known import (
+    GATE,
+    RESULT,
+    KeptResult,
+    Known,
+    Run,
+    SavedRun,
+    digest_of,
+    reply_record,
+    result_of,
+)
+from quiesce.participants.gym.servers.runs.neighbours import Neighbours
+from quiesce.participants.gym.servers.runs.saved import AgentPart
+
+R = TypeVar("R", bound=Run)
+Mode = Literal["export", "restart_only"]
+NO_RUN_TOKEN = (
+    "POST /run has no token, so that only this host may start rollouts: give the agent server and "
+    "the NeMo Gym actor a run_token"
+)
+MAX_CLOSED = 65_536  # rollouts of which is remembered that they are over
+CLOSE_TIMEOUT_S = 30.0  # for a cancelled run to end before the next run of its rollout begins
+
+
+class RunServer(Part[SavedRun | KeptResult], Generic[R]):
+    """Serves POST /run and the control routes; `app` is the ASGI app. A subclass says what a run
+    does, and when it is parked."""
+
+    kind: wire.Kind = "agent"
+    mode: Mode = "export"
+    isolation: wire.Isolation = "per_session"
+    _part: AgentPart
+
+    def __init__(
+        self,
+        name: str,
+        neighbours: Neighbours,
+        root: Path | str,
+        token: str | None,
+        run_token: str | None,
+    ) -> None:
+        self.name, self._neighbours = name, neighbours
+        self._run_admission = Admission(run_token, "run_token")
+        self._known = TrackedDict[Known]()
+        self._closed: OrderedDict[str, wire.RunId] = OrderedDict()  # runs that are over
+        self._oldest_incarnation = 0
+        self._staged = {}
+        self._tasks: set[asyncio.Task[None]] = set()
+        self.gate = Gate(self, root)
+        extra = {
+            wire.ACKNOWLEDGE: Route(wire.Acknowledge, self._acknowledge, limits.LISTS_BYTES),
+            wire.RETIRE: Route(wire.Retire, self._retire, limits.LISTS_BYTES),
+        }
+        self.app = ControlPlane(
+            self._serve, self.gate, self.capabilities, token, extra,
+            loopback_only=NO_RUN_TOKEN if run_token is None else "",
+        )  # fmt: skip
+
+    def capabilities(self) -> wire.Capabilities:
+        calls = tuple(sorted(self._neighbours.urls))
+        return self.gate.capabilities(self.mode, self.isolation, calls=calls)
+
+    @abstractmethod
+    def _new_run(self, request: wire.RunRequest, saved: SavedRun | None) -> R: ...
+
+    @abstractmethod
+    async def _play(self, run: R) -> tuple[Any, str | None]:
+        """The run's result, or its error. Never raises."""
+
+    # -- /run ----------------------------------------------------------------------------------
+
+    async def aclose(self) -> None:
+        """Close the connections to the neighbours."""
+        for transport in set(self._neighbours.transports.values()):
+            await transport.aclose()
+
+    async def _serve(self, scope: Any, receive: Any, send: Any) -> None:
+        if scope["type"] != "http":
+            await no_request(scope, receive, send, self.aclose)
+            return
+        request = Request(scope, receive)
+        serves = (request.method, scope["path"]) == ("POST", "/run")
+        response = await answered(self._answer_run(request) if serves else not_found(request))
+        await response(scope, receive, send)
+
+    async def _answer_run(self, request: Request) -> Response:
+        self._run_admission.check(request, NO_RUN_TOKEN)  # W13
+        what = "the body of /run"
+        asked = await message_from(request, wire.RunRequest, what, limits.CALL_BYTES)
+        reply = await self.run(asked)
+        return json_answer(reply_record(reply))
+
+    async def run(self, request: wire.RunRequest) -> wire.RunReply:
+        """One rollout, to its end. The run goes on if the caller goes away; a repeat joins it.
+
+        Raises Refused: stale_attempt, no_continuation, or why the rollout has to start over.
+        """
+        check_rollout_id(request.rollout_id)
+        if request.attempt_index < 0 or not 0 <= request.lineage <= request.attempt_index:
+            raise Refused(wire.BAD_REQUEST, "attempt_index and lineage do not fit together")
+        while True:
+            self._check_not_stale(request)
+            known = self._known.entries.get(request.rollout_id)
+            if isinstance(known, Run) and known.run == request.run:
+                return await asyncio.shield(known.reply)
+            if isinstance(known, KeptResult) and self._is_for(known, request):
+                return self._hand_out(known, request)
+            if len(self._tasks) >= limits.RUNS:
+                raise Refused(wire.BUSY, f"{limits.RUNS} runs are under way; start another server")
+            if not self.gate.closed:
+                return await asyncio.shield(self._start(request, known).reply)
+            await self.gate.until_open()  # H6: it waits
+
+    def _check_not_stale(self, request: wire.RunRequest) -> None:
+        known = self._known.entries.get(request.rollout_id)
+        closed = self._closed.get(request.rollout_id)
+        newer = known is not None and known.run > request.run
+        over = closed is not None and closed >= request.run
+        if newer or over or request.incarnation < self._oldest_incarnation:
+            raise Refused(wire.STALE_ATTEMPT, f"{request.rollout_id}: run {request.run} is over")
+
+    @staticmethod
+    def _is_for(kept: KeptResult, request: wire.RunRequest) -> bool:
+        """A repeat of the run that ended, or a restored controller that knows of the result."""
+        return request.expect == "finished" or (kept.run == request.run and not kept.restored)
+
+    def _hand_out(self, kept: KeptResult, request: wire.RunRequest) -> wire.RunReply:
+        reply = evolve(kept.reply, attempt_index=request.attempt_index)
+        self._known.put(kept.rollout_id, KeptResult(reply, request.incarnation))
+        return reply
+
+    def _start(self, request: wire.RunRequest, known: Known | None) -> Run:
+        saved = self._saved_for(request, known)
+        older = known if isinstance(known, Run) else None
+        if older is not None:
+            older.cancel(wire.STALE_ATTEMPT, f"run {request.run} was started")
+        run = self._new_run(request, saved)
+        self._known.put(request.rollout_id, run)
+        self._detach(self._execute(run, older))
+        self.gate.touch()
+        return run
+
+    def _detach(self, work: Coroutine[Any, Any, None]) -> None:
+        task = asyncio.create_task(work)
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+
+    @staticmethod
+    def _saved_for(request: wire.RunRequest, known: Known | None) -> SavedRun | None:
+        """R7: what the sender expects has to be here; never a silent fresh start."""
+        if request.expect == "fresh":
+            if request.lineage != request.attempt_index:
+                raise Refused(wire.BAD_REQUEST, "a fresh run begins its own lineage")
+            return None
+        if request.expect == "continuation" and isinstance(known, SavedRun):
+            last = known.journal.last_call()
+            call = None if last is None else last.call
+            if (request.expect_call, request.lineage) == (call, known.lineage):
+                if digest_of(request.task) != known.task_digest:
+                    raise Refused(wire.REPLAY_MISMATCH, f"{request.rollout_id}: another task")
+                return known
+        expected = f"{request.expect} {request.expect_call or ''}".rstrip()
+        raise Refused(wire.NO_CONTINUATION, f"{request.rollout_id}: no {expected} here")
+
+    async def _execute(self, run: R, older: Run | None) -> None:
+        if older is not None and older.work is not None:
+            await asyncio.wait([older.work], timeout=CLOSE_TIMEOUT_S)
+        if run.over:
+            return
+        run.work = asyncio.create_task(self._play(run))
+        await asyncio.wait([run.work])
+        run.move(RESULT, GATE)
+        self.gate.stir()
+        await self.gate.until_open()  # H6: no finish is recorded while closed
+        if run.over:
+            return
+        if run.journal.left:
+            detail = f"the loop ended, with {run.journal.left} calls of the saved run not made"
+            run.cancel(wire.REPLAY_MISMATCH, detail)
+            return
+        reply = result_of(run, *run.work.result())
+        self._known.put(run.rollout_id, KeptResult(reply, run.run.incarnation))
+        run.finish(reply)
+        self.gate.touch()
+
+    # -- acknowledge, retire -------------------------------------------------------------------
+
+    async def _acknowledge(self, message: wire.Acknowledge) -> wire.Report:
+        """Says which of these rollouts are over here, also to one that asks again (W3)."""
+        if message.incarnation >= self._oldest_incarnation:
+            here = filter(self._has, message.results)
+            self._forget(list({result.rollout_id for result in here}))
+        over = tuple(result for result in message.results if self._is_over(result.rollout_id))
+        return evolve(self.gate.status(), finished=over)
+
+    def _has(self, result: wire.Finished) -> bool:
+        """By digest: after a restore the result has another run number."""
+        known = self._known.entries.get(result.rollout_id)
+        return isinstance(known, KeptResult) and known.reply.result_digest == result.result_digest
+
+    def _is_over(self, rollout_id: str) -> bool:
+        return rollout_id in self._closed and rollout_id not in self._known.entries
+
+    async def _retire(self, message: wire.Retire) -> wire.Report:
+        entries = self._known.entries
+        known = {
+            name: entries[name]
+            for name in message.rollouts
+            if name in entries and entries[name].run.incarnation <= message.incarnation
+        }
+        for rollout in known.values():
+            if isinstance(rollout, Run):
+                rollout.cancel(wire.STALE_ATTEMPT, "its group was dropped")
+        self._forget(list(known))
+        return self.gate.status()
+
+    def _forget(self, rollouts: Sequence[str]) -> None:
+        for rollout_id in rollouts:
+            self._closed[rollout_id] = self._known.entries[rollout_id].run
+            self._known.drop(rollout_id)
+            self._closed.move_to_end(rollout_id)
+            self.gate.touch()
+        while len(self._closed) > MAX_CLOSED:
+            self._closed.popitem(last=False)
+
+    # -- Part ----------------------------------------------------------------------------------
+
+    def freeze(self) -> None:
+        pass  # closed is enough: whatever runs parks by itself
+
+    def before_ahead(self, _: wire.Precopy) -> Iterator[None]:
+        yield from self._part.look_at_all(self._stands_still)
+
+    def ahead(self, _: wire.Precopy) -> Export:
+        self._part.look(self._stands_still)
+        return evolve(self._part.export(), still=self._stands_still)
+
+    def _stands_still(self, rollout_id: str) -> bool:
+        return rollout_id in self._known.entries
+
+    def activate(self, incarnation: int) -> None:
+        for run in self._runs():
+            run.cancel(wire.STALE_ATTEMPT, "a snapshot was restored")
+        self._oldest_incarnation = incarnation
+        self._closed.clear()
+        self._known.become(
+            {name: _next_run(staged, incarnation) for name, staged in self._staged.items()}
+        )
+        self._staged = {}
+
+    def live_runs(self) -> int:
+        return sum(not run.over for run in self._runs())
+
+    def _runs(self) -> list[Run]:
+        return [known for known in self._known.entries.values() if isinstance(known, Run)]
+
+
+def _next_run(known: SavedRun | KeptResult, incarnation: int) -> SavedRun | KeptResult:
+    """Run n of the snapshot continues as run n+1 (R3)."""
+    attempt_index = known.run.attempt_index + 1
+    if isinstance(known, SavedRun):  # it stays the same one: thousands are activated at one instant
+        known.run = wire.RunId(incarnation, attempt_index)
+        return known
+    reply = evolve(known.reply, attempt_index=attempt_index)
+    return KeptResult(reply, incarnation, restored=True)
