@@ -1,0 +1,1 @@
+"""Sandboxes for agents that are programs, and how their files are saved and put back."""

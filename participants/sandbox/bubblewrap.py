@@ -1,0 +1,104 @@
+"""The arguments of bubblewrap for one sandbox: what it sees, and what it may do (P11)."""
+
+from __future__ import annotations
+
+import functools
+import os
+import re
+import shutil
+import subprocess
+import sys
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
+
+from quiesce.participants.sandbox.base import INTERPRETER, OURS, SCRIPTS, stand_in
+from quiesce.participants.sandbox.port import SandboxError
+from quiesce.participants.sandbox.workspace import Top
+
+HOME, USER_ID = "/home/agent", "1000"
+OLDEST = (0, 11)  # the first with --overlay
+SYSTEM = ("/usr", "/bin", "/sbin", "/lib", "/lib32", "/lib64")
+# Not all of /etc: it has the host's secrets.
+OF_ETC = ("alternatives", "ld.so.*", "localtime", "os-release", "ssl/certs", "python3*", "java-*")
+WRITTEN = {
+    "/etc/passwd": f"agent:x:{USER_ID}:{USER_ID}::{HOME}:/bin/bash\n",
+    "/etc/group": f"agent:x:{USER_ID}:\n",
+    "/etc/hosts": "127.0.0.1 localhost sandbox\n",
+}
+ENV = {"PATH": "/usr/local/bin:/usr/bin:/bin", "LANG": "C.UTF-8", "SHELL": "/bin/bash"}
+CONFINED = (
+    *("--unshare-all", "--unshare-user", "--disable-userns", "--hostname", "sandbox"),
+    *("--uid", USER_ID, "--gid", USER_ID, "--cap-drop", "ALL"),
+    *("--cap-add", "CAP_DAC_OVERRIDE"),  # for the tool, which saves files of any mode
+    *("--as-pid-1", "--new-session", "--die-with-parent"),
+)
+
+
+def find() -> str:
+    """Raises SandboxError without a bubblewrap that is new enough."""
+    path = shutil.which("bwrap")
+    if path is None or _version(path) < OLDEST:
+        found = "there is none on PATH" if path is None else f"{path} is older"
+        raise SandboxError(
+            f"OverlaySandbox needs bubblewrap {OLDEST[0]}.{OLDEST[1]} or newer, and {found}: "
+            "install the package bubblewrap of your distribution or of conda-forge"
+        )
+    return path
+
+
+@functools.cache
+def _version(path: str) -> tuple[int, ...]:
+    said = subprocess.run([path, "--version"], capture_output=True, text=True, check=False).stdout
+    return tuple(map(int, re.findall(r"\d+", said)[:2]))
+
+
+def arguments(
+    folder: Path, layers: Mapping[str, Path | None], read_only: Sequence[Path]
+) -> tuple[list[str], list[Top]]:
+    """Also makes what they need in `folder`. layers: the saved folders by their place, each with
+    its image if it has one."""
+    python = Path(sys.executable).resolve()
+    mounts, tops = [*_system(), *_written(folder)], []
+    for number, (place, image) in enumerate(layers.items()):
+        upper, work = folder / f"upper{number}", folder / f"work{number}"
+        upper.mkdir()
+        if image is None:
+            mounts.append((place, "--bind", upper))
+            tops.append(Top(place))
+        else:
+            work.mkdir()
+            top = Top(place, f"{OURS}/upper{number}", f"{OURS}/lower{number}")
+            mounts.append((place, "--overlay-src", image, "--overlay", upper, work))
+            mounts += [(top.upper, "--ro-bind", upper), (top.lower, "--ro-bind", image)]
+            tops.append(top)
+    prefix = Path(sys.base_prefix)
+    for path in (*read_only, prefix, prefix.resolve(), python):
+        if not any(path.is_relative_to(system) for system in SYSTEM):
+            mounts.append((str(path), "--ro-bind", path))
+    mounts += [(f"{OURS}/{name}", "--ro-bind", script) for name, script in SCRIPTS.items()]
+    mounts.append((f"{OURS}/{INTERPRETER}", "--symlink", python))
+    mounts.sort(key=lambda mount: str(mount[0]))  # a folder before what is mounted in it
+    flat = [str(part) for place, *how in mounts for part in (*how, place)]
+    return [*CONFINED, "--proc", "/proc", "--dev", "/dev", *flat, "--remount-ro", "/"], tops
+
+
+def _system() -> Iterator[tuple[object, ...]]:
+    for place in SYSTEM:
+        if os.path.islink(place):
+            yield place, "--symlink", os.readlink(place)
+        elif os.path.isdir(place):
+            yield place, "--ro-bind", place
+    for pattern in OF_ETC:
+        yield from ((path, "--ro-bind-try", path) for path in Path("/etc").glob(pattern))
+
+
+def _written(folder: Path) -> Iterator[tuple[object, ...]]:
+    texts = dict(WRITTEN)
+    for shell in ("sh", "bash"):  # where sh is bash, the second replaces the first
+        if (real := Path("/bin", shell).resolve()).is_file():
+            texts[str(real)] = stand_in(shell)
+            yield f"{OURS}/real/{shell}", "--ro-bind", real
+    for number, (place, text) in enumerate(texts.items()):
+        (file := folder / f"file{number}").write_text(text, encoding="utf-8")
+        file.chmod(0o755)
+        yield place, "--ro-bind", file

@@ -1,0 +1,112 @@
+"""Sandboxes in any container or service that can run a command."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Iterable, Mapping, Sequence
+from functools import partial
+from pathlib import Path
+from typing import Any, Protocol
+
+from quiesce.fsm.ports.daemons import to_daemon
+from quiesce.participants.sandbox.base import (
+    INTERPRETER,
+    OURS,
+    SCRIPTS,
+    Opened,
+    ToolSandbox,
+    inside_path,
+    stand_in,
+)
+from quiesce.participants.sandbox.inside import install
+from quiesce.participants.sandbox.port import Launch, SandboxError
+from quiesce.participants.sandbox.scratch import Scratch
+from quiesce.participants.sandbox.workspace import MAX_BYTES, Top
+
+NOTE = "container"  # a file on the host with the id, for whoever cleans up
+
+
+class Provider(Protocol):
+    """Makes containers, and runs commands in them."""
+
+    async def create(self, name: str, task: Mapping[str, Any]) -> str:
+        """A new container from the task's image. Returns its id, which may be `name`."""
+
+    async def exec(self, container: str, command: Sequence[str], stdin: bytes) -> bytes:
+        """Returns the command's stdout, however long it runs. Raises if its exit code is not 0."""
+
+    async def remove(self, container: str) -> None:
+        """It may be gone already, or be a dead server's. If `create` never returned, this gets the
+        name."""
+
+
+class ExecSandbox(ToolSandbox):
+    """Runs each program in a container of `provider`, which needs Python 3.8 or newer (`python`).
+    Each save looks at every file, and reads those that changed.
+
+    workspace: where the program starts. Changes to it, to `folders`, to the home folder and to /tmp
+    are saved, up to max_bytes. record_commands: replace the container's sh and bash, which needs
+    root there; without that, a restored program cannot be replayed. scratch: where this host notes
+    its containers, so that the next server removes those of a dead one.
+    """
+
+    def __init__(
+        self,
+        provider: Provider,
+        *,
+        workspace: str = "/workspace",
+        folders: Iterable[str] = (),
+        python: str = "python3",
+        record_commands: bool = True,
+        scratch: Path | str | None = None,
+        max_bytes: int = MAX_BYTES,
+    ) -> None:
+        kind = re.sub(r"\W", "_", str(getattr(provider, "name", type(provider).__name__)))
+        super().__init__(Scratch(scratch, f"exec-{kind}"), max_bytes)
+        listed = [folders] if isinstance(folders, str) else folders
+        more = [inside_path("folders", folder) for folder in listed]
+        self._folders = [inside_path("workspace", workspace), *more]
+        self._provider, self._python, self._records = provider, python, record_commands
+
+    async def _open(self, launch: Launch, folder: Path) -> Opened:
+        await to_daemon(_note, folder, launch.name)
+        container = await self._provider.create(launch.name, launch.task)
+        _note(folder, container)  # at once: a cancellation must not lose it
+        ours = OURS if self._records else f"/tmp{OURS}"
+        script, request = await to_daemon(self._installation, ours)
+        said = await self._exec(container, [self._python, "-IS", "-c", script], request)
+        home = said.decode(errors="replace").strip().rstrip("/") or "/tmp"
+        tops = [Top(path) for path in dict.fromkeys([*self._folders, home, "/tmp"])]
+        tool = [f"{ours}/{INTERPRETER}", "-IS", f"{ours}/tool.py"]
+        send = partial(self._exec, container, tool)
+        return Opened(send, tops, home, f"{ours}/baseline", self._records)
+
+    def _installation(self, ours: str) -> tuple[str, bytes]:
+        request = {
+            "folder": ours,
+            "interpreter": INTERPRETER,
+            "server": install.identity(),
+            "scripts": {name: path.read_text(encoding="utf-8") for name, path in SCRIPTS.items()},
+            "stand_ins": {shell: stand_in(shell) for shell in ("sh", "bash") if self._records},
+        }
+        return Path(install.__file__).read_text(encoding="utf-8"), json.dumps(request).encode()
+
+    async def _exec(self, container: str, command: Sequence[str], stdin: bytes) -> bytes:
+        try:
+            return await self._provider.exec(container, command, stdin)
+        except Exception as error:
+            raise SandboxError(f"{command[0]} failed in the container: {error}") from error
+
+    async def _close(self, folder: Path) -> None:
+        if container := await to_daemon(_noted, folder):
+            await self._provider.remove(container)
+
+
+def _note(folder: Path, container: str) -> None:
+    (folder / f"{NOTE}.new").write_text(container, encoding="utf-8")
+    (folder / f"{NOTE}.new").replace(folder / NOTE)
+
+
+def _noted(folder: Path) -> str:
+    return (folder / NOTE).read_text(encoding="utf-8") if (folder / NOTE).exists() else ""

@@ -1,0 +1,61 @@
+"""The bytes of one rollout's saved files, by SHA-256, until a snapshot takes them."""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import tempfile
+import threading
+import weakref
+from collections.abc import Collection
+from pathlib import Path
+
+from quiesce.storage.disk import durable
+
+SLACK_BYTES = 1 << 24  # of unused bytes that are not worth a copy
+
+
+class Contents:
+    """Append-only, in a file without a name: nothing is left of it, whatever ends the process.
+    Any thread may use it. folder: where that file is; the default is the temporary folder."""
+
+    def __init__(self, folder: Path | None = None) -> None:
+        self._folder, self._fd, self._size_bytes = folder, -1, 0
+        self._at: dict[str, tuple[int, int]] = {}  # length and offset
+        self._lock = threading.Lock()
+
+    def add(self, data: bytes) -> str:
+        """Returns the digest. Keep `data` to a few MiB: it becomes one record of a snapshot."""
+        digest = hashlib.sha256(data).hexdigest()
+        with self._lock:
+            if digest not in self._at:
+                self._open()
+                os.lseek(self._fd, self._size_bytes, os.SEEK_SET)  # past a write that failed
+                durable.write_all(self._fd, data, self._folder or tempfile.gettempdir())
+                self._at[digest] = len(data), self._size_bytes
+                self._size_bytes += len(data)
+        return digest
+
+    def get(self, digest: str) -> bytes:
+        """Raises KeyError."""
+        length, offset = self._at[digest]
+        return os.pread(self._fd, length, offset)
+
+    def __contains__(self, digest: str) -> bool:
+        return digest in self._at
+
+    def compacted(self, needed: Collection[str]) -> Contents:
+        """A copy with only these digests, once more than half is unused; until then, itself."""
+        needed_bytes = sum(self._at[digest][0] for digest in needed)
+        if self._size_bytes <= 2 * needed_bytes + SLACK_BYTES:
+            return self
+        copy = Contents(self._folder)
+        for digest in needed:
+            copy.add(self.get(digest))
+        return copy
+
+    def _open(self) -> None:
+        if self._fd < 0:
+            with tempfile.TemporaryFile(dir=self._folder) as file:
+                self._fd = os.dup(file.fileno())
+            weakref.finalize(self, durable.close, self._fd)

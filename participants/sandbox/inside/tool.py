@@ -1,0 +1,110 @@
+"""Answers one request of the host on stdin: a line of JSON, then bytes. The answer has that form.
+
+With a descriptor as its argument it is the first process of a sandbox instead, and forks for each
+connection that the host passes it. When the host dies, it ends, and the kernel ends all others.
+"""
+
+from __future__ import annotations
+
+import array
+import contextlib
+import json
+import os
+import select
+import signal
+import socket
+import subprocess
+import sys
+
+TYPE_CHECKING = False  # importing typing would slow down every start
+if TYPE_CHECKING:
+    from typing import Any, BinaryIO
+
+    from quiesce.participants.sandbox.inside import files
+
+    Message = dict[str, Any]
+else:
+    sys.path.insert(0, os.path.dirname(os.path.abspath(__file__)))
+    import files
+
+OUTPUT_BYTES = 1 << 20  # of the end of what a command prints
+POLL_S = 0.05
+PR_CAP_AMBIENT, PR_CAP_AMBIENT_CLEAR_ALL = 47, 4
+
+
+def run(request: Message, _: bytes) -> tuple[Message, bytes]:
+    """A command to its end, whatever it leaves running."""
+    env = {**os.environ, **request["env"]}
+    os.makedirs(env["TMPDIR"], exist_ok=True)
+    for name, content in request["files"].items():
+        path = os.path.join(env["HOME"], name)
+        os.makedirs(os.path.dirname(path), exist_ok=True)
+        with open(path, "w", encoding="utf-8") as file:
+            file.write(content)
+    reading, writing = os.pipe()
+    process = subprocess.Popen(
+        request["command"], cwd=request["cwd"], env=env, start_new_session=True,
+        stdin=subprocess.DEVNULL, stdout=writing, stderr=writing,
+    )  # fmt: skip
+    os.close(writing)
+    output = bytearray()
+    while process.poll() is None:
+        if select.select([reading], [], [], POLL_S)[0]:
+            piece = os.read(reading, OUTPUT_BYTES)
+            output += piece
+            del output[:-OUTPUT_BYTES]
+            if not piece:
+                process.wait()
+    if select.select([reading], [], [], 0)[0]:
+        output += os.read(reading, OUTPUT_BYTES)
+    return {"code": process.returncode}, bytes(output[-OUTPUT_BYTES:])
+
+
+OPERATIONS = {
+    work.__name__: work for work in (files.begin, files.scan, files.read, files.write, run)
+}
+
+
+def answer(source: BinaryIO, sink: BinaryIO) -> None:
+    request, data = json.loads(source.readline()), source.read()
+    try:
+        said, data = OPERATIONS[request["operation"]](request, data)
+    except OSError as error:
+        where = f"{os.fsdecode(error.filename)[:300]!r}: " if error.filename else ""
+        said, data = {"error": f"{where}{error.strerror}"}, b""
+    except ValueError as error:  # such as a null byte in an argument
+        said, data = {"error": str(error)}, b""
+    sink.write(json.dumps(said).encode() + b"\n")
+    sink.write(data)
+    sink.flush()
+
+
+def serve(host: socket.socket, ports: list[int]) -> None:
+    """Hands the host a listener for each port: it alone accepts what leaves this network."""
+    import ctypes
+
+    # This process may read every file of the sandbox; the programs that it starts may not.
+    ctypes.CDLL(None).prctl(PR_CAP_AMBIENT, PR_CAP_AMBIENT_CLEAR_ALL, 0, 0, 0)
+    with contextlib.ExitStack() as stack:
+        listeners = [stack.enter_context(socket.create_server(("127.0.0.1", at))) for at in ports]
+        passed = array.array("i", [listener.fileno() for listener in listeners])
+        host.sendmsg([b"."], [(socket.SOL_SOCKET, socket.SCM_RIGHTS, passed)])
+    signal.signal(signal.SIGINT, signal.SIG_DFL)  # then the first process does not get it
+    signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # the kernel reaps orphans
+    while received := socket.recv_fds(host, 1, 1)[1]:
+        with socket.socket(fileno=received[0]) as connection:
+            if os.fork() == 0:
+                try:
+                    host.close()
+                    connection.setblocking(True)
+                    signal.signal(signal.SIGCHLD, signal.SIG_DFL)
+                    answer(connection.makefile("rb"), connection.makefile("wb"))
+                finally:
+                    os._exit(0)
+
+
+if __name__ == "__main__":
+    if sys.argv[1:]:
+        serve(socket.socket(fileno=int(sys.argv[1])), [int(port) for port in sys.argv[2:]])
+    else:
+        answer(sys.stdin.buffer, sys.stdout.buffer)

@@ -1,0 +1,144 @@
+"""Sandboxes on this host, with bubblewrap and overlayfs."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import socket
+from collections.abc import Callable, Iterable, Mapping
+from functools import partial
+from pathlib import Path
+from typing import Any
+from urllib.parse import urlsplit
+
+from quiesce.fsm.ports.daemons import to_daemon
+from quiesce.participants.sandbox import bubblewrap
+from quiesce.participants.sandbox.base import INTERPRETER, OURS, Opened, ToolSandbox, inside_path
+from quiesce.participants.sandbox.port import Launch, SandboxError
+from quiesce.participants.sandbox.relay import relay
+from quiesce.participants.sandbox.scratch import Scratch
+from quiesce.participants.sandbox.workspace import MAX_BYTES
+
+Folder = Path | str
+ANSWER_BYTES = 1 << 29  # of the tool: the list of some two million files
+
+
+class OverlaySandbox(ToolSandbox):
+    """Runs each program in namespaces of its own, as the server's user, which need not be root.
+    The program sees the host's /usr read-only, and no network but the door.
+
+    image: the folder that the program starts with, or a function of the task that gives it. It
+    appears at `workspace` and is never written. layers: more such folders by their place, such as
+    {"/home/agent": "dotfiles/"}. Changes to these, to the home folder and to /tmp are saved, up to
+    max_bytes. read_only: host paths that appear at the same place, such as the program's
+    installation. ports: of the host's loopback that the program may reach too, such as a package
+    proxy. scratch: where changed files are kept while the program runs; not on NFS or an overlay.
+
+    Raises SandboxError without bubblewrap, and ValueError for a folder that is not there.
+    """
+
+    def __init__(
+        self,
+        image: Folder | Callable[[Mapping[str, Any]], Folder],
+        *,
+        workspace: str = "/workspace",
+        layers: Mapping[str, Folder] | None = None,
+        read_only: Folder | Iterable[Folder] = (),
+        ports: Iterable[int] = (),
+        scratch: Folder | None = None,
+        max_bytes: int = MAX_BYTES,
+    ) -> None:
+        super().__init__(Scratch(scratch, "overlay"), max_bytes)
+        self._image = image if callable(image) else _layer("image", image)
+        self._place, self._ports = inside_path("workspace", workspace), [int(p) for p in ports]
+        self._layers: dict[str, Path | None] = {bubblewrap.HOME: None, "/tmp": None}
+        for place, folder in (layers or {}).items():
+            self._layers[inside_path("layers", place)] = _layer("layers", folder)
+        paths = [read_only] if isinstance(read_only, str | os.PathLike) else read_only
+        self._read_only = [_existing("read_only", path) for path in paths]
+        self._bwrap = bubblewrap.find()
+        self._running: dict[Path, contextlib.AsyncExitStack] = {}
+
+    async def _open(self, launch: Launch, folder: Path) -> Opened:
+        door = urlsplit(launch.door)
+        if door.hostname != "127.0.0.1" or door.port is None:
+            raise SandboxError("OverlaySandbox reaches the door on 127.0.0.1: leave out door_host")
+        image = _layer("image", self._image(launch.task)) if callable(self._image) else self._image
+        layers = {self._place: image, **self._layers} | {self._place: image}
+        arguments, tops = await to_daemon(bubblewrap.arguments, folder, layers, self._read_only)
+        self._running[folder] = stack = contextlib.AsyncExitStack()
+        ports = list({door.port, *self._ports})
+        host = await self._spawn(stack, arguments, ports, folder / "errors")
+        return Opened(partial(_send, host), tops, bubblewrap.HOME)
+
+    async def _spawn(
+        self, stack: contextlib.AsyncExitStack, arguments: list[str], ports: list[int], errors: Path
+    ) -> socket.socket:
+        """The connection to the sandbox's first process, which ends when that is closed."""
+        host, inside = socket.socketpair(type=socket.SOCK_SEQPACKET)
+        stack.enter_context(host)
+        tool = f"{OURS}/{INTERPRETER}", "-ISB", f"{OURS}/tool.py", inside.fileno(), *ports
+        with inside, open(errors, "wb") as stderr:  # noqa: ASYNC230  a new, empty file
+            process = await asyncio.create_subprocess_exec(
+                self._bwrap, *arguments, *map(str, tool), env=bubblewrap.ENV,
+                stdin=asyncio.subprocess.DEVNULL, stdout=stderr, stderr=stderr,
+                pass_fds=[inside.fileno()], start_new_session=True,
+            )  # fmt: skip
+        stack.push_async_callback(process.wait)  # by then every process in it has ended
+        stack.callback(host.shutdown, socket.SHUT_RDWR)
+        _, fds, _, _ = await to_daemon(socket.recv_fds, host, 1, len(ports))
+        if not fds:
+            await process.wait()
+            said = await to_daemon(errors.read_text, "utf-8", "replace")
+            raise SandboxError(
+                f"bubblewrap cannot start: {said.strip()[-500:]}. It needs user namespaces, and a "
+                "`scratch` folder that is neither on NFS nor on an overlay"
+            )
+        for fd in fds:
+            os.set_inheritable(fd, False)
+            task = asyncio.create_task(relay(stack.enter_context(socket.socket(fileno=fd))))
+            stack.push_async_callback(asyncio.wait, [task])
+            stack.callback(task.cancel)
+        host.setblocking(False)
+        return host
+
+    async def _close(self, folder: Path) -> None:
+        if (stack := self._running.pop(folder, None)) is not None:
+            await stack.aclose()
+
+
+async def _send(host: socket.socket, request: bytes) -> bytes:
+    loop, answer = asyncio.get_running_loop(), bytearray()
+    ours, theirs = socket.socketpair()
+    try:
+        with ours:
+            with theirs:
+                socket.send_fds(host, [b"."], [theirs.fileno()])
+            ours.setblocking(False)
+            await loop.sock_sendall(ours, request)
+            ours.shutdown(socket.SHUT_WR)
+            while len(answer) < ANSWER_BYTES and (piece := await loop.sock_recv(ours, 1 << 20)):
+                answer += piece
+    except OSError as error:
+        raise SandboxError(f"the sandbox has died: {error.strerror}") from None
+    if not answer:
+        raise SandboxError("the sandbox has died, or its processes were killed")
+    return bytes(answer)
+
+
+def _existing(argument: str, given: Folder) -> Path:
+    path = Path(os.path.abspath(os.path.expanduser(given)))
+    if not str(given) or not path.exists():
+        raise ValueError(f"{argument}: {str(given)!r} does not exist (looked for {path})")
+    return path
+
+
+def _layer(argument: str, given: Folder) -> Path:
+    path = _existing(argument, given).resolve()
+    if not path.is_dir():
+        raise ValueError(f"{argument}: {path} must be a folder; unpack it first")
+    if path.stat().st_uid != os.geteuid():
+        why = "a program could not change its files; copy it, or chown -R it"
+        raise ValueError(f"{argument}: {path} belongs to another user, so {why}")
+    return path

@@ -1,0 +1,68 @@
+"""What differs from an image, as data, and the steps from one such tree to another. No I/O."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator, Mapping
+from typing import Annotated, Literal
+
+from msgspec import Meta, Struct
+
+from quiesce.participants.sandbox.port import SandboxError
+
+Count = Annotated[int, Meta(ge=0)]
+
+
+class Node(Struct, frozen=True, omit_defaults=True, gc=False):
+    """One path. was: what the image has there. chunks: number and digest of those of a file that
+    are not all zeros."""
+
+    kind: Literal["file", "dir", "link", "hard_link", "fifo", "gone"]
+    was: Literal["", "dir", "other"] = ""
+    owner: tuple[int, int] | None = None
+    mode: int = 0
+    size: Count = 0
+    mtime_ns: int = 0
+    target: str = ""
+    xattrs: dict[str, str] = {}
+    chunks: tuple[tuple[Count, str], ...] = ()
+
+
+Tree = Mapping[str, Node]  # by absolute path, whose bytes are read as Latin-1
+GONE = Node("gone")
+
+
+def shown(path: str) -> str:
+    return repr(os.fsdecode(path.encode("latin-1", "replace"))[:300])
+
+
+def changes(now: Tree, wanted: Tree) -> dict[str, Node]:
+    """The nodes to make, parents first. Raises SandboxError where that needs a file of the image:
+    it was changed, and nobody kept the original (P9)."""
+    made = {path: node for path, node in wanted.items() if now.get(path) != node}
+    for path, node in wanted.items():
+        if node.kind == "hard_link" and node.target in made:
+            made[path] = node
+    for path, node in now.items():
+        then = wanted.get(path)
+        if any(wanted.get(above, _FOLDER).kind != "dir" for above in _above(path)):
+            continue  # it goes with that folder
+        if then is None and not node.was:
+            made[path] = GONE
+        elif _has_lost_the_image(node, then):
+            raise SandboxError(f"{shown(path)} was changed, and the saved run had not changed it")
+    return dict(sorted(made.items()))
+
+
+_FOLDER = Node("dir")
+
+
+def _has_lost_the_image(node: Node, wanted: Node | None) -> bool:
+    if node.was == "dir":
+        return node.kind != "dir" and (wanted is None or wanted.kind == "dir")
+    return wanted is None
+
+
+def _above(path: str) -> Iterator[str]:
+    while path := path.rpartition("/")[0]:
+        yield path

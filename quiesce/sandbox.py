@@ -1,0 +1,19 @@
+"""Sandboxes for `quiesce.gym.ProgramServer`, and the interface for your own (docs/sandboxes.md)."""
+
+from quiesce.participants.sandbox.by_exec import ExecSandbox, Provider
+from quiesce.participants.sandbox.contents import Contents
+from quiesce.participants.sandbox.overlay import OverlaySandbox
+from quiesce.participants.sandbox.port import Exit, Launch, Program, Sandbox, SandboxError, State
+
+__all__ = [
+    "Contents",
+    "ExecSandbox",
+    "Exit",
+    "Launch",
+    "OverlaySandbox",
+    "Program",
+    "Provider",
+    "Sandbox",
+    "SandboxError",
+    "State",
+]
