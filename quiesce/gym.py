@@ -13,6 +13,7 @@ if TYPE_CHECKING:
     from quiesce.participants.gym.servers.nemo import checkpointed
     from quiesce.participants.gym.servers.policy.server import PolicyServer
     from quiesce.participants.gym.servers.policy.sink import HttpSink, receiving
+    from quiesce.participants.gym.servers.program.server import Finished, ProgramServer
     from quiesce.participants.gym.servers.resource.server import ResourceServer
     from quiesce.participants.gym.servers.resource.sessions import SessionCodec
     from quiesce.participants.gym.servers.serve import serve
@@ -20,11 +21,13 @@ if TYPE_CHECKING:
 
 __all__ = [
     "AgentServer",
+    "Finished",
     "Gym",
     "GymServer",
     "HttpSink",
     "NemoGymActor",
     "PolicyServer",
+    "ProgramServer",
     "ResourceServer",
     "RunReply",
     "RunRequest",
@@ -39,8 +42,10 @@ __all__ = [
 
 _SERVERS = {
     "AgentServer": "participants.gym.servers.agent.server",
+    "Finished": "participants.gym.servers.program.server",
     "HttpSink": "participants.gym.servers.policy.sink",
     "PolicyServer": "participants.gym.servers.policy.server",
+    "ProgramServer": "participants.gym.servers.program.server",
     "ResourceServer": "participants.gym.servers.resource.server",
     "SessionCodec": "participants.gym.servers.resource.sessions",
     "StepFailed": "participants.replay.steps",

@@ -3,10 +3,10 @@
 >>> from quiesce.testing import Conformance, check_loop
 
 `Conformance` is for a participant (docs/write-a-participant.md). `check_loop` is for an agent's
-loop (docs/agents.md) and `check_sessions` for an environment (docs/environments.md): they need the
-extra `server` too. `ServerConformance` is for a Gym server in another language (specs/wire.md). The
-others are for what a trainer may bring itself: `RlState`, `DataPlane`, `CaptureSink`, `Barrier`
-(docs/embed.md).
+loop (docs/agents.md), `check_program` for an agent that is a program (docs/programs.md) and
+`check_sessions` for an environment (docs/environments.md): they need the extra `server` too.
+`ServerConformance` is for a Gym server in another language (specs/wire.md). The others are for what
+a trainer may bring itself: `RlState`, `DataPlane`, `CaptureSink`, `Barrier` (docs/embed.md).
 """
 
 import importlib
@@ -29,6 +29,7 @@ except ModuleNotFoundError as error:
 
 if TYPE_CHECKING:
     from quiesce.participants.testing.loop_check import LoopReport, ToolCall, check_loop
+    from quiesce.participants.testing.program_check import ProgramReport, check_program
     from quiesce.participants.testing.session_check import check_sessions
 
 __all__ = [
@@ -38,16 +39,20 @@ __all__ = [
     "Conformance",
     "DataPlaneConformance",
     "LoopReport",
+    "ProgramReport",
     "RlStateConformance",
     "ServerConformance",
     "ToolCall",
     "check_loop",
+    "check_program",
     "check_sessions",
 ]
 _OF_SERVERS = {
     "LoopReport": "participants.testing.loop_check",
+    "ProgramReport": "participants.testing.program_check",
     "ToolCall": "participants.testing.loop_check",
     "check_loop": "participants.testing.loop_check",
+    "check_program": "participants.testing.program_check",
     "check_sessions": "participants.testing.session_check",
 }
 

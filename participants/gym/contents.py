@@ -16,6 +16,7 @@ from quiesce.participants.data_plane.participant import CAPTURE_ROW, INSPECTED
 from quiesce.participants.gym.protocol import merge, placement, wire
 from quiesce.participants.gym.servers.hold.part import Read
 from quiesce.participants.gym.servers.policy import ledger
+from quiesce.participants.gym.servers.program import saved as programs
 from quiesce.participants.gym.servers.resource import sessions
 from quiesce.participants.gym.servers.runs.saved import checked as checked_agent
 from quiesce.storage.format import names
@@ -64,6 +65,8 @@ def _reports(saved: SavedPart) -> dict[str, wire.Report]:
     reports: dict[str, wire.Report] = {}
     for (kind, server), found in parts.items():
         records, checked = OURS.get(kind, ("", None))
+        if kind == "agent" and programs.SAVE_POINTS in found:
+            checked = programs.checked
         if checked is not None and records in found:
             place = f"{kind}/{server}"
             try:

@@ -43,7 +43,8 @@ class Entry:
     """One call. route: without the credentials in its query. outcome: None while it is only issued.
     call: its id among model calls, None for other servers. attempt_index: the run that got the
     outcome. row, revision: what the reply named. abandoned: the loop stopped waiting for it, and is
-    never told. no_turn: the policy server answered with a good status, and named no row (W35)."""
+    never told. no_turn: the policy server answered with a good status, and named no row (W35).
+    asked: of a program's model call, what is new in its request."""
 
     number: int
     server: str
@@ -57,6 +58,7 @@ class Entry:
     revision: int | None = None
     abandoned: bool = False
     no_turn: bool = False
+    asked: str = ""
 
     @property
     def committed(self) -> bool:

@@ -53,6 +53,7 @@ def _entry_record(entry: Entry) -> dict[str, Any]:
         "abandoned": entry.abandoned,
         "outcome": _outcome_record(entry.outcome),
         **({"no_turn": True} if entry.no_turn else {}),
+        **({"asked": entry.asked} if entry.asked else {}),
     }
 
 
@@ -126,6 +127,7 @@ class _Entry(Struct, gc=False):
     abandoned: bool
     outcome: _Outcome | None
     no_turn: bool = False
+    asked: str = ""
 
     def made(self, number: int) -> Entry:
         fields = structs.asdict(self)

@@ -22,7 +22,7 @@ from quiesce.gym import AgentServer, PolicyServer, serve
 from quiesce.participants.data_plane.memory import MemoryDataPlane
 from quiesce.participants.testing.in_process import InProcess
 from quiesce.participants.testing.loop_check.model import ScriptedModel, numbered
-from quiesce.participants.testing.loop_check.servers import TOKEN
+from quiesce.participants.testing.one_rollout import TOKEN
 
 
 def main() -> None:

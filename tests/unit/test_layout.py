@@ -41,6 +41,8 @@ MAY_IMPORT = {
         *("participants/gym/protocol/reply", "participants/gym/protocol/growing"),
         *("participants/gym/protocol/credentials", "participants/gym/protocol/values"),
     ),
+    "participants/sandbox/inside": (),
+    "participants/sandbox": ("fsm/ports", "storage/disk"),
     f"{SERVERS}/http": ("fsm/ports", "storage/format", "participants/gym/protocol"),
     f"{SERVERS}/hold": (
         *("fsm", "storage/disk", "storage/folder", "storage/format", "storage/parts"),
@@ -59,6 +61,11 @@ MAY_IMPORT = {
         *("fsm/ports", "participants/trouble", "participants/data_plane"),
         *("participants/gym/client", "participants/gym/protocol"),
         *(f"{SERVERS}/http", f"{SERVERS}/hold"),
+    ),
+    f"{SERVERS}/program": (
+        *("fsm/ports", "storage/folder", "storage/format", "participants/sandbox"),
+        *("participants/replay/journal", "participants/gym/protocol"),
+        *(f"{SERVERS}/http", f"{SERVERS}/hold", f"{SERVERS}/runs", f"{SERVERS}/policy/formats"),
     ),
     f"{SERVERS}/resource": (
         *("fsm/ports", "participants/replay", "participants/gym/protocol"),

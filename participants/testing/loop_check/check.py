@@ -6,21 +6,18 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import tempfile
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any, Self
 
 from attrs import define, field, frozen
 
 from quiesce.fsm.ports.outcome import Refused
-from quiesce.fsm.ports.store import Fence
 from quiesce.participants.data_plane.memory import MemoryDataPlane
-from quiesce.participants.gym.client.actor import NemoGymActor
-from quiesce.participants.gym.client.client import GymClient, GymServer
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.servers.agent.server import Loop
 from quiesce.participants.testing.differences import difference, first_difference
-from quiesce.participants.testing.in_process import ByHost, started
+from quiesce.participants.testing.in_process import started
 from quiesce.participants.testing.loop_check.model import Model, ScriptedModel
 from quiesce.participants.testing.loop_check.observed import Asked, ObservedAgent, Trace, counted
 from quiesce.participants.testing.loop_check.report import (
@@ -30,14 +27,17 @@ from quiesce.participants.testing.loop_check.report import (
     Cut,
     LoopReport,
 )
-from quiesce.participants.testing.loop_check.servers import ROLLOUT, TOKEN, MakeResource, Servers
+from quiesce.participants.testing.loop_check.servers import MakeResource, Servers
 from quiesce.participants.testing.loop_check.steady import SteadyLoop
+from quiesce.participants.testing.one_rollout import (
+    RESTORED,
+    ROLLOUT,
+    SAVED,
+    TIMED,
+    OneRollout,
+    Reports,
+)
 from quiesce.participants.testing.steady_requests import steady
-
-SAVED, RESTORED = Fence("root", 1, 1), Fence("root", 2, 1)
-DRAFT, SNAPSHOT = "tmp_000001-000001_abcdef01", "snapshot_000001-000001"
-TIMED: dict[str, Any] = {"label": "check_loop", "timeout_s": 30.0}
-Reports = Mapping[str, wire.Report]
 
 
 def check_loop(
@@ -83,12 +83,11 @@ class Whole:
     effects: list[Asked]
 
 
-class Life:
+class Life(OneRollout):
     """Servers that were just started, what happens in them, and a trainer's actor."""
 
     def __init__(self, check: LoopCheck, folder: Path, model: ScriptedModel) -> None:
         folder.mkdir(exist_ok=True)
-        self._folder, self._task = folder, check.task
         made = Servers(
             folder, check.loop, model, MemoryDataPlane(), check.resources, kind=ObservedAgent
         )
@@ -97,14 +96,7 @@ class Life:
         self._environments = made.environments
         for server in made.environments:
             server.inner = counted(server.name, server.inner, self.effects)
-        everybody: tuple[Any, ...] = (made.policy, made.agent, *made.environments)
-        hosts = {f"{number}.gym": server for number, server in enumerate(everybody)}
-        listed = [
-            GymServer(server.kind, server.name, f"http://{host}") for host, server in hosts.items()
-        ]
-        network = ByHost({host: server.app for host, server in hosts.items()})
-        self.client = GymClient(listed, TOKEN, transport=network)
-        self._actor = NemoGymActor(listed, TOKEN, transport=network)
+        super().__init__(folder, check.task, made.agent, (made.policy, *made.environments))
         self._apps = contextlib.AsyncExitStack()
 
     async def begin(self) -> Self:
@@ -119,30 +111,13 @@ class Life:
             await self.client.tell(server, wire.RETIRE, retire, timeout_s=30.0)
         await self._apps.aclose()
 
-    def run(self, number: int, **expected: Any) -> asyncio.Task[wire.RunReply]:
-        """Run `number` of the rollout. Ends with Refused if it cannot be continued."""
-        request = wire.RunRequest(
-            rollout_id=ROLLOUT,
-            attempt_index=number,
-            incarnation=number + 1,
-            lineage=0,
-            task=self._task,
-            **expected,
-        )
-        return asyncio.create_task(self.agent.run(request))
-
     async def save(self, model: ScriptedModel) -> Reports:
         """While the model is being asked; it answers when the agent server has closed."""
         closing = wire.Prepare(fence=SAVED, lease_s=60.0, straggler="start_over", **TIMED)
         # At once: what the loop does beside this call is to go no further than in a whole run.
         await self.agent.gate.prepare(closing)
         model.open.set()
-        await self._actor.prepare_checkpoint(closing)
-        await self._actor.drain(wire.Drain(fence=SAVED, **TIMED))
-        (self._folder / DRAFT).mkdir()
-        saved = await self._actor.commit_checkpoint(wire.Commit(fence=SAVED, folder=DRAFT, **TIMED))
-        (self._folder / DRAFT).rename(self._folder / SNAPSHOT)
-        return saved
+        return await self.commit(closing)
 
     def why_not_saved(self, saved: Reports) -> str:
         """Why the rollout starts over, if it does."""
@@ -153,24 +128,10 @@ class Life:
         return ""
 
     async def end(self, running: asyncio.Task[wire.RunReply]) -> None:
-        await self._actor.retire([ROLLOUT], incarnation=SAVED.incarnation, timeout_s=30.0)
+        await self.actor.retire([ROLLOUT], incarnation=SAVED.incarnation, timeout_s=30.0)
         await asyncio.gather(running, return_exceptions=True)
-        await self._actor.resume_checkpoint(wire.Release(fence=SAVED, **TIMED))
+        await self.actor.resume_checkpoint(wire.Release(fence=SAVED, **TIMED))
         await self.over()
-
-    async def restore(self, saved: Reports) -> None:
-        files = tuple(file for report in saved.values() for file in report.files)
-        await self._actor.fence(wire.FenceOff(fence=RESTORED, lease_s=60.0, **TIMED))
-        stage = wire.Stage(fence=RESTORED, snapshot=SNAPSHOT, files=files, **TIMED)
-        await self._actor.restore_checkpoint(stage)
-        await self._actor.resume_checkpoint(wire.Release(fence=RESTORED, activate=True, **TIMED))
-
-    async def go_on(self, saved: Reports) -> wire.RunReply:
-        """To the end. Raises Refused if it cannot be continued."""
-        for line in saved[self.agent.name].continuations:
-            call = line.last_committed_model_call_id
-            return await self.run(1, expect="continuation", expect_call=call)
-        return await self.run(1, expect="finished")
 
 
 @define

@@ -55,7 +55,7 @@ class ScriptedModel:
         request = json.loads(await body_of(receive) or b"{}")
         number = CALL.get()
         self.asked = max(self.asked, number)
-        answer = self._answer(request, number)
+        answer = self.answer(request, number)
         if inspect.isawaitable(answer):
             answer = await answer
         if self._hold_from is not None and number >= self._hold_from:
@@ -71,7 +71,7 @@ class ScriptedModel:
         await send(start)
         await send({"type": "http.response.body", "body": reply.content, "more_body": False})
 
-    def _answer(self, request: dict[str, Any], number: int) -> Any:
+    def answer(self, request: dict[str, Any], number: int) -> Any:
         if callable(self._model):
             return self._model(request, number)
         if number <= len(self._model):

@@ -15,9 +15,8 @@ from quiesce.participants.gym.servers.policy.server import PolicyServer
 from quiesce.participants.gym.servers.resource.server import ResourceServer
 from quiesce.participants.testing.in_process import InProcess
 from quiesce.participants.testing.loop_check.model import numbered
+from quiesce.participants.testing.one_rollout import TOKEN
 
-TOKEN = "in-process"
-ROLLOUT = "p7_g2"
 MakeResource = Callable[[Path, str], ResourceServer]
 
 

@@ -23,13 +23,19 @@ PUBLIC = {
         "TRAIN Trajectory Watched check_row trajectory"
     ),
     "quiesce.gym": (
-        "AgentServer Gym GymServer HttpSink NemoGymActor PolicyServer ResourceServer RunReply "
-        "RunRequest SessionCodec StepFailed checkpointed receiving serve start_actor step"
+        "AgentServer Finished Gym GymServer HttpSink NemoGymActor PolicyServer ProgramServer "
+        "ResourceServer RunReply RunRequest SessionCodec StepFailed checkpointed receiving serve "
+        "start_actor step"
     ),
     "quiesce.object_store": "BucketStore",
+    "quiesce.sandbox": (
+        "Contents ExecSandbox Exit Launch OverlaySandbox Program Provider Sandbox SandboxError "
+        "State"
+    ),
     "quiesce.testing": (
         "BarrierConformance CaptureSinkConformance Conformance DataPlaneConformance IN_PROCESS "
-        "LoopReport RlStateConformance ServerConformance ToolCall check_loop check_sessions"
+        "LoopReport ProgramReport RlStateConformance ServerConformance ToolCall check_loop "
+        "check_program check_sessions"
     ),
     "quiesce.transfer_queue": (
         "TransferQueue TransferQueuePlane TransferQueueRows TransferQueueSink connect start stop"

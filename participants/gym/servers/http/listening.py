@@ -22,8 +22,8 @@ BACKLOG = 2048
 
 
 @contextlib.asynccontextmanager
-async def serving(app: Any, port: int) -> AsyncIterator[str]:
-    """Serve an ASGI app on 127.0.0.1 in this event loop, beside its other work; yields the URL.
+async def serving(app: Any, port: int, host: str = LOOPBACK) -> AsyncIterator[str]:
+    """Serve an ASGI app in this event loop, beside its other work; yields the URL.
     Raises OSError for a port that is taken. app: asks for a token, so a proxy in front of it may
     have any name."""
     import uvicorn
@@ -31,14 +31,14 @@ async def serving(app: Any, port: int) -> AsyncIterator[str]:
     from quiesce.participants.gym.servers.http.heads import configuration
 
     app = SameOrigin(app)
-    with listening(LOOPBACK, port) as listener:
+    with listening(host, port) as listener:
         server = uvicorn.Server(configuration(app, lifespan="off"))
         # Signals are the process's own: a trainer that is told to end still takes a snapshot, and
         # rows arrive until that is done.
         server.capture_signals = contextlib.nullcontext  # type: ignore[assignment]
         task = asyncio.create_task(server.serve(sockets=[listener]))
         try:
-            yield f"http://{LOOPBACK}:{listener.getsockname()[1]}"
+            yield f"http://{host}:{listener.getsockname()[1]}"
         finally:
             server.should_exit = True
             await task

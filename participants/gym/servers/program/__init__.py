@@ -1,0 +1,1 @@
+"""Runs agents that are programs in sandboxes, records them and resumes them."""

@@ -1,0 +1,81 @@
+"""What a program is started with: its arguments, variables and files, filled in from a task."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import shlex
+from collections.abc import Mapping, Sequence
+from pathlib import PurePosixPath
+from typing import Any
+
+from attrs import frozen
+
+from quiesce.fsm.ports.spelling import suggestion
+from quiesce.participants.sandbox.port import Launch
+
+# Clients refuse to start without a key, and the door needs none.
+ENV = {
+    **dict.fromkeys(("OPENAI_BASE_URL", "OPENAI_API_BASE"), "{url}/v1"),
+    "ANTHROPIC_BASE_URL": "{url}",
+    **dict.fromkeys(("OPENAI_API_KEY", "ANTHROPIC_API_KEY"), "unused"),
+}
+# `{name}`, or `{{name}}` for that text itself. JSON and the shell's `${name}` stay as they are.
+_FIELD = re.compile(r"\{(\{[A-Za-z_]\w*\})\}|(?<!\$)\{([A-Za-z_]\w*)\}")
+
+Command = str | Sequence[str | os.PathLike[str]]
+
+
+def arguments_of(command: Command) -> list[str]:
+    """A text is split as a shell would split it. Raises ValueError."""
+    arguments = shlex.split(command) if isinstance(command, str) else list(map(str, command))
+    if not arguments or not arguments[0]:
+        raise ValueError("command is empty: give the program and its arguments")
+    return arguments
+
+
+@frozen
+class CommandLine:
+    command: Sequence[str]
+    env: Mapping[str, str]
+    files: Mapping[str, str]
+
+    @classmethod
+    def of(cls, command: Command, env: Mapping[str, Any], files: Mapping[str, str]) -> CommandLine:
+        """Raises ValueError."""
+        for name, text in files.items():
+            path = PurePosixPath(name)
+            if path.is_absolute() or ".." in path.parts or not path.name:
+                raise ValueError(f"files: {name!r} must be a path below the home folder, as '~/a'")
+            if not isinstance(text, str):
+                raise ValueError(f"files[{name!r}] must be the file's text, not {type(text)}")
+        return cls(
+            arguments_of(command),
+            ENV | {name: str(value) for name, value in env.items()},
+            {name.removeprefix("~/"): text for name, text in files.items()},
+        )
+
+    def launch(self, name: str, task: Mapping[str, Any], url: str) -> Launch:
+        """Raises ValueError for a field that the task does not have."""
+        values = {**task, "url": url}
+
+        def value_of(found: re.Match[str]) -> str:
+            if found[1]:
+                return found[1]
+            if found[2] not in values:
+                raise ValueError(
+                    f"the task has no {found[2]!r}{suggestion(found[2], values)}; there are "
+                    f"{', '.join(values)}. Write {{{found[0]}}} for the text itself"
+                )
+            value = values[found[2]]
+            return value if isinstance(value, str) else json.dumps(value)
+
+        return Launch(
+            name=name,
+            task=task,
+            command=[_FIELD.sub(value_of, argument) for argument in self.command],
+            env={key: _FIELD.sub(value_of, text) for key, text in self.env.items()},
+            files={path: _FIELD.sub(value_of, text) for path, text in self.files.items()},
+            door=url,
+        )

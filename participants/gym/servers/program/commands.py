@@ -1,0 +1,89 @@
+"""The shell commands of one start of a program: recorded, or answered from the past (P5)."""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import re
+from collections.abc import AsyncIterator
+from typing import Literal
+
+from quiesce.participants.gym.protocol.reply import Reply
+from quiesce.participants.gym.servers.program.past import Past
+from quiesce.participants.gym.servers.program.runs import ProgramRun
+from quiesce.participants.gym.servers.program.saver import Saver
+from quiesce.participants.gym.servers.program.talk import SHELL
+from quiesce.participants.replay.journal import ReplayMismatch
+
+COMMAND_BYTES = 1 << 21  # of one record: the stand-in sends at most half as much output
+RUN_BYTES, ENTRY_BYTES = 1 << 28, 1 << 10  # of all records of a run, and what each costs at least
+SHOWN = 60  # letters of a command in the log
+# The end of the stand-in's frames, where the command has left processes.
+_LEFT = re.compile(rb"p \d+\n([^\n]{1,200})[^\n]*?x \d+\n-?\d+\Z")
+
+# record: run it. setup: run it, and ask about the shells that it starts. unrecorded: just run it.
+Verdict = Literal["record", "setup", "unrecorded"]
+
+
+class Commands:
+    """in_setup: the program has not asked the model yet."""
+
+    def __init__(self, run: ProgramRun, saver: Saver, past: Past, live: asyncio.Event) -> None:
+        self._run, self._saver, self._past, self._live = run, saver, past, live
+        self.in_setup, self._room_bytes = True, RUN_BYTES
+
+    async def decide(self, arguments: bytes) -> bytes | Verdict:
+        """What it printed in the saved run, or how to run it. arguments: joined by null bytes.
+        Raises ReplayMismatch."""
+        if not self._live.is_set():
+            if (printed := self._past.command(digest_of(arguments))) is not None:
+                return printed
+            if not self.in_setup:
+                if self._past.left:
+                    raise ReplayMismatch(f"it runs `{shown(arguments)}`, and the saved run did not")
+                await self._live.wait()
+        if all(argument.startswith(b"-") for argument in arguments.split(b"\0") if argument):
+            return self._unrecorded("it keeps a shell open and types its commands into it")
+        if self._room_bytes <= 0:
+            return self._unrecorded(f"its commands have printed more than {RUN_BYTES} bytes")
+        return "setup" if self.in_setup else "record"
+
+    def _unrecorded(self, why: str) -> Verdict:
+        self._saver.replayable = False
+        self._run.warn("shell", f"{why}, so it cannot be replayed and needs a handoff")
+        return "unrecorded"
+
+    async def record(self, digest: str, name: str, frames: AsyncIterator[bytes]) -> None:
+        """The command runs until `frames` ends. name: for the log."""
+        run, body = self._run, bytearray()
+        self._room_bytes -= ENTRY_BYTES
+        entry = run.journal.issue(SHELL, "RUN", "", digest, model=False)
+        if not self.in_setup:
+            self._saver.commands[entry.number] = name
+        try:
+            async for piece in frames:
+                kept = piece[: max(0, min(COMMAND_BYTES - len(body), self._room_bytes))]
+                body += kept
+                self._room_bytes -= len(kept)
+        finally:
+            self._saver.commands.pop(entry.number, None)
+        run.journal.settle(entry, Reply(200, (), bytes(body)), run.run.attempt_index)
+        if left := _LEFT.search(body[-4096:]):
+            run.warn(
+                "left",
+                f"`{name}` left processes running ({left[1].decode(errors='replace')}). "
+                "A restore does not bring them back",
+            )
+
+    @property
+    def has_room(self) -> bool:
+        return self._room_bytes > -RUN_BYTES
+
+
+def digest_of(arguments: bytes) -> str:
+    return hashlib.sha256(arguments).hexdigest()
+
+
+def shown(arguments: bytes) -> str:
+    """Its last argument, which is the command after `-c`."""
+    return arguments.rpartition(b"\0")[2][:SHOWN].decode(errors="replace")

@@ -1,0 +1,188 @@
+"""The door: all that a sandbox can reach of ours (P10).
+
+    /<key>/v1/...              model calls, in any API that the policy server knows
+    /<key>/commands[/...]      the stand-in for the shell
+
+A key belongs to one start of one program, and nothing else says who calls.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import re
+import secrets
+from collections.abc import AsyncIterator, Awaitable
+from typing import Any
+
+import httpx
+from attrs import define, field
+from starlette.requests import ClientDisconnect
+from starlette.requests import Request as Incoming
+from starlette.responses import Response
+
+from quiesce.fsm.ports.outcome import Refused
+from quiesce.participants.gym.protocol import wire
+from quiesce.participants.gym.protocol.loose_json import json_of
+from quiesce.participants.gym.protocol.offload import offload_if_long
+from quiesce.participants.gym.protocol.reply import UNCOMPRESSED, Reply, headers_of
+from quiesce.participants.gym.servers.http import limits, paths
+from quiesce.participants.gym.servers.http.asgi import answered, body_of, encoded, error_answer
+from quiesce.participants.gym.servers.policy.formats import PATHS, UNKNOWN, format_of
+from quiesce.participants.gym.servers.program import commands
+from quiesce.participants.gym.servers.program.life import Life
+from quiesce.participants.gym.servers.program.requests import Request
+from quiesce.participants.gym.servers.runs.neighbours import Neighbours
+from quiesce.participants.replay.journal import ReplayMismatch
+
+MAX_REQUESTS = 128  # of one program at the same time
+_PLAIN_PATH = re.compile(r"(/[\w-][\w.:-]*)+/?", re.ASCII)
+# A model server has other routes too, such as those that change its weights.
+_HARMLESS = re.compile(
+    r"GET (/v1)?/models(/.+)?|POST .*/(count_tokens|input_tokens|tokenize|detokenize)"
+)
+_RUNNING = re.compile(r"/commands/([0-9a-f]{64})/((?:[0-9a-f]{2})*)")
+_FORWARDED = re.compile("content-type|accept|authorization|(x-)?api-key|(anthropic|openai)-.*")
+_STATUS = {"record": 201, "setup": 202, "unrecorded": 204}
+
+
+@define
+class _Guest:
+    life: Life
+    requests: set[asyncio.Task[Response]] = field(factory=set)
+
+
+class Door:
+    """An ASGI app."""
+
+    def __init__(self, neighbours: Neighbours) -> None:
+        self._neighbours = neighbours
+        self._guests: dict[str, _Guest] = {}
+
+    @contextlib.asynccontextmanager
+    async def opened(self, life: Life) -> AsyncIterator[str]:
+        """Yields the key. Requests that are under way at the end are cancelled."""
+        key = secrets.token_hex(16)
+        self._guests[key] = guest = _Guest(life)
+        try:
+            yield key
+        finally:
+            del self._guests[key]
+            tasks = [*guest.requests, *life.tasks()]
+            for task in tasks:
+                task.cancel()
+            await asyncio.gather(*tasks, return_exceptions=True)
+
+    async def __call__(self, scope: Any, receive: Any, send: Any) -> None:
+        if scope["type"] != "http":
+            await send({"type": "websocket.close"})
+            return
+        response = await answered(self._answer(Incoming(scope, receive)))
+        await response(scope, receive, send)
+
+    async def _answer(self, incoming: Incoming) -> Response:
+        key, _, path = incoming.scope["path"].removeprefix("/").partition("/")
+        guest = self._guests.get(key)
+        if guest is None:
+            raise Refused(wire.UNAUTHORIZED, "this URL belongs to no program that runs here")
+        if len(guest.requests) >= MAX_REQUESTS:
+            raise Refused(wire.BUSY, f"this program has {MAX_REQUESTS} requests under way")
+        task = asyncio.create_task(self._serve(guest.life, f"/{path}", incoming))
+        guest.requests.add(task)
+        task.add_done_callback(guest.requests.discard)
+        await asyncio.wait([task])
+        if task.cancelled():
+            raise Refused(wire.STALE_ATTEMPT, "this run is over")
+        return task.result()
+
+    async def _serve(self, life: Life, path: str, incoming: Incoming) -> Response:
+        try:
+            if incoming.method == "POST" and path.startswith("/commands"):
+                return await _command(life, path, incoming)
+            return await self._model(life, path, incoming)
+        except ReplayMismatch as mismatch:
+            life.diverge(str(mismatch))
+            # No answer: the program would act on it before it is stopped.
+            await asyncio.Event().wait()
+            raise
+
+    async def _model(self, life: Life, path: str, incoming: Incoming) -> Response:
+        method, query = incoming.method, incoming.scope["query_string"]
+        generates = method == "POST" and format_of(path) is not UNKNOWN
+        known = generates or _HARMLESS.fullmatch(f"{method} {path}")
+        if not known or not _PLAIN_PATH.fullmatch(path) or paths.is_control(path.encode()):
+            why = f"a program may call {PATHS}, list models and count tokens"
+            raise Refused(wire.NO_ROUTE, f"there is no {method} {path[:200]} here: {why}")
+        target = path.encode() + (b"?" + query if re.fullmatch(rb"[\w=&.-]+", query) else b"")
+        headers = {
+            name: value
+            for name, value in incoming.headers.items()
+            if _FORWARDED.fullmatch(name) and value.isascii()
+        } | UNCOMPRESSED
+        body = await body_of(incoming, limits.CALL_BYTES)
+        if not generates:
+            return await self._pass_on(life, life.to_policy(method, target, headers, body))
+        request = await offload_if_long(body, lambda: _request(path, body))
+        outcome = await _while_heard(incoming, life.call(request, target, headers, body))
+        if isinstance(outcome, Reply):
+            return _response(outcome)
+        return error_answer(Refused(wire.UNREACHABLE, f"the policy server: {outcome.kind}"))
+
+    async def _pass_on(self, life: Life, request: httpx.Request) -> Response:
+        """Nothing of such a call is recorded: no hold concerns it (H7)."""
+        server = self._neighbours.server_for(self._neighbours.policy, life.run.rollout_id)
+        try:
+            answer = await self._neighbours.transports[server].handle_async_request(request)
+            async with contextlib.aclosing(answer):
+                body = await answer.aread()
+        except httpx.TransportError as error:
+            raise Refused(wire.UNREACHABLE, f"the policy server: {type(error).__name__}") from None
+        return _response(Reply(answer.status_code, headers_of(answer.headers.raw), body))
+
+
+async def _command(life: Life, path: str, incoming: Incoming) -> Response:
+    if path == "/commands":
+        arguments = await body_of(incoming, limits.CALL_BYTES)
+        verdict = await life.commands.decide(arguments)
+        if isinstance(verdict, bytes):
+            return Response(verdict)
+        name = commands.shown(arguments).encode().hex()
+        route = "" if verdict == "unrecorded" else f"{path}/{commands.digest_of(arguments)}/{name}"
+        return Response(route, _STATUS[verdict])
+    if (running := _RUNNING.fullmatch(path)) is None or not life.commands.has_room:
+        raise Refused(wire.NO_ROUTE, "no such command")
+    name = bytes.fromhex(running[2]).decode(errors="replace")[: commands.SHOWN]
+    await life.commands.record(running[1], name, _frames(incoming))
+    return Response()
+
+
+async def _frames(incoming: Incoming) -> AsyncIterator[bytes]:
+    """A command that is killed just breaks off."""
+    with contextlib.suppress(ClientDisconnect):
+        async for piece in incoming.stream():
+            yield piece
+
+
+def _request(path: str, body: bytes) -> Request:
+    data = json_of(body)
+    if not isinstance(data, dict):
+        raise Refused(wire.BAD_REQUEST, "the body of a model call must be a JSON object")
+    return Request.of(path, data)
+
+
+async def _while_heard(incoming: Incoming, work: Awaitable[Any]) -> Any:
+    """P4: a reply that the program did not wait for is no turn."""
+    task, gone = asyncio.ensure_future(work), asyncio.ensure_future(incoming.receive())
+    try:
+        await asyncio.wait([task, gone], return_when=asyncio.FIRST_COMPLETED)
+    finally:
+        gone.cancel()
+        task.cancel()
+        await asyncio.wait([task])
+    return task.result()
+
+
+def _response(reply: Reply) -> Response:
+    response = Response(reply.body, reply.status)
+    response.raw_headers += encoded(pair for pair in reply.headers if pair[0] != wire.ROW)
+    return response

@@ -1,0 +1,111 @@
+"""Tells a sandbox which of its external states no snapshot needs any more (P14).
+
+Snapshots are pruned by other processes, also while no server runs. So each state gets a note on
+this host, and a sweep compares the notes with what the snapshots in the root still name.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections.abc import Callable, Iterable
+from pathlib import Path
+from uuid import uuid4
+
+from quiesce.fsm.ports.daemons import to_daemon
+from quiesce.fsm.ports.logs import logger
+from quiesce.participants.gym.servers.program.requests import digest
+from quiesce.participants.gym.servers.program.saved import EXTERNAL
+from quiesce.participants.sandbox.port import Sandbox, State
+from quiesce.participants.sandbox.scratch import Claim, Scratch
+from quiesce.storage.format import names
+
+log = logger("quiesce.gym.program")
+
+
+class Forgetting:
+    """service: the name that this server shares with its replicas. in_use: the states that this
+    process may yet put into a snapshot."""
+
+    def __init__(
+        self,
+        sandbox: Sandbox,
+        root: Path,
+        service: str,
+        scratch: Path | None,
+        in_use: Callable[[], Iterable[State]],
+    ) -> None:
+        self._sandbox, self._root, self._in_use = sandbox, root, in_use
+        self._scratch = Scratch(scratch, f"states-{digest([str(root), service])[:12]}")
+        self._claim: Claim | None = None
+        self._made_here = set[str]()  # no snapshot from elsewhere can name these
+        self._task: asyncio.Task[None] | None = None
+
+    def note(self, state: State, *, made_here: bool = True) -> None:
+        if state.external:
+            name = digest(state.value)
+            (self._folder() / name).write_text(json.dumps(state.value), encoding="utf-8")
+            self._made_here.update([name] if made_here else [])
+
+    def _folder(self) -> Path:
+        self._claim = self._claim or self._scratch.claim(uuid4().hex)
+        return self._claim.path
+
+    def sweep_soon(self) -> None:
+        if self._task is None or self._task.done():
+            self._task = asyncio.create_task(self._sweep())
+
+    async def aclose(self) -> None:
+        """The notes stay, for the next server."""
+        if self._task is not None:
+            await self._task
+        if self._claim is not None:
+            self._claim.release()
+
+    async def _sweep(self) -> None:
+        try:
+            if not self._scratch.path.exists():
+                return
+            folder = self._folder()
+            noted = await to_daemon(self._noted, folder)
+            # In this order: a state passes from this process into a snapshot, and back.
+            noted -= {digest(state.value) for state in self._in_use()}
+            named, all_read = await to_daemon(self._named)
+            noted -= named | {digest(state.value) for state in self._in_use()}
+            over = sorted(noted if all_read else noted & self._made_here)
+            if states := await to_daemon(_states, [folder / name for name in over]):
+                await self._sandbox.forget(states)
+            for name in over:
+                (folder / name).unlink()
+            self._made_here.difference_update(over)
+        except Exception as error:  # noqa: BLE001  a sandbox is somebody's code
+            log.warning("old sandbox states are kept until the next save: %r", error)
+
+    def _noted(self, folder: Path) -> set[str]:
+        """With the notes of dead servers."""
+        for claim in self._scratch.abandoned():
+            for note in claim.path.iterdir():
+                note.replace(folder / note.name)
+            claim.remove()
+        return {note.name for note in folder.iterdir()}
+
+    def _named(self) -> tuple[set[str], bool]:
+        """Also whether every snapshot has its files here: a bucket's may not."""
+        named, all_read = set[str](), True
+        listed = self._folders()
+        for folder in listed:
+            all_read = all_read and (names.is_draft(folder.name) or (folder / "gym").is_dir())
+            for file in folder.glob(f"gym/agent/**/{EXTERNAL}.jsonl"):
+                named |= {
+                    digest(json.loads(line)["state"]) for line in file.read_bytes().splitlines()
+                }
+        # One that was published meanwhile has been missed under its old name.
+        return (named, all_read) if self._folders() == listed else self._named()
+
+    def _folders(self) -> list[Path]:
+        return sorted(path for path in self._root.iterdir() if names.is_folder(path.name))
+
+
+def _states(notes: Iterable[Path]) -> list[State]:
+    """A note is empty if its server died while it wrote it."""
+    return [State(json.loads(text)) for note in notes if (text := note.read_bytes())]

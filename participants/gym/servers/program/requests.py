@@ -1,0 +1,115 @@
+"""A model request as a history of items, whichever API it speaks. No I/O."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+from collections.abc import Iterable, Mapping, Sequence
+from itertools import accumulate, groupby
+from typing import Any
+
+from attrs import frozen
+
+from quiesce.participants.gym.protocol.loose_json import mapping, mappings
+from quiesce.participants.gym.servers.policy.formats import format_of
+
+# What a model sees besides the items.
+HEAD = ("system", "instructions", "previous_response_id")
+_OF_THE_MODEL = ("function_call", "custom_tool_call", "local_shell_call", "reasoning")
+
+
+@frozen
+class Request:
+    """items: its messages. prefixes: a digest of the first item, of the first two, and so on."""
+
+    path: str
+    body: Mapping[str, Any]
+    items: Sequence[Any]
+    prefixes: tuple[str, ...]
+
+    @classmethod
+    def of(cls, path: str, body: Mapping[str, Any]) -> Request:
+        field = format_of(path, body).prompt
+        items = body.get(field)
+        if not isinstance(items, list) or not items:
+            items = [{"role": "user", "content": items}]
+        return cls(path, body, items, prefixes_of(items))
+
+    @property
+    def end(self) -> str:
+        return self.prefixes[-1]
+
+    @property
+    def head(self) -> dict[str, Any]:
+        return {name: self.body[name] for name in HEAD if name in self.body}
+
+    @property
+    def has_history(self) -> bool:
+        """False for a prompt that is one text."""
+        return format_of(self.path, self.body).prompt in ("messages", "input")
+
+    @property
+    def tools(self) -> list[str]:
+        tools = mappings(self.body.get("tools"))
+        named = (mapping(tool.get("function")) or tool for tool in tools)
+        return sorted(str(tool.get("name") or tool.get("type")) for tool in named)
+
+    @property
+    def key(self) -> str:
+        """P6: a request is known by what the model said in it, never by what tools printed."""
+        said = [_said(mapping(item)) for item in self.items]
+        return digest([self.path, self.tools, self.body.get("previous_response_id"), said])
+
+    def turns_after(self, count: int) -> int:
+        """Replies of a model among the items after the first `count`."""
+        ours = (_is_of_the_model(mapping(item)) for item in self.items[count:])
+        return sum(is_ours for is_ours, _ in groupby(ours))
+
+    def goes_on_from(self, count: int) -> bool:
+        """Is it its first `count` items, or does a reply follow them?"""
+        return all(_is_of_the_model(mapping(item)) for item in self.items[count : count + 1])
+
+    def with_history(self, head: Mapping[str, Any], items: Sequence[Any]) -> Request:
+        rest = {name: value for name, value in self.body.items() if name not in HEAD}
+        field = format_of(self.path, self.body).prompt
+        return Request.of(self.path, {**rest, **head, field: list(items)})
+
+
+def digest(value: Any) -> str:
+    return hashlib.sha256(json.dumps(value, sort_keys=True).encode()).hexdigest()[:32]
+
+
+def prefixes_of(items: Iterable[Any], before: str = "") -> tuple[str, ...]:
+    chain = accumulate(items, lambda last, item: digest([last, _settled(item)]), initial=before)
+    return tuple(chain)[1:]
+
+
+def without_cache_marks(item: Any) -> Any:
+    """Clients move `cache_control` to the newest message, and an API takes only a few."""
+    if not isinstance(item, dict):
+        return item
+    plain = {name: value for name, value in item.items() if name != "cache_control"}
+    if isinstance(plain.get("content"), list):
+        plain["content"] = list(map(without_cache_marks, plain["content"]))
+    return plain
+
+
+def _settled(item: Any) -> Any:
+    """To mark a text, a client wraps it in a list."""
+    plain = without_cache_marks(item)
+    match plain:
+        case {"content": [{"type": "text", "text": text}]}:
+            return {**plain, "content": text}
+    return plain
+
+
+def _is_of_the_model(item: Mapping[str, Any]) -> bool:
+    return item.get("role") == "assistant" or item.get("type") in _OF_THE_MODEL
+
+
+def _said(item: Mapping[str, Any]) -> Any:
+    if not _is_of_the_model(item):
+        return None
+    calls = (*mappings(item.get("tool_calls")), *mappings(item.get("content")))
+    ids = [call["id"] for call in calls if "id" in call]
+    return ids or item.get("call_id") or _settled(item).get("content") or ""

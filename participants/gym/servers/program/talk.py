@@ -1,0 +1,106 @@
+"""The journal of a program: its model calls, each with what was new in it, and its commands."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable
+from typing import Any
+
+from attrs import evolve, field, frozen
+
+from quiesce.fsm.ports import strict
+from quiesce.participants.gym.protocol.reply import call_number
+from quiesce.participants.gym.servers.program.requests import (
+    Request,
+    prefixes_of,
+    without_cache_marks,
+)
+from quiesce.participants.replay.journal import Entry, Journal, Record
+
+SHELL = "shell"  # the server of entries that are commands
+
+
+@frozen
+class Asked:
+    """`Entry.asked`. The request had the first `kept` items of the one in entry `after`, then
+    `items`. head: None where it is that one's."""
+
+    after: int
+    kept: int
+    items: list[Any]
+    head: dict[str, Any] | None
+    tools: list[str] = field(factory=list)
+
+
+class Talk(Journal):
+    """A replay is not in step with this journal, as a loop's is: `Past` looks calls up. Raises
+    ValueError for a record whose requests do not fit together."""
+
+    def __init__(self, record: Record) -> None:
+        # A call without a reply is made again as a new one, under the same id where that is free.
+        entries = [evolve(e, abandoned=True) if e.outcome is None else e for e in record.entries]
+        super().__init__(evolve(record, entries=tuple(entries)))
+        self.left = 0
+        answered = [call_number(e.call) for e in entries if e.call and e.outcome is not None]
+        self._calls = max(answered, default=0)
+        self._asked: dict[int, Asked] = {}
+        self._prefixes: dict[int, tuple[str, ...]] = {}  # by entry, of its new items
+        self._first: dict[str, int] = {}  # by prefix: the entry that brought it
+        for entry in entries:
+            if entry.call is not None:
+                where = f"the request of {entry.call}"
+                self._note(entry.number, strict.read(Asked, json.loads(entry.asked), where))
+
+    def ask(self, policy: str, request: Request) -> Entry:
+        """A new model call."""
+        kept = len(request.items)
+        while kept and request.prefixes[kept - 1] not in self._first:
+            kept -= 1
+        after = self._first[request.prefixes[kept - 1]] if kept else 0
+        head = None if after and self.head(after) == request.head else request.head
+        items = list(map(without_cache_marks, request.items[kept:]))
+        asked = Asked(after, kept, items, head, request.tools)
+        entry = self.issue(policy, "POST", request.path, request.key, model=True)
+        said = {name: getattr(asked, name) for name in ("after", "kept", "items", "head", "tools")}
+        entry = evolve(entry, asked=json.dumps(said, separators=(",", ":")))
+        self._put(entry)
+        self._note(entry.number, asked)
+        return entry
+
+    def _note(self, number: int, asked: Asked) -> None:
+        before = self._prefix(asked.after, asked.kept)
+        self._asked[number], self._prefixes[number] = asked, prefixes_of(asked.items, before)
+        self._first |= dict.fromkeys(self._prefixes[number], number)
+
+    def _prefix(self, number: int, count: int) -> str:
+        """Of the first `count` items, the last of which this entry brought."""
+        if not number and not count:
+            return ""
+        at = count - self._asked[number].kept if number in self._asked else 0
+        if not 0 < at <= len(self._prefixes.get(number, ())):
+            raise ValueError(
+                f"a request goes on from item {count} of entry {number}: there is none"
+            )
+        return self._prefixes[number][at - 1]
+
+    def end(self, number: int) -> str:
+        """As `Request.end`."""
+        asked, new = self._asked[number], self._prefixes[number]
+        return new[-1] if new else self._prefix(asked.after, asked.kept)
+
+    def tools(self, number: int) -> list[str]:
+        return self._asked[number].tools
+
+    def head(self, number: int) -> dict[str, Any]:
+        return next((a.head for a in self._ancestry(number) if a.head is not None), {})
+
+    def items(self, number: int) -> list[Any]:
+        items: list[Any] = []
+        for asked in reversed(list(self._ancestry(number))):
+            items[asked.kept :] = asked.items
+        return items
+
+    def _ancestry(self, number: int) -> Iterable[Asked]:
+        while number:
+            yield (asked := self._asked[number])
+            number = asked.after

@@ -1,0 +1,77 @@
+"""A trainer of one rollout on servers in this process, for checks that cut it at every turn."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+from quiesce.fsm.ports.store import Fence
+from quiesce.participants.gym.client.actor import NemoGymActor
+from quiesce.participants.gym.client.client import GymClient, GymServer
+from quiesce.participants.gym.protocol import wire
+from quiesce.participants.gym.servers.runs.server import RunServer
+from quiesce.participants.testing.in_process import ByHost
+from quiesce.storage.format import names
+
+TOKEN = "in-process"
+ROLLOUT = "p7_g2"
+SAVED, RESTORED = Fence("root", 1, 1), Fence("root", 2, 1)
+TIMED: dict[str, Any] = {"label": "check", "timeout_s": 30.0}
+Reports = Mapping[str, wire.Report]
+
+
+class OneRollout:
+    """folder: the snapshot root of all servers. others: the policy and resource servers."""
+
+    def __init__(
+        self, folder: Path, task: dict[str, Any], agent: RunServer[Any], others: Sequence[Any]
+    ) -> None:
+        self._folder, self._task, self._agent = folder, task, agent
+        hosts = {f"{number}.gym": server for number, server in enumerate((agent, *others))}
+        listed = [
+            GymServer(server.kind, server.name, f"http://{host}") for host, server in hosts.items()
+        ]
+        network = ByHost({host: server.app for host, server in hosts.items()})
+        self.client = GymClient(listed, TOKEN, transport=network)
+        self.actor = NemoGymActor(listed, TOKEN, transport=network)
+
+    def run(self, number: int, **expected: Any) -> asyncio.Task[wire.RunReply]:
+        """Run `number` of the rollout. Ends with Refused if it cannot be continued."""
+        request = wire.RunRequest(
+            rollout_id=ROLLOUT,
+            attempt_index=number,
+            incarnation=number + 1,
+            lineage=0,
+            task=self._task,
+            **expected,
+        )
+        return asyncio.create_task(self._agent.run(request))
+
+    async def commit(self, closing: wire.Prepare) -> Reports:
+        """Hold the servers, and publish the snapshot of this fence. They stay held."""
+        fence = closing.fence
+        await self.actor.prepare_checkpoint(closing)
+        await self.actor.drain(wire.Drain(fence=fence, **TIMED))
+        (draft := self._folder / names.draft_name(fence)).mkdir()
+        commit = wire.Commit(fence=fence, folder=draft.name, **TIMED)
+        saved = await self.actor.commit_checkpoint(commit)
+        draft.rename(self._folder / names.snapshot_name(fence))
+        return saved
+
+    async def restore(self, saved: Reports, fence: Fence = SAVED) -> None:
+        files = tuple(file for report in saved.values() for file in report.files)
+        await self.actor.fence(wire.FenceOff(fence=RESTORED, lease_s=60.0, **TIMED))
+        stage = wire.Stage(
+            fence=RESTORED, snapshot=names.snapshot_name(fence), files=files, **TIMED
+        )
+        await self.actor.restore_checkpoint(stage)
+        await self.actor.resume_checkpoint(wire.Release(fence=RESTORED, activate=True, **TIMED))
+
+    async def go_on(self, saved: Reports) -> wire.RunReply:
+        """To the end. Raises Refused if it cannot be continued."""
+        for line in saved[self._agent.name].continuations:
+            call = line.last_committed_model_call_id
+            return await self.run(1, expect="continuation", expect_call=call)
+        return await self.run(1, expect="finished")

@@ -1,0 +1,207 @@
+"""Saves a program at every model call of one run, then restores and finishes each of those cuts."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import tempfile
+from collections import Counter
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+from attrs import define, field, frozen
+
+from quiesce.fsm.ports.outcome import Refused
+from quiesce.fsm.ports.store import Fence
+from quiesce.participants.data_plane.memory import MemoryDataPlane
+from quiesce.participants.gym.protocol import wire
+from quiesce.participants.gym.servers.policy.formats import FORMATS
+from quiesce.participants.gym.servers.policy.server import PolicyServer
+from quiesce.participants.gym.servers.program.command_line import Command, arguments_of
+from quiesce.participants.gym.servers.program.requests import Request
+from quiesce.participants.gym.servers.program.server import Finished, ProgramServer
+from quiesce.participants.sandbox.port import Sandbox
+from quiesce.participants.testing.differences import difference
+from quiesce.participants.testing.in_process import InProcess
+from quiesce.participants.testing.loop_check.model import Model, ScriptedModel, numbered
+from quiesce.participants.testing.loop_check.report import EXACT, STARTED_OVER, WRONG, Cut
+from quiesce.participants.testing.one_rollout import TIMED, TOKEN, OneRollout, Reports
+
+LIST_FILES = r"find . \( -name .git -o -name __pycache__ \) -prune -o -type f -exec cksum {} +"
+BY_HANDOFF = "by handoff"
+
+
+@frozen
+class ProgramReport:
+    """Its first line is the verdict; a line follows for each cut that did not go on."""
+
+    program: str
+    cuts: tuple[Cut, ...]
+
+    def __str__(self) -> str:
+        counts = Counter(cut.verdict for cut in self.cuts)
+        handed = sum(cut.why == BY_HANDOFF for cut in self.cuts)
+        can = "can" if self.cuts and counts[EXACT] == len(self.cuts) else "cannot always"
+        verdict = (
+            f"{self.program} {can} be saved: {len(self.cuts)} cuts, {counts[EXACT] - handed} "
+            f"replayed, {handed} handed off, {counts[STARTED_OVER]} started over, "
+            f"{counts[WRONG]} wrong"
+        )
+        return "\n".join([verdict, *(str(cut) for cut in self.cuts if cut.verdict != EXACT)])
+
+
+def check_program(
+    command: Command,
+    task: dict[str, Any] | None = None,
+    *,
+    sandbox: Sandbox,
+    model: Model,
+    may_start_over: bool = False,
+    limit_s: float = 300.0,
+    **options: Any,
+) -> ProgramReport:
+    """Can this program be saved and restored? One line of a test.
+
+    command, sandbox, options: as for `ProgramServer` (env, files, reward, resume). task: as that
+    server gets it. model: its answers, as for `check_loop`. limit_s: for each run.
+
+    The program runs once, and is saved at every model call. Each of those snapshots is restored
+    into a new sandbox and run to its end. The model must see the saved history and get the same
+    calls, and the files in the workspace and the reward must be the same. Files that differ between
+    two uninterrupted runs are not compared.
+
+    Raises AssertionError with the report if a cut is wrong, if one makes the program start over and
+    may_start_over is not set, or if the program fails by itself.
+    """
+    with tempfile.TemporaryDirectory(prefix="quiesce-program-") as folder:
+        check = _Check(command, task or {}, {**options, "sandbox": sandbox}, model, Path(folder))
+        cuts = asyncio.run(check.every_cut(limit_s))
+    report = ProgramReport(Path(arguments_of(command)[0]).name, tuple(cuts))
+    bad = (WRONG,) if may_start_over else (WRONG, STARTED_OVER)
+    if any(cut.verdict in bad for cut in cuts):
+        raise AssertionError(str(report))
+    return report
+
+
+class _Server(ProgramServer):
+    """files: of the workspace when the program had ended, each with its checksum."""
+
+    files: Mapping[str, str] = {}
+
+    async def _result(self, finished: Finished) -> Any:
+        lines = (await finished.run(LIST_FILES)).output.splitlines()
+        self.files = {line.split(" ", 2)[-1]: line for line in lines}
+        # What a program prints has times and ids in it.
+        return await super()._result(finished) if self._reward else {"code": finished.code}
+
+    async def until_copied(self) -> None:
+        for run in self._running():
+            await run.until_copied()
+
+
+class _Life(OneRollout):
+    """New servers. asked: the model's requests by number. saves: by the call that was open."""
+
+    def __init__(self, check: _Check, *, saves: bool = False) -> None:
+        self.asked: dict[int, Request] = {}
+        self.saves: dict[int, Reports] = {}
+        self.script, self._saving = ScriptedModel(check.model), asyncio.Lock() if saves else None
+        model = InProcess(ScriptedModel(self._answer))
+        policy = PolicyServer(
+            "policy", "http://model", MemoryDataPlane(), check.folder, TOKEN, inner=model
+        )
+        self.server = _Server(
+            "agent0", check.command, {"policy": "http://policy"}, check.folder, TOKEN,
+            inner=InProcess(numbered(policy.app)), **check.options,
+        )  # fmt: skip
+        super().__init__(check.folder, check.task, self.server, [policy])
+
+    async def _answer(self, request: dict[str, Any], number: int) -> Any:
+        if not number:  # no turn, such as a list of models or a count of tokens
+            return {"object": "list", "data": [], "input_tokens": 1}
+        path = next((known.path for known in FORMATS if known.prompt in request), "")
+        self.asked[number] = Request.of(path, request)
+        if self._saving is not None:
+            async with self._saving:
+                await self.server.until_copied()
+                fence = Fence("root", 1, len(self.saves) + 1)
+                closing = wire.Prepare(fence=fence, lease_s=600.0, drain="none", **TIMED)
+                self.saves[number] = await self.commit(closing)
+                await self.actor.resume_checkpoint(wire.Release(fence=fence, **TIMED))
+        answer = self.script.answer(request, number)
+        return await answer if inspect.isawaitable(answer) else answer
+
+    async def finish(self, limit_s: float, work: Any) -> wire.RunReply:
+        try:
+            reply: wire.RunReply = await asyncio.wait_for(work, limit_s)
+        finally:
+            await self.server.aclose()
+        return reply
+
+
+@define
+class _Check:
+    command: Command
+    task: dict[str, Any]
+    options: dict[str, Any]
+    model: Model
+    folder: Path
+    _varying: set[str] | None = field(default=None, init=False)
+
+    async def every_cut(self, limit_s: float) -> list[Cut]:
+        whole = _Life(self, saves=True)
+        reply = await whole.finish(limit_s, whole.run(0, expect="fresh"))
+        problem = whole.script.problem or reply.error
+        assert problem is None, f"the program fails without any restore: {problem}"
+        cuts = []
+        for sequence, (number, saved) in enumerate(whole.saves.items(), start=1):
+            again = _Life(self)
+            await again.restore(saved, Fence("root", 1, sequence))
+            try:
+                restored = await again.finish(limit_s, again.go_on(saved))
+            except Refused as refusal:
+                cuts.append(Cut(number, STARTED_OVER, refusal.detail))
+            except TimeoutError:
+                cuts.append(Cut(number, WRONG, f"it did not end within {limit_s:g} s"))
+            else:
+                problem = (
+                    restored.error
+                    or _other_calls(whole, again, restored)
+                    or await self._other_files(whole, again, limit_s)
+                    or difference(restored.result, reply.result, "result")
+                )
+                cuts.append(Cut(number, WRONG, problem) if problem else _good(number, again))
+        return cuts
+
+    async def _other_files(self, whole: _Life, again: _Life, limit_s: float) -> str:
+        differ = _differing(whole, again)
+        if differ and self._varying is None:
+            other = _Life(self)
+            await other.finish(limit_s, other.run(0, expect="fresh"))
+            self._varying = _differing(whole, other)
+        differ -= self._varying or set()
+        return f"other files at the end: {', '.join(sorted(differ)[:5])}" if differ else ""
+
+
+def _good(number: int, life: _Life) -> Cut:
+    counts = life.server.counts
+    if counts["by_handoff"]:
+        return Cut(number, EXACT, BY_HANDOFF)
+    if counts["by_replay"]:
+        return Cut(number, EXACT)
+    return Cut(number, STARTED_OVER, "it had no save point yet; the log says why")
+
+
+def _differing(one: _Life, other: _Life) -> set[str]:
+    return {path for path, _ in one.server.files.items() ^ other.server.files.items()}
+
+
+def _other_calls(whole: _Life, again: _Life, restored: wire.RunReply) -> str:
+    if restored.turns != len(whole.asked):
+        return f"it took {restored.turns} turns, not {len(whole.asked)}"
+    seen = {request.end: request for request in whole.asked.values()}
+    first = next(iter(again.asked.values()), None)
+    if restored.replayed and first is not None and seen.keys().isdisjoint(first.prefixes):
+        return "the model did not see the saved history"
+    return ""
