@@ -56,6 +56,7 @@ def _source(origin: dict[str, Any], extras: str) -> list[str]:
     if not usable or "subdirectory" in origin:
         return []
     if vcs := origin.get("vcs_info"):
+        url = re.sub("^file:///", "file://localhost/", url)  # pip before 24.1 needs a host
         return [f"quiesce[{extras}] @ {vcs['vcs']}+{url}@{vcs['commit_id']}"]
     if parts.scheme != "file":  # download links expire
         return []

@@ -49,6 +49,12 @@ def test_a_git_install_stays_on_its_commit(url: str, tmp_path: Path) -> None:
     assert arguments(tmp_path, {"url": url, **GIT}) == [f"quiesce[demo] @ git+{url}@abc"]
 
 
+@pytest.mark.parametrize("host", ["", "localhost"])
+def test_a_local_git_address_gets_the_host_that_older_pips_need(host: str, tmp_path: Path) -> None:
+    origin = {"url": f"file://{host}{tmp_path}", **GIT}
+    assert arguments(tmp_path, origin) == [f"quiesce[demo] @ git+file://localhost{tmp_path}@abc"]
+
+
 @pytest.mark.parametrize(
     "origin",
     [
