@@ -48,12 +48,20 @@ GOOD_SKIPS = frozenset(
     {SkipReason.NOTHING_CHANGED, SkipReason.ATTEMPT_IN_PROGRESS, SkipReason.STAYING_PAUSED}
 )
 _WITH_CHECKPOINTS = "take snapshots with the trainer's checkpoints: async with engine.exclusive()"
+_CHECK_STORE = "check the free space and the mount of the snapshot root, or that its bucket answers"
+_CHECK_LOAD = "check the log and the load of what was late, or raise that step's timeout in Config"
+_LOOK_UP = 'see "Saves keep failing" in docs/operations.md'
 # What to do, by the code of a refusal, else by the reason.
 WAYS_OUT = {
     wire.IO_ERROR: "make room on that server's disk, or look whether it answers",
     wire.NOT_PARKED: "look at the server that they wait for",
     wire.UNCERTAIN: "wait until these rollouts have ended, or start that server anew",
     AbortReason.UNAVAILABLE: "start that server again at the same address",
+    AbortReason.IO_ERROR: _CHECK_STORE,
+    AbortReason.TIMEOUT: _CHECK_LOAD,
+    AbortReason.BAD_VALUE: "change the participant so that it no longer saves that value",
+    AbortReason.EXHAUSTED: "add memory, or run fewer rollouts at once",
+    SkipReason.NO_ROOM: _CHECK_STORE,
     AbortReason.TRAINER_MOVED: _WITH_CHECKPOINTS,
     SkipReason.HELD_OFF: _WITH_CHECKPOINTS,
     SkipReason.OPTIMIZER_COMMIT: _WITH_CHECKPOINTS,
@@ -136,11 +144,12 @@ def _of_reason(reason: str, rollouts: Sequence[str]) -> str:
 
 
 def _way_out(outcome: SaveOutcome) -> str:
-    if isinstance(outcome, Aborted) and outcome.cause.code in WAYS_OUT:
-        return f"; {WAYS_OUT[outcome.cause.code]}"
-    if isinstance(outcome, Aborted | Skipped) and outcome.reason in WAYS_OUT:
-        return f"; {WAYS_OUT[outcome.reason]}"
-    return ""
+    if not isinstance(outcome, Aborted | Skipped):
+        return f"; {_CHECK_STORE}"
+    if outcome.reason is AbortReason.CANCELLED:  # the trainer did that itself
+        return ""
+    code = outcome.cause.code if isinstance(outcome, Aborted) else ""
+    return f"; {WAYS_OUT.get(code) or WAYS_OUT.get(outcome.reason, _LOOK_UP)}"
 
 
 def _why(outcome: SaveOutcome) -> str:

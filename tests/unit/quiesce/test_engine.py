@@ -224,6 +224,29 @@ def test_only_our_own_failures_count_and_a_snapshot_forgives(
         failures.check()
 
 
+@pytest.mark.parametrize(
+    ("outcome", "advice"),
+    [
+        (Aborted(Cause("seal", AbortReason.IO_ERROR, None, "full"), {}), "check the free space"),
+        (Skipped(SkipReason.NO_ROOM), "check the free space"),
+        (HANGING, "check the free space"),
+        (SLOW_DISK, "raise that step's timeout"),
+        (BAD_VALUE, "change the participant"),
+        (EXHAUSTED, "add memory"),
+        (AWAY, "start that server again"),
+        (Skipped(SkipReason.DATA_PLANE), "docs/operations.md"),
+        (Aborted(Cause("drain", AbortReason.REFUSED, "pool", "no", "busy"), {}), "operations.md"),
+    ],
+)
+def test_the_first_failed_save_says_what_to_do(
+    outcome: SaveOutcome, advice: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    Failures(limit=3).note(outcome)
+    (record,) = caplog.records
+    assert record.levelname == "WARNING"
+    assert advice in record.getMessage()
+
+
 def test_a_servers_full_disk_never_ends_the_trainer(caplog: pytest.LogCaptureFixture) -> None:
     """What the trainer cannot write on its own disk does. The first one is a warning already, and
     says what to do."""
