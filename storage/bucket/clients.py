@@ -4,6 +4,7 @@ tools (~/.aws, with SSO, roles and credential processes) are read by botocore (F
 from __future__ import annotations
 
 import os
+import re
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from typing import TYPE_CHECKING, Any
@@ -88,6 +89,7 @@ def _profile_options(bucket: str) -> dict[str, Any]:
         return {}
     options: dict[str, Any] = {}
     if not has_keys:
+        _warn_of_decorated_keys(profile)
         options["credential_provider"] = partial(_credentials, session)
     if profile.get("region") and not _variable("AWS_REGION", "AWS_DEFAULT_REGION"):
         options["region"] = profile["region"]
@@ -105,6 +107,17 @@ def _profile_options(bucket: str) -> dict[str, Any]:
                 "tools read as part of the value: remove them in ~/.aws/config"
             )
     return options
+
+
+def _warn_of_decorated_keys(profile: dict[str, Any]) -> None:
+    """Not an error: a service other than AWS may have such a secret."""
+    for name in ("aws_access_key_id", "aws_secret_access_key", "aws_session_token"):
+        if re.search(r"""\A["']|\s[#;]""", str(profile.get(name, ""))):
+            log.warning(
+                "%s of the AWS profile has quotes or a comment after it, which AWS's tools read as "
+                "part of the value: remove them in ~/.aws/credentials",
+                name,
+            )
 
 
 def _credentials(session: Session) -> S3Credential:

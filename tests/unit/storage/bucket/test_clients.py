@@ -95,6 +95,16 @@ def test_a_value_with_quotes_or_a_comment_is_refused_by_name(aws, region):
         Bucket(URL)
 
 
+@pytest.mark.parametrize(
+    ("key", "warned"), [("AKID  # checked", True), ('"AKID"', True), ("AKID#1", False)]
+)
+def test_a_key_with_quotes_or_a_comment_is_named_but_not_shown(aws, caplog, key, warned):
+    (aws / "credentials").write_text(f"[default]\n{KEYS.format(key)}")
+    client_of(URL)
+    assert ("aws_access_key_id of the AWS profile has quotes" in caplog.text) is warned
+    assert "AKID" not in caplog.text
+
+
 def test_a_missing_profile_is_refused_unless_variables_have_keys(served):
     os.environ["AWS_PROFILE"] = "typo"
     with pytest.raises(ValueError, match=r"typo.*check AWS_PROFILE"):
