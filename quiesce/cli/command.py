@@ -125,6 +125,10 @@ def duration_s(text: str) -> float:
     return found_s
 
 
+def files(count: int) -> str:
+    return "1 file" if count == 1 else f"{count} files"
+
+
 def size(size_bytes: float) -> str:
     """Decimal, as disks are sold and `df -H` counts."""
     size_bytes = min(size_bytes, 10**18)  # a manifest may say anything

@@ -9,7 +9,7 @@ from typing import Any
 from attrs import asdict
 
 from quiesce.cli.buckets import looked_into
-from quiesce.cli.command import OK, Command, answer, size
+from quiesce.cli.command import OK, Command, answer, files, size
 from quiesce.cli.places import explained, say_if_taken_away, surveyed
 from quiesce.fsm.ports.outcome import DAMAGED, SnapshotRejected
 from quiesce.history import Told, told_of_snapshots
@@ -118,7 +118,7 @@ def _said(facts: dict[str, Any], mark: str) -> Iterator[str]:
     else:
         yield f"step {facts['anchor']['step']}" if facts["anchor"] else "no anchor"
         yield facts["created_at"]
-        yield f"{size(facts['size_bytes'])} in {facts['files']} files"
+        yield f"{size(facts['size_bytes'])} in {files(facts['files'])}"
         yield from (f"{name} {count}" for name, count in facts["counts"].items() if count)
     if facts["durable"]:
         yield "durable"

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from quiesce.cli.buckets import looked_into
-from quiesce.cli.command import OK, USAGE, Command, Failed, answer
+from quiesce.cli.command import OK, USAGE, Command, Failed, answer, files
 from quiesce.cli.listing import entry
 from quiesce.cli.places import Place, add_snapshot, path_of, place, say_if_taken_away, surveyed
 from quiesce.fsm.ports.outcome import SnapshotRejected
@@ -124,7 +124,7 @@ def lines(shown: Mapping[str, Any], *, whole: bool = False) -> Iterator[str]:
     yield f"  by incarnation {fence['incarnation']} of root {fence['root']}"
     yield f"  went on from {shown['parent'] or 'nothing'}"
     yield f"  trainer checkpoint: {'none' if anchor is None else 'step ' + str(anchor['step'])}"
-    yield f"  {shown['files']} files, {shown['size_bytes']} bytes"
+    yield f"  {files(shown['files'])}, {shown['size_bytes']} bytes"
     if shown.get("strays"):
         yield f"  {described(shown['strays'])}"
     for name, part in shown["parts"].items():

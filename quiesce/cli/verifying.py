@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from quiesce.cli.buckets import looked_into
-from quiesce.cli.command import OK, REFUSED, Command, Failed, say, tell, tell_data
+from quiesce.cli.command import OK, REFUSED, Command, Failed, files, say, tell, tell_data
 from quiesce.cli.places import Place, add_snapshot, say_if_taken_away
 from quiesce.fsm.ports.outcome import SnapshotRejected
 from quiesce.storage.disk import durable
@@ -68,7 +68,7 @@ def _verdict(folder: Path, key: bytes | None) -> dict[str, Any]:
 
 
 def _lines(verdict: dict[str, Any]) -> Iterator[str]:
-    yield f"{verdict['id']}: whole; {verdict['files']} files, {verdict['size_bytes']} bytes"
+    yield f"{verdict['id']}: whole; {files(verdict['files'])}, {verdict['size_bytes']} bytes"
     if verdict.get("strays"):
         yield f"  {described(verdict['strays'])}"
     for name, count in verdict["references"].items():

@@ -15,7 +15,7 @@ import pytest
 
 from quiesce import cli
 from quiesce.cli import demo, main
-from quiesce.cli.command import age_s, size
+from quiesce.cli.command import age_s, files, size
 from quiesce.cli.places import explained
 from quiesce.fsm.checking.explore import Check
 from tests.folders import root_with
@@ -123,6 +123,10 @@ def test_an_unknown_id_says_what_is_there(command: str, root: Path, told: Told) 
 def test_why_not_of_an_unknown_id(unknown: str, root: Path, told: Told) -> None:
     message = told(["show", str(root), "--why-not", unknown])
     assert f"quiesce list {root}" in message or "nothing is there" in message
+
+
+def test_one_file_is_singular() -> None:
+    assert [files(count) for count in (0, 1, 2)] == ["0 files", "1 file", "2 files"]
 
 
 def test_a_snapshot_that_is_a_link(root: Path, told: Told) -> None:
