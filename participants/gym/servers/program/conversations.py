@@ -11,30 +11,33 @@ from quiesce.participants.gym.servers.program.requests import Request
 _CALLS_TOOLS = re.compile(
     rb'"tool_calls"\s*:\s*\[\s*\{|"type"\s*:\s*"(tool_use|(function|custom_tool|local_shell)_call)"'
 )
+_ID = re.compile(rb'"(?:call_)?id"\s*:\s*"([^"\\]+)"')
 
 
 class Conversations:
-    """Each is known by its last request.
-
-    working: told to use a tool, and not heard of since. parents: those of them after which a new
-    conversation with tools began. Their tool is a sub-agent, so they wait.
-    """
+    """Each is known by its last request. working: those that were told to use a tool and have not
+    been heard of since, each with the ids in that reply."""
 
     def __init__(self) -> None:
-        self.working, self.parents = set[str](), set[str]()
-        self._ends = set[str]()
+        self.working: dict[str, set[str]] = {}
+        self._ends, self._replies = set[str](), 0
 
     def asked(self, request: Request) -> int:
-        """Returns how many new replies in its history did not come through the door."""
+        """Returns how many replies in its history did not come through the door."""
         known = [at for at, prefix in enumerate(request.prefixes, 1) if prefix in self._ends]
         self._ends.add(request.end)
-        self.working.difference_update(request.prefixes)
-        self.parents.difference_update(request.prefixes)
-        if not known and request.tools:
-            self.parents |= self.working
-            self.working.clear()
-        return max(0, request.turns_after(known[-1]) - 1) if known else 0
+        back = self.working.keys() & request.prefixes
+        if not back:  # some programs shorten old messages
+            answers = request.last_ids
+            back = {end for end, ids in self.working.items() if not ids.isdisjoint(answers)}
+        if not back and not known and request.tools:
+            back = set(self.working)  # it is their sub-agent, so they wait
+        for end in back:
+            del self.working[end]
+        return max(0, request.turns_after(known[0]) - self._replies) if known else 0
 
     def answered(self, request: Request, reply: Reply) -> None:
+        self._replies += reply.good
         if reply.good and _CALLS_TOOLS.search(reply.body):
-            self.working.add(request.end)
+            ids = _ID.findall(reply.body)
+            self.working[request.end] = {found.decode(errors="replace") for found in ids}

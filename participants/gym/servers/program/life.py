@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import json
 import secrets
 from collections.abc import Mapping
@@ -18,10 +17,11 @@ from quiesce.participants.gym.servers.program.runs import ProgramRun, log
 from quiesce.participants.gym.servers.program.saver import Saver, Setting
 from quiesce.participants.gym.servers.runs.calls import Calls, Outcome
 from quiesce.participants.gym.servers.runs.known import GATE
-from quiesce.participants.replay.journal import Entry, ReplayMismatch
+from quiesce.participants.replay.journal import Entry
 from quiesce.participants.sandbox.contents import Contents
 
 PATIENCE_S = 120.0  # for the other conversations of a replay, while one waits at its open call
+NESTED_PATIENCE_S = 5.0  # the same, where the calls that are left may be those of commands
 
 
 class Life:
@@ -44,7 +44,7 @@ class Life:
         self.past = Past(run.journal, run.saved.record().entries, self._open_calls)
         self.commands = Commands(run, self.saver, self.past, self.live)
         self._unheard: dict[str, Entry] = {}  # open calls of the save point, by their requests
-        self._putting: asyncio.Task[None] | None = None
+        self._arriving: asyncio.Task[None] | None = None
         if way is None:
             self.live.set()
 
@@ -53,7 +53,7 @@ class Life:
             self.mismatch.set_result(why)
 
     def tasks(self) -> list[asyncio.Task[None]]:
-        return [task for task in (self._putting, self.run.copying) if task is not None]
+        return [task for task in (self._arriving, self.run.copying) if task is not None]
 
     async def call(
         self, request: Request, target: bytes, headers: Mapping[str, str], body: bytes
@@ -94,29 +94,32 @@ class Life:
     async def _recorded(self, request: Request) -> Outcome | None:
         """None: the model has to be asked."""
         if self.past.left:
-            if self._way == "replay":
-                entry = self.past.replay(request)
-            elif (handed := self.past.hand_off(request, self._open_calls[0])) is None:
+            entry = (self.past.replay if self._way == "replay" else self.past.hand_off)(request)
+            if entry is None:
                 return None
-            else:
-                entry = handed
             self._splices.note(request, entry.number)
-            if not self.past.left:
-                self._putting = asyncio.create_task(self._put())
-            if entry.number not in self._open_calls:
+            is_open = entry.number in self._open_calls
+            if is_open:
+                self._unheard[request.end] = entry
+            if self._arriving is not None:
+                self._arriving.cancel()
+            if self._unheard:
+                self._arriving = asyncio.create_task(self._arrive())
+            if not is_open:
                 return entry.outcome
-            self._unheard[request.end] = entry
-        await self._until_live()
+        await self.live.wait()
         waiting = self._unheard.pop(request.end, None)
         return None if waiting is None else waiting.outcome
 
-    async def _until_live(self) -> None:
-        while not self.live.is_set():
-            left = len(self.past.left)
-            with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(self.live.wait(), PATIENCE_S)
-            if left and left == len(self.past.left):
-                raise ReplayMismatch(f"it waits, and has not made {self.past.left[0].call} again")
+    async def _arrive(self) -> None:
+        """A conversation waits at its open call. Cancelled if another one is heard meanwhile."""
+        if self.past.left:
+            await asyncio.sleep(NESTED_PATIENCE_S if self.past.may_be_over else PATIENCE_S)
+            if not self.past.may_be_over:
+                self.diverge(f"it waits, and has not made {self.past.left[0].call} again")
+                return
+            self.past.left.clear()
+        await self._put()
 
     async def _put(self) -> None:
         """P9: the program's own tools have run again, and may have changed files twice."""
@@ -138,7 +141,8 @@ class Life:
 
     async def _ask(self, request: Request, outgoing: httpx.Request) -> Outcome:
         run, saver, gate = self.run, self.saver, self._setting.gate
-        entry = run.journal.ask(self._setting.neighbours.policy, request)
+        policy = self._setting.neighbours.policy
+        entry = run.journal.ask(policy, request, nested=bool(saver.commands))
         saver.calls.add(entry.number)
         if self.live.is_set():
             saver.begin()

@@ -9,7 +9,11 @@ from typing import Any, Literal
 from attrs import frozen
 
 from quiesce.participants.gym.protocol.reply import Reply
-from quiesce.participants.gym.servers.program.requests import Request, without_cache_marks
+from quiesce.participants.gym.servers.program.requests import (
+    Request,
+    prefixes_of,
+    without_cache_marks,
+)
 from quiesce.participants.gym.servers.program.talk import SHELL, Talk
 from quiesce.participants.replay.journal import Entry, ReplayMismatch
 
@@ -21,13 +25,19 @@ class Past:
     those at which the program waited."""
 
     def __init__(self, talk: Talk, entries: Sequence[Entry], open_calls: Collection[int]) -> None:
-        self._talk = talk
+        self._talk, self._open_calls = talk, open_calls
         calls = [entry for entry in entries if entry.call is not None]
         self.left = [e for e in calls if e.number in open_calls or e.outcome is not None]
         self._commands = defaultdict[str, deque[bytes]](deque)
         for entry in entries:
             if entry.server == SHELL and isinstance(entry.outcome, Reply):
                 self._commands[entry.digest].append(entry.outcome.body)
+
+    @property
+    def may_be_over(self) -> bool:
+        """Commands may have made all calls that are left, and commands do not run again."""
+        left = [entry.number for entry in self.left]
+        return all(self._talk.is_nested(at) and at not in self._open_calls for at in left)
 
     def command(self, digest: str) -> bytes | None:
         """What the command printed, the next time that the saved run ran it."""
@@ -46,10 +56,11 @@ class Past:
         self.left.remove(alike[0])
         return alike[0]
 
-    def hand_off(self, request: Request, number: int) -> Entry | None:
-        """P7: the open call `number`, for the first request of the new conversation. None for one
+    def hand_off(self, request: Request) -> Entry | None:
+        """P7: the one open call, for the first request of the new conversation. None for one
         without tools beside it, such as for a title. Raises ReplayMismatch."""
-        entry, tools = self._talk.entry(number), self._talk.tools(number)
+        [entry] = [entry for entry in self.left if entry.number in self._open_calls]
+        talk, tools = self._talk, self._talk.tools(entry.number)
         if tools and not request.tools and not request.turns_after(0):
             return None
         if (request.path, request.tools) != (entry.route, tools) or not request.has_history:
@@ -57,9 +68,11 @@ class Past:
                 f"it asks {request.path} with the tools {request.tools}, and the saved history is "
                 f"for {entry.route} with {tools}"
             )
-        [saved] = [saved for saved in self.left if saved.number == number]
+        first = next(one.number for one in self.left if talk.tools(one.number) == tools)
+        if talk.end(first) not in prefixes_of(talk.items(entry.number)):
+            raise ReplayMismatch(f"{entry.call} is not of the conversation that it begins with")
         self.left.clear()
-        return saved
+        return entry
 
     def _difference(self, request: Request) -> str:
         """Without the text of any message: logs are not for prompts (W29)."""

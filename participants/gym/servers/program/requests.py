@@ -60,6 +60,13 @@ class Request:
         said = [_said(mapping(item)) for item in self.items]
         return digest([self.path, self.tools, self.body.get("previous_response_id"), said])
 
+    @property
+    def last_ids(self) -> set[str]:
+        """Of the last reply that it answers: of its tool calls, or its own."""
+        said = (_said(mapping(item)) for item in reversed(self.items))
+        last = next(filter(None, said), None) or self.body.get("previous_response_id")
+        return {one for one in (last if isinstance(last, list) else [last]) if isinstance(one, str)}
+
     def turns_after(self, count: int) -> int:
         """Replies of a model among the items after the first `count`."""
         ours = (_is_of_the_model(mapping(item)) for item in self.items[count:])

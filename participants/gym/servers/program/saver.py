@@ -41,7 +41,8 @@ class Saver:
     def __init__(self, run: ProgramRun, name: str, setting: Setting, contents: Contents) -> None:
         self._run, self._name, self._setting, self.contents = run, name, setting, contents
         self.calls, self.commands = set[int](), dict[int, str]()
-        self.conversations, self.replayable = Conversations(), True
+        self.conversations, point = Conversations(), run.saved.point
+        self.replayable = point is None or "replay" in point.ways
         self._failure = ""
 
     def _all_wait(self) -> bool:
@@ -53,21 +54,23 @@ class Saver:
             self._run.copying = asyncio.create_task(self._save())
 
     async def _save(self) -> None:
-        run, gate = self._run, self._setting.gate
-        while self._all_wait():
+        run, gate, counts = self._run, self._setting.gate, self._setting.counts
+        version = None
+        while version != run.journal.version and self._all_wait():
             version = run.journal.version
             try:
                 state = await self._state()
+                await gate.until(lambda: not gate.still)  # H9
+                if run.journal.version == version:  # P2: no call or command has begun or ended
+                    open_calls = tuple(sorted(self.calls))
+                    run.reach(SavePoint(state, self.contents, open_calls, self._ways()))
+                    self._failure = ""
+                    counts["save_points"] += 1
+                self.contents = await to_daemon(self.contents.compacted, state.contents)
             except Exception as error:  # noqa: BLE001  a sandbox is somebody's code
-                self._failure = f"its files cannot be saved: {error or type(error).__name__}"
-                self._setting.counts["failed_saves"] += 1
+                self._failure = f"its files cannot be saved: {str(error) or type(error).__name__}"
+                counts["failed_saves"] += 1
                 run.warn("files", f"{self._failure}. It keeps its last save point")
-                return
-            await gate.until(lambda: not gate.still)  # H9
-            if run.journal.version == version:  # P2: no call or command has begun or ended
-                run.reach(SavePoint(state, self.contents, tuple(sorted(self.calls)), self._ways()))
-                self._failure = ""
-                self._setting.counts["save_points"] += 1
                 return
 
     async def _state(self) -> State:
@@ -76,12 +79,10 @@ class Saver:
         value, contents = as_json(state.value, "state"), frozenset(state.contents)
         self._run.newest = state = evolve(state, value=value, contents=contents)
         self._setting.saved(state)
-        self.contents = await to_daemon(self.contents.compacted, state.contents)
         return state
 
     def _ways(self) -> tuple[Way, ...]:
-        alone = len(self.calls) == 1 and not self.conversations.parents
-        possible: dict[Way, bool] = {"replay": self.replayable, "handoff": alone}
+        possible: dict[Way, bool] = {"replay": self.replayable, "handoff": len(self.calls) == 1}
         return tuple(way for way in possible if possible[way])
 
     def tell_if_behind(self) -> None:

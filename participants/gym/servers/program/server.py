@@ -92,7 +92,7 @@ class ProgramServer(RunServer[ProgramRun]):
         self._ways = (resume,) if isinstance(resume, str) else tuple(resume)
         for way in self._ways:
             check_choice("resume", way, Way)
-        _check(sandbox, door_host)
+        _check(sandbox, reward, door_host)
         super().__init__(name, Neighbours(servers, inner, policy), root, token, run_token)
         self._command_line = CommandLine.of(command, env or {}, files or {})
         self._sandbox, self._reward, self.counts = sandbox, reward, Counter[str]()
@@ -108,17 +108,15 @@ class ProgramServer(RunServer[ProgramRun]):
         )
         self._door, self._door_address = Door(self._neighbours), (door_port, door_host)
         self._door_url, self._listening = "", contextlib.AsyncExitStack()
-        self._stopping = set[asyncio.Task[None]]()
+        self._busy = set[asyncio.Task[Any]]()  # tasks that have a sandbox
         self.app.routes[f"{wire.CHECKPOINT}/status"] = Route(wire.Control, self._status)
 
     async def aclose(self) -> None:
         """Stop every program and remove its sandbox."""
         for run in self._runs():
             run.cancel(wire.STALE_ATTEMPT, "its server was stopped")
-        await asyncio.gather(
-            *[run.work for run in self._runs() if run.work], return_exceptions=True
-        )
-        await asyncio.gather(*self._stopping)
+        while self._busy:
+            await asyncio.wait(self._busy)
         await self._listening.aclose()
         await self._forgetting.aclose()
         await super().aclose()
@@ -133,6 +131,8 @@ class ProgramServer(RunServer[ProgramRun]):
         return ProgramRun(request, saved, self._known.stir)
 
     async def _play(self, run: ProgramRun) -> tuple[Any, str | None]:
+        assert run.work is not None
+        self._track(run.work)
         try:
             if run.saved.point is None:
                 return await self._live(run, None), None
@@ -190,9 +190,12 @@ class ProgramServer(RunServer[ProgramRun]):
             except Exception as error:  # noqa: BLE001  it costs no result
                 log.warning("the sandbox %s may be left behind: %r", name, error)
 
-        self._stopping.add(task := asyncio.create_task(stop()))
-        task.add_done_callback(self._stopping.discard)
-        await asyncio.shield(task)
+        await asyncio.shield(self._track(asyncio.create_task(stop())))
+
+    def _track(self, task: asyncio.Task[Any]) -> asyncio.Task[Any]:
+        self._busy.add(task)
+        task.add_done_callback(self._busy.discard)
+        return task
 
     async def _result(self, finished: Finished) -> Any:
         if self._reward is None:
@@ -278,11 +281,13 @@ async def _end_of(life: Life, program: Program) -> Exit:
     return ended
 
 
-def _check(sandbox: Sandbox, door_host: str) -> None:
+def _check(sandbox: Sandbox, reward: object, door_host: str) -> None:
     if missing := [
         m for m in ("start", "save", "put", "stop", "forget") if not hasattr(sandbox, m)
     ]:
         raise ValueError(f"sandbox has no {', '.join(missing)}: see quiesce.sandbox.Sandbox")
+    if reward is not None and not callable(reward):
+        raise ValueError(f"reward must be a function of the finished program, not {reward!r:.80}")
     address = address_of(door_host)
     if not door_host or ":" in door_host or (address is not None and address.is_unspecified):
         raise ValueError(f"door_host must be a name or IPv4 address of this host: {door_host!r}")

@@ -6,7 +6,7 @@ import json
 from collections.abc import Iterable
 from typing import Any
 
-from attrs import evolve, field, frozen
+from attrs import asdict, evolve, frozen
 
 from quiesce.fsm.ports import strict
 from quiesce.participants.gym.protocol.reply import call_number
@@ -23,13 +23,14 @@ SHELL = "shell"  # the server of entries that are commands
 @frozen
 class Asked:
     """`Entry.asked`. The request had the first `kept` items of the one in entry `after`, then
-    `items`. head: None where it is that one's."""
+    `items`. head: None where it is that one's. nested: a command ran, and may have made it."""
 
     after: int
     kept: int
     items: list[Any]
     head: dict[str, Any] | None
-    tools: list[str] = field(factory=list)
+    tools: list[str]
+    nested: bool
 
 
 class Talk(Journal):
@@ -51,7 +52,7 @@ class Talk(Journal):
                 where = f"the request of {entry.call}"
                 self._note(entry.number, strict.read(Asked, json.loads(entry.asked), where))
 
-    def ask(self, policy: str, request: Request) -> Entry:
+    def ask(self, policy: str, request: Request, *, nested: bool) -> Entry:
         """A new model call."""
         kept = len(request.items)
         while kept and request.prefixes[kept - 1] not in self._first:
@@ -59,9 +60,9 @@ class Talk(Journal):
         after = self._first[request.prefixes[kept - 1]] if kept else 0
         head = None if after and self.head(after) == request.head else request.head
         items = list(map(without_cache_marks, request.items[kept:]))
-        asked = Asked(after, kept, items, head, request.tools)
+        asked = Asked(after, kept, items, head, request.tools, nested)
         entry = self.issue(policy, "POST", request.path, request.key, model=True)
-        said = {name: getattr(asked, name) for name in ("after", "kept", "items", "head", "tools")}
+        said = asdict(asked, recurse=False)
         entry = evolve(entry, asked=json.dumps(said, separators=(",", ":")))
         self._put(entry)
         self._note(entry.number, asked)
@@ -90,6 +91,9 @@ class Talk(Journal):
 
     def tools(self, number: int) -> list[str]:
         return self._asked[number].tools
+
+    def is_nested(self, number: int) -> bool:
+        return self._asked[number].nested
 
     def head(self, number: int) -> dict[str, Any]:
         return next((a.head for a in self._ancestry(number) if a.head is not None), {})
