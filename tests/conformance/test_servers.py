@@ -12,6 +12,7 @@ from typing import Any
 import httpx
 import pytest
 
+from quiesce.gym import ProgramServer
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.servers.agent.server import AgentServer
 from quiesce.participants.gym.servers.policy.server import PolicyServer
@@ -21,6 +22,7 @@ from quiesce.participants.testing.conformance.rules import Broken
 from quiesce.testing import ServerConformance
 from tests.gym_world import Counter, Rows
 from tests.integration.http_support import serving
+from tests.program_world import DictSandbox
 
 HERE = Path(__file__).parent
 OPENAPI = HERE.parents[1] / "specs/openapi.json"
@@ -47,6 +49,14 @@ class TestAgentServer(Every):
 
     def serve(self, root: Path) -> AbstractContextManager[str]:
         return url_of(AgentServer(self.name, idle, {"policy": "http://p"}, root, self.token).app)
+
+
+class TestProgramServer(Every):
+    kind, name = "agent", "agent/0"
+
+    def serve(self, root: Path) -> AbstractContextManager[str]:
+        servers, sandbox = {"policy": "http://p"}, DictSandbox()
+        return url_of(ProgramServer(self.name, "a", servers, root, self.token, sandbox=sandbox).app)
 
 
 class TestPolicyServer(Every):

@@ -12,8 +12,11 @@ from quiesce.participants.gym.client import retiring
 from quiesce.participants.gym.protocol import reply
 from quiesce.participants.gym.servers.hold import gate, writing
 from quiesce.participants.gym.servers.http import limits
+from quiesce.participants.gym.servers.program import commands, door, life, saver
 from quiesce.participants.gym.servers.resource import sessions
 from quiesce.participants.replay import event_loop
+from quiesce.participants.sandbox import workspace
+from quiesce.participants.sandbox.inside import shell
 from quiesce.storage.disk import tree
 from quiesce.storage.parts import part
 from tests.fresh import REPOSITORY
@@ -35,6 +38,12 @@ ROWS = [
     ("Digits of a number", reply.MAX_DIGITS),
     ("Queued cleanup messages", retiring.MAX_WAITING),
     ("Threads per agent server", event_loop.MAX_THREADS),
+    ("Requests of one program", door.MAX_REQUESTS),
+    ("Recorded output of one command", f"{shell.RECORDED_BYTES // MIB} MiB"),
+    ("Recorded output of one start", f"{commands.RUN_BYTES // MIB} MiB"),
+    ("Changed files of one", f"{workspace.MAX_BYTES >> 30} GiB"),
+    ("Time to copy", f"{saver.SAVE_TIMEOUT_S:g} s"),
+    ("Wait for the other", f"{life.PATIENCE_S:g} s; {life.NESTED_PATIENCE_S:g} s"),
     ("Names or problems", gate.MAX_NAMES),
     ("Names or problems", strict.MAX_PROBLEMS),
 ]

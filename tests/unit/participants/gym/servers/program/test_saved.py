@@ -1,0 +1,177 @@
+"""A program's files in snapshots: shared, checked, pruned, and restored elsewhere."""
+
+import asyncio
+import base64
+import json
+import os
+import shutil
+
+import pytest
+
+from quiesce import FolderStore
+from quiesce.cli import main
+from quiesce.object_store import BucketStore
+from quiesce.participants.gym.servers.program import saved
+from quiesce.participants.sandbox import contents
+from tests.program_world import DictSandbox, World, saved_at
+
+BIG = 1 << 18
+
+
+async def writes_big_files(box):
+    async def tool(turn):
+        box.files["stays" if turn == 1 else "changes"] = os.urandom(BIG // 2).hex()
+        return "written"
+
+    await box.talk(tool=tool)
+
+
+def stored_bytes(root):
+    files = [path.stat() for path in root.glob("snapshot_*/gym/agent/*/contents*")]
+    return sum({status.st_ino: status.st_size for status in files}.values())
+
+
+async def test_snapshots_share_what_did_not_change_and_pruning_frees_the_rest(root, monkeypatch):
+    monkeypatch.setattr(contents, "SLACK_BYTES", 0)
+    store = FolderStore(root, keep_latest=2)
+    async with World(root, DictSandbox(writes_big_files), turns=8, store=store) as world:
+        sizes = [stored_bytes(root) * 3 // 4 // BIG async for _ in world.save_at_each(range(2, 9))]
+        spooled = world.live().saved.point.contents._size_bytes // BIG
+    assert sizes == [1, 2, 3, 3, 3, 3, 3]
+    assert spooled <= 5
+
+
+async def test_a_restore_on_a_machine_with_an_empty_disk(tmp_path):
+    def options(machine):
+        staging = tmp_path / machine / "root"
+        return staging, {"store": BucketStore((tmp_path / "bucket").as_uri(), staging)}
+
+    (tmp_path / "bucket").mkdir()
+    first, second = DictSandbox(writes_big_files), DictSandbox(writes_big_files)
+    root, store = options("first")
+    await saved_at(root, first, 3, **store)
+    shutil.rmtree(tmp_path / "first")
+    root, store = options("second")
+    async with World(root, second, turns=2, **store) as world:
+        assert (await world.run()).replayed == 2
+    assert second.boxes[-1].files == first.boxes[0].files
+
+
+async def test_programs_move_to_another_number_of_servers(root):
+    rollouts = [f"p{number}_g0" for number in range(6)]
+    sandbox = DictSandbox(lambda box: box.talk(box.launch.name[:5]))
+    async with World(root, sandbox, agents=("agent/0",), turns=2) as world:
+        for rollout in rollouts:
+            await world.stop_at(2, rollout, rollout)
+        await world.save()
+    async with World(root, sandbox, agents=("agent/0", "agent/1"), turns=2) as world:
+        assert [(await world.run(rollout)).replayed for rollout in rollouts] == [1] * 6
+    assert all(server.counts["by_replay"] for server in world.servers.values())
+    assert sorted(box.files["log"] for box in sandbox.boxes[6:]) == [
+        f"{rollout} 1;{rollout} 2;" for rollout in rollouts
+    ]
+
+
+async def test_the_command_shows_and_verifies_programs(root, capsys):
+    await saved_at(root, DictSandbox(), 3, rows=True)
+    assert await _command("verify", root) == 0
+    assert await _command("show", root, "--json") == 0
+    assert '"last_call": "call-2"' in capsys.readouterr().out
+
+
+async def _command(*arguments):
+    return await asyncio.to_thread(main, list(map(str, arguments)))
+
+
+def other_data(records):
+    records["contents"][0]["data"] = base64.b64encode(b"other").decode()
+
+
+def request_from_nowhere(records):
+    entry = records["journals"][0]["journal"]["entries"][2]
+    entry["asked"] = json.dumps(json.loads(entry["asked"]) | {"after": 3})
+
+
+DAMAGE = {
+    "its digest is not that of its data": other_data,
+    "0 of 1 contents are here": lambda records: records["contents"].clear(),
+    "a journal, and no save point": lambda records: records["save_points"].clear(),
+    "at no call of its journal": lambda records: records["save_points"][0].update(open_calls=[2]),
+    "a request goes on from item 1 of entry 3": request_from_nowhere,
+    "a save point, and no journal": lambda r: (r["journals"].clear(), r["continuations"].clear()),
+}
+
+
+@pytest.mark.parametrize("said", DAMAGE)
+async def test_a_part_that_does_not_fit_together_is_refused(root, said):
+    await saved_at(root, DictSandbox(), 3)
+    records = {
+        path.stem: [json.loads(line) for line in path.read_bytes().splitlines()]
+        for path in root.glob("snapshot_*/gym/agent/agent/*.jsonl")
+    }
+    assert saved.checked(lambda name: iter(records[name]))[1].counts["continuations"] == 1
+    DAMAGE[said](records)
+    with pytest.raises(ValueError, match=said):
+        saved.checked(lambda name: iter(records[name]))
+
+
+# -- states that a service keeps -------------------------------------------------------------------
+
+
+async def swept(world):
+    """Sweeps begin with a save, and run beside it."""
+    forgetting = world.server._forgetting
+    await forgetting._task
+    forgetting.sweep_soon()
+    await forgetting._task
+    return sorted(world.sandbox.forgotten)
+
+
+async def test_a_state_is_forgotten_when_its_last_snapshot_is_pruned(root):
+    """State n is that of call n + 1."""
+    store = FolderStore(root, keep_latest=2)
+    async with World(root, DictSandbox(external=True), turns=5, store=store) as world:
+        forgotten = [await swept(world) async for _ in world.save_at_each((2, 3, 5, 6))]
+    assert forgotten == [[0], [0], [0, 1, 3], [0, 1, 2, 3]]
+
+
+async def test_the_next_server_forgets_what_a_dead_one_made_after_its_snapshot(root):
+    sandbox = DictSandbox(external=True)
+    async with World(root, sandbox) as world:
+        world.model.hold(4)
+        async for _ in world.save_at_each([2]):
+            await swept(world)
+        await world.model.until(4)
+        await world.live().until_copied()
+    async with World(root, sandbox) as world:
+        assert await swept(world) == [0, 2, 3]
+        assert (await world.run()).replayed == 1
+
+
+async def test_a_state_that_no_snapshot_has_yet_is_kept(root):
+    async with World(root, DictSandbox(external=True)) as world:
+        await world.stop_at(2)
+        assert await swept(world) == [0]
+
+
+async def test_a_snapshot_whose_files_are_elsewhere_keeps_older_states(root):
+    sandbox = DictSandbox(external=True)
+    await saved_at(root, sandbox, 2)
+    await saved_at(root, sandbox, 3)
+    shutil.rmtree(min(root.glob("snapshot_*")) / "gym")  # as in the copy of a bucket
+    async with World(root, sandbox) as world:
+        assert 1 not in await swept(world)
+
+
+async def test_a_service_that_fails_to_forget_is_asked_again(root, caplog):
+    class Failing(DictSandbox):
+        async def forget(self, states):
+            if not caplog.text:
+                raise OSError("away")
+            await super().forget(states)
+
+    async with World(root, Failing(external=True)) as world:
+        await world.stop_at(2)
+        await world.save()
+        assert await swept(world) == [0]
+    assert "old sandbox states are kept until the next save" in caplog.text

@@ -1,0 +1,170 @@
+"""What a program is started with, and what its run returns."""
+
+import asyncio
+import contextlib
+from pathlib import Path
+
+import httpx
+import pytest
+
+from quiesce import Refused
+from quiesce.gym import ProgramServer
+from quiesce.participants.gym.protocol import wire
+from quiesce.participants.gym.servers.program.command_line import CommandLine
+from tests.program_world import DictSandbox, World, until
+
+URL = "http://127.0.0.1:1/key"
+
+
+@pytest.mark.parametrize(
+    ("command", "arguments"),
+    [
+        (["mini", "-t", "{task}"], ["mini", "-t", "say {url} 'twice'"]),
+        ("mini -t '{task}' -n {steps}", ["mini", "-t", "say {url} 'twice'", "-n", "3"]),
+        ([Path("/bin/pi"), "--base={url}/v1"], ["/bin/pi", f"--base={URL}/v1"]),
+        (["sh", '{"a": {"b": 1}} ${HOME} {{x}} {}'], ["sh", '{"a": {"b": 1}} ${HOME} {x} {}']),
+    ],
+)
+def test_fields_are_filled_in_once_and_nothing_else_is_touched(command, arguments):
+    task = {"task": "say {url} 'twice'", "steps": 3}
+    assert CommandLine.of(command, {}, {}).launch("n", task, URL).command == arguments
+
+
+def test_the_program_finds_its_model_in_its_environment_and_its_files():
+    line = CommandLine.of("a", {"N": 1, "OPENAI_API_KEY": "own"}, {"~/.a/b": '{"at": "{url}"}'})
+    launch = line.launch("n", {}, URL)
+    assert (launch.env["OPENAI_BASE_URL"], launch.env["ANTHROPIC_BASE_URL"]) == (f"{URL}/v1", URL)
+    assert (launch.env["N"], launch.env["OPENAI_API_KEY"]) == ("1", "own")
+    assert launch.files == {".a/b": f'{{"at": "{URL}"}}'}
+    assert "key" not in repr(launch)
+
+
+@pytest.mark.parametrize(
+    ("given", "said"),
+    [
+        ({"command": ""}, "command is empty"),
+        ({"files": {"/etc/x": ""}}, "below the home folder"),
+        ({"files": {"~/../x": ""}}, "below the home folder"),
+        ({"files": {"x": Path("x")}}, "must be the file's text"),
+        ({"resume": "hand-off"}, "did you mean 'handoff'"),
+        ({"sandbox": "repo/"}, "sandbox has no start, save, put, stop, forget"),
+        ({"reward": 1.0}, "reward must be a function"),
+        ({"door_host": "0.0.0.0"}, "door_host must be"),
+        ({"door_host": "http://node7:80"}, "door_host must be"),
+    ],
+)
+def test_a_wrong_argument_is_refused_where_it_is_given(root, given, said):
+    arguments = {"command": "a", "servers": {"policy": "http://p"}, "sandbox": DictSandbox()}
+    with pytest.raises(ValueError, match=said):
+        ProgramServer("agent", root=root, token=None, **arguments | given)
+
+
+async def test_a_field_that_the_task_lacks_is_named(root):
+    async with World(root, DictSandbox(), command=["a", "{promt}"]) as world:
+        reply = await world.run(task={"prompt": "fix it"})
+    assert "the task has no 'promt' (did you mean 'prompt'?)" in reply.error
+
+
+async def runs_the_tests(finished):
+    return (await finished.run("pytest -q")).output == '["sh", "-c", "pytest -q"]'
+
+
+@pytest.mark.parametrize(
+    ("reward", "result"),
+    [
+        (None, {"code": 0, "output": "what it printed"}),
+        (runs_the_tests, {"reward": 1.0, "code": 0}),
+        (lambda finished: finished.task["worth"], {"reward": 0.5, "code": 0}),
+        (lambda finished: {"reward": 2, "why": "so"}, {"reward": 2, "why": "so"}),
+    ],
+)
+async def test_the_reward_makes_the_result(root, reward, result):
+    async with World(root, DictSandbox(), turns=0, reward=reward) as world:
+        assert (await world.run(task={"worth": 0.5})).result == result
+        assert world.sandbox.running == {}
+
+
+async def never_asks(box):
+    return 2
+
+
+async def gives_up(box):
+    await box.talk("first", tools=[])
+    with contextlib.suppress(httpx.HTTPStatusError):
+        await box.talk()
+
+
+@pytest.mark.parametrize(
+    ("program", "status", "said"),
+    [
+        (never_asks, 503, "code 2 before its first turn. Does it use the URL"),
+        (gives_up, 503, "its last model call failed: status 503"),
+        (gives_up, 429, "its last model call failed: status 429"),
+        (gives_up, 400, None),
+    ],
+)
+async def test_an_end_that_is_not_the_agents_doing_gets_no_reward(root, program, status, said):
+    async with World(root, DictSandbox(program), reward=lambda _: 0.0) as world:
+        world.model.instead = {2: httpx.Response(status)}
+        reply = await world.run()
+    assert reply.result == (None if said else {"reward": 0.0, "code": 0})
+    assert said is None or said in reply.error
+
+
+async def test_a_sandbox_that_cannot_be_removed_costs_no_result(root, caplog):
+    class Sticky(DictSandbox):
+        async def stop(self, name):
+            await super().stop(name)
+            raise OSError("busy")
+
+    async with World(root, Sticky(), turns=0) as world:
+        assert (await world.run()).error is None
+    assert "may be left behind: OSError('busy')" in caplog.text
+
+
+@pytest.mark.parametrize("when", ["start", "save"])
+async def test_a_run_that_is_retired_leaves_no_sandbox(root, when):
+    stopped, reached = [], asyncio.Event()
+
+    class Hanging(DictSandbox):
+        async def stop(self, name):
+            await super().stop(name)
+            stopped.append(name)
+
+    async def hang(method):
+        if method == when:
+            reached.set()
+            await asyncio.Event().wait()
+
+    sandbox = Hanging()
+    sandbox.hook = hang
+    async with World(root, sandbox) as world:
+        running = world.run()
+        await reached.wait()
+        await world.actor.retire(["p0_g0"], incarnation=world.store.incarnation, timeout_s=60.0)
+        with pytest.raises(Refused, match="stale_attempt"):
+            await running
+        await until(lambda: not world.server._busy)
+        assert (len(stopped), sandbox.running, world.server._door._guests) == (1, {}, {})
+
+
+async def test_going_back_ends_the_living_program(root):
+    async with World(root, DictSandbox()) as world:
+        await world.stop_at(2)
+        await world.save()
+        world.model.hold(4)
+        world.model.hold(2).set()
+        await world.model.until(4)
+        await world.engine.restore()
+        world.model.hold(4).set()
+        assert (await world.run()).replayed == 1
+        assert world.sandbox.running == {}
+    assert world.sandbox.boxes[-1].files["log"] == "fix it 1;fix it 2;fix it 3;fix it 4;"
+
+
+async def test_status_has_the_counts(root):
+    async with World(root, DictSandbox()) as world:
+        await world.stop_at(3)
+        status = world.server.app.routes[f"{wire.CHECKPOINT}/status"]
+        counts = (await status.work(None)).counts
+    assert counts == {"save_points": 3, "most_unsaved_turns": 0, "unsaved_turns": 0}
