@@ -30,7 +30,7 @@ ROWS = (
               f"{SAVING}::test_sub_agents_are_saved_when_all_of_them_wait"),
     Safeguard(f"{PROGRAM}/saver.py", " and not self.commands", "",
               "P3: no save point while a command runs",
-              f"{SAVING}::test_a_command_that_asked_the_model_is_replayed_without_its_calls"),
+              f"{SAVING}::test_there_is_no_save_point_while_a_command_runs"),
     Safeguard(f"{PROGRAM}/door.py", "asyncio.wait([task, gone], ", "asyncio.wait([task], ",
               "P4: a reply that nobody heard is no turn",
               f"{SAVING}::test_a_call_that_its_program_gave_up_is_no_turn"),

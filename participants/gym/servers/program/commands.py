@@ -42,7 +42,7 @@ class Commands:
                 if self._past.left:
                     raise ReplayMismatch(f"it runs `{shown(arguments)}`, and the saved run did not")
                 await self._live.wait()
-        if all(argument.startswith(b"-") for argument in arguments.split(b"\0") if argument):
+        if reads_commands(arguments):
             return self._unrecorded("it keeps a shell open and types its commands into it")
         if self._room_bytes <= 0:
             return self._unrecorded(f"its commands have printed more than {RUN_BYTES} bytes")
@@ -82,6 +82,19 @@ class Commands:
 
 def digest_of(arguments: bytes) -> str:
     return hashlib.sha256(arguments).hexdigest()
+
+
+def reads_commands(arguments: bytes) -> bool:
+    """Does a shell with these arguments take its commands from stdin?"""
+    words = iter(arguments.split(b"\0") if arguments else ())
+    for word in words:
+        if word in (b"--version", b"--help") or not word.startswith((b"-", b"+")):
+            return False  # the command after -c, or a script
+        if re.fullmatch(rb"-[a-zA-Z]*s[a-zA-Z]*", word):
+            return True
+        if re.fullmatch(rb"[-+][a-zA-Z]*[oO]|--rcfile|--init-file", word):
+            next(words, None)
+    return True
 
 
 def shown(arguments: bytes) -> str:

@@ -43,7 +43,7 @@ class Life:
         self._open_calls = () if self._point is None else self._point.open_calls
         self.past = Past(run.journal, run.saved.record().entries, self._open_calls)
         self.commands = Commands(run, self.saver, self.past, self.live)
-        self._unheard: dict[str, Entry] = {}  # open calls of the save point, by their requests
+        self._unheard: dict[str, Entry] = {}  # open calls at which it hung up, by their requests
         self._arriving: asyncio.Task[None] | None = None
         if way is None:
             self.live.set()
@@ -93,23 +93,27 @@ class Life:
 
     async def _recorded(self, request: Request) -> Outcome | None:
         """None: the model has to be asked."""
-        if self.past.left:
-            entry = (self.past.replay if self._way == "replay" else self.past.hand_off)(request)
-            if entry is None:
-                return None
+        entry = self._unheard.pop(request.end, None)
+        if entry is None and self.past.left:
+            entry = self._claim(request)
+            if entry is None or entry.number not in self._open_calls:
+                return None if entry is None else entry.outcome
+        try:
+            await self.live.wait()
+        except asyncio.CancelledError:
+            self._unheard |= {} if entry is None else {request.end: entry}
+            raise
+        return None if entry is None else entry.outcome
+
+    def _claim(self, request: Request) -> Entry | None:
+        entry = (self.past.replay if self._way == "replay" else self.past.hand_off)(request)
+        if entry is not None:
             self._splices.note(request, entry.number)
-            is_open = entry.number in self._open_calls
-            if is_open:
-                self._unheard[request.end] = entry
             if self._arriving is not None:
                 self._arriving.cancel()
-            if self._unheard:
+            if self._arriving is not None or entry.number in self._open_calls:
                 self._arriving = asyncio.create_task(self._arrive())
-            if not is_open:
-                return entry.outcome
-        await self.live.wait()
-        waiting = self._unheard.pop(request.end, None)
-        return None if waiting is None else waiting.outcome
+        return entry
 
     async def _arrive(self) -> None:
         """A conversation waits at its open call. Cancelled if another one is heard meanwhile."""

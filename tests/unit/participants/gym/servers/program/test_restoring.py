@@ -228,6 +228,22 @@ async def test_a_program_that_hangs_up_at_its_save_point_still_gets_the_saved_re
         assert (await again.run()).turns == 5
 
 
+async def test_equal_requests_at_once_each_get_their_own_saved_reply(root):
+    async def program(box):
+        await asyncio.gather(*(box.talk(tools=[]) for _ in range(2)))
+        await box.sh("test", None if box.start else asyncio.Event().wait)
+
+    sandbox = DictSandbox(program)
+    async with World(root, sandbox) as world:
+        await world.stop_at(1)
+        await until(lambda: len(world.model.asked) == 2)
+        world.model.hold(1).set()
+        await until(lambda: sandbox.ran)
+        await world.save()
+    async with World(root, sandbox) as again:
+        assert ((await again.run()).turns, again.model.asked) == (2, [])
+
+
 # -- every API -------------------------------------------------------------------------------------
 
 

@@ -205,6 +205,27 @@ async def test_a_helper_from_before_the_first_call_does_not_hold_up_save_points(
     assert sandbox.ran.count("serve") == 2
 
 
+async def test_there_is_no_save_point_while_a_command_runs(root):
+    async def program(box):
+        await box.talk("first", tools=[])
+        await box.sh("test", lambda: box.talk(tools=[]))
+
+    async with World(root, DictSandbox(program)) as world:
+        await world.stop_at(1)
+        assert world.live().saved.point.open_calls == (1,)
+
+
+@pytest.mark.parametrize(
+    ("arguments", "reads"),
+    [
+        *((line, True) for line in ("", "-l", "--norc -i", "-s a", "-eo pipefail", "--rcfile a")),
+        *((line, False) for line in ("-c ls", "-lc ls", "-o posix -c ls", "a.sh -s", "--version")),
+    ],
+)
+def test_an_open_shell_is_known_by_its_arguments(arguments, reads):
+    assert commands.reads_commands(arguments.replace(" ", "\0").encode()) is reads
+
+
 async def test_processes_that_a_command_leaves_are_named_once(root, caplog):
     async def leaves():
         return "p 11\nsleep, nodex 1\n0"
