@@ -185,6 +185,8 @@ class Supervisor:
 
     def _ripe(self, life: int) -> bool:
         """A snapshot of this life is published, and its share of the turns is played."""
+        if "trainer" in self.mortal.exited():
+            return True  # with rollouts missing, that share may never be reached
         if self.saved() <= self._saved_at_start:
             return False
         if self.options.rewind and life + 1 == REWIND_LIFE and self.saved() <= REWIND_BY:
