@@ -15,7 +15,7 @@ from attrs import fields
 
 from quiesce.cli.command import INTERRUPTED, OK, REFUSED, USAGE, Command, Failed, tell
 from quiesce.demo import sabotage
-from quiesce.demo.options import ENVS, MODEL_SERVERS, NEMO_GYM, Options
+from quiesce.demo.options import ENVS, MODEL_SERVERS, NEMO_GYM, PROGRAMS, Options
 from quiesce.fsm.ports.extras import install_command, pip_install
 from quiesce.fsm.ports.plain import plain
 
@@ -35,7 +35,11 @@ def _arguments(parser: argparse.ArgumentParser) -> None:
     add("--env", choices=ENVS, help="what the rollouts play in")
     add("--gym-python", metavar="FILE", help="the Python that has nemo-gym, if not this one")
     add("--model-server", choices=MODEL_SERVERS, help="of NeMo Gym")
-    add("--policy", choices=["llm", "scripted"], help="default: llm, if installed")
+    add(
+        "--policy",
+        choices=["llm", "scripted"],
+        help="default: llm, if installed; scripted for programs",
+    )
     add(
         "--data-plane",
         choices=["transfer_queue", "memory"],
@@ -49,7 +53,7 @@ def _arguments(parser: argparse.ArgumentParser) -> None:
     add(
         "--drain",
         choices=["calls", "none"],
-        help="does a pause wait for model replies? (default: none for llm)",
+        help="does a pause wait for model replies? (default: none for llm and programs)",
     )
     add("--interval-s", type=float, help="between snapshots")
     add("--delay-s", type=float, help="of a scripted reply")
@@ -103,12 +107,23 @@ def _check(options: Options, folder: Path | None) -> None:
         raise Failed(
             f"this demo needs {', '.join(_absent(*missing))}. Run: {_install(missing)}", USAGE
         )
+    if options.env == PROGRAMS:
+        from quiesce.participants.sandbox import bubblewrap
+        from quiesce.participants.sandbox.port import SandboxError
+
+        try:
+            bubblewrap.find()
+        except SandboxError as error:
+            raise Failed(str(error), USAGE) from None
 
 
 def _run(given: argparse.Namespace) -> int:
     """Returns 0 if the audit passes, and 1 if it fails or the demo cannot finish."""
     values = {field.name: getattr(given, field.name) for field in fields(Options)}
     chosen: dict[str, Any] = {name: value for name, value in values.items() if value is not None}
+    # Not refused: `make demo` passes --policy llm before the user's own flags.
+    overruled = given.env == PROGRAMS and given.policy == "llm"
+    chosen |= {"policy": "scripted"} if given.env == PROGRAMS else {}
     replaced = [part for part, (key, _) in FALLBACKS.items() if key not in chosen and _absent(part)]
     fallbacks: dict[str, Any] = dict(FALLBACKS[part] for part in replaced)
     try:
@@ -117,6 +132,10 @@ def _run(given: argparse.Namespace) -> int:
         raise Failed(str(error), USAGE) from None
     folder = given.folder and given.folder.expanduser()
     _check(options, folder)
+    if overruled:
+        tell(
+            [f"--env {PROGRAMS} uses --policy scripted: the LLM is too small to code."], wrong=True
+        )
     if replaced:
         flags = " ".join(f"--{key.replace('_', '-')} {value}" for key, value in fallbacks.items())
         notice = f"Using what is installed: {flags}. For the full demo, run: {_install(replaced)}"
@@ -129,17 +148,18 @@ def _show(options: Options, given: Path | None) -> int:
     from rich.console import Console
     from rich.text import Text
 
+    from quiesce.demo.envs import DemoFailed
     from quiesce.demo.processes import end_once
     from quiesce.demo.progress import Progress
     from quiesce.demo.report import Display, tables
-    from quiesce.demo.story import Story
-    from quiesce.demo.supervisor import DemoFailed, Supervisor
+    from quiesce.demo.spec import env_of
+    from quiesce.demo.supervisor import Supervisor
 
     folder = given or Path(tempfile.mkdtemp(prefix="quiesce-demo-"))
     end_once()
     console = Console(force_terminal=False if options.plain else None, highlight=False)
     progress = Progress()
-    story = Story(options, progress)
+    story = env_of(options).story(options, progress)
     with Display(progress, console, None if options.verbose else story) as display:
         try:
             ended = Supervisor(options, folder.resolve(), display).run()

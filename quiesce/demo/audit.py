@@ -7,7 +7,7 @@ folder. No problem, no sentence.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from itertools import pairwise
 
 from attrs import field, frozen
@@ -69,8 +69,11 @@ class Figures:
 
 @frozen
 class Audit:
+    """calls_redone: by rollout, one number for each kill, if the model keeps a log."""
+
     problems: tuple[str, ...]
     figures: Figures = field(factory=Figures)
+    calls_redone: Mapping[str, Sequence[int]] = field(factory=dict)
 
 
 def audit(evidence: Evidence) -> Audit:

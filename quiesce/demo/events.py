@@ -10,6 +10,7 @@ Kinds and their fields, all plain data:
 | snapshot | a line of the engine's history: outcome, snapshot, pause_s, phases, reason, detail |
 | process | process, did: started, killed or exited; took_s; processes: how many were killed |
 | restored | snapshot, took_s, continued, answered, started_over: how many rollouts |
+| resumed | rollout, life; calls, commands: how many the snapshot holds of this program |
 | step | step, rows: how many |
 | note | text |
 | detail | text, shown only with --verbose |
@@ -27,12 +28,14 @@ class EventLog:
     """Appends events, each in one write.
 
     A kill can cut a write short. Nobody was told of such an event: opening the log drops it.
+    shared: another process does that, and may be writing already.
     """
 
-    def __init__(self, path: Path) -> None:
+    def __init__(self, path: Path, *, shared: bool = False) -> None:
         self.path = path
         self._file = os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o644)
-        os.truncate(path, len(_whole_lines(path)))
+        if not shared:
+            os.truncate(path, len(_whole_lines(path)))
 
     def write(self, event: str, **data: Any) -> None:
         self.append({"event": event, **data})

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterable, Mapping
+from itertools import islice
 from typing import Any
 
 from quiesce.participants.controller.recovery_ledger import Ledger
@@ -23,18 +24,37 @@ def gather(
     A finish counts where it is kept: in the ledger until it is trained, then in a durable step.
     """
     entries, captured = list(ledger.entries()), sorted(capture)
-    used = [(name, row["result"]) for step in steps.values() for name, row in step.items()]
+    trained = [(name, row) for step in steps.values() for name, row in step.items()]
+    used = [(name, row["result"]) for name, row in trained]
     waiting = [entry.rollout_id for entry in entries if entry.state in UNTRAINED]
     finished = [*used, *((name, _result(rows.get(name))) for name in waiting)]
     return {
         "finished": [_finish(name, result) for name, result in finished],
         "rewards": {name: result["reward"] for name, result in finished},
+        "chained": {
+            **{name: row.get("chained", 0) for name, row in trained},
+            **{name: chained(row) for name, row in rows.items()},
+        },
         "dropped": _dropped(set(drawn) - {name for name, _ in used}, ledger),
         "rows": sorted(rows),
         "trained": {str(step): sorted(step_rows) for step, step_rows in steps.items()},
         "capture": captured,
         "capture_named": sorted({key for entry in entries for key in entry.rows}),
     }
+
+
+def chained(row: Mapping[str, Any]) -> int:
+    """How many calls of a training row, from the first on, form one prefix chain: each prompt
+    begins with the prompt and the reply before it."""
+    prompts, replies = iter(row.get("prompt_token_ids", ())), iter(row.get("token_ids", ()))
+    lengths = list(zip(row.get("prompt_lengths", ()), row.get("choice_lengths", ()), strict=False))
+    history: list[int] = []
+    for calls, (asked, said) in enumerate(lengths):
+        prompt = list(islice(prompts, asked))
+        if prompt[: len(history)] != history:
+            return calls
+        history = [*prompt, *islice(replies, said)]
+    return len(lengths)
 
 
 def rows_of(rollouts: Iterable[str], evidence: Mapping[str, Any]) -> dict[str, dict[str, int]]:

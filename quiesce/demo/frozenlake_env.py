@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any
 
 from attrs import frozen
 
-from quiesce.demo.envs import Start
+from quiesce.demo.envs import Env, Start
 from quiesce.demo.frozenlake import turns_of
 from quiesce.demo.options import GENERATIONS, Options
 from quiesce.participants.gym.protocol.wire import Kind
@@ -30,7 +30,7 @@ def gym_servers(counts: str) -> dict[str, Kind]:
 
 
 @frozen
-class FrozenLake:
+class FrozenLake(Env):
     options: Options
     waits_for_sink = True
 

@@ -10,12 +10,13 @@ from typing import Any, Literal
 from attrs import Attribute, Factory, field, frozen
 
 GENERATIONS = 4  # rollouts of one prompt group
-NEMO_GYM = "nemo-gym"
+NEMO_GYM, PROGRAMS = "nemo-gym", "programs"
 ENVS = (
     "frozenlake",
     NEMO_GYM,
     *(f"{NEMO_GYM}:{name}" for name in ("workplace", "counter", "conversation", "blackjack")),
     f"{NEMO_GYM}:counter+restart_only",
+    PROGRAMS,
 )
 MODEL_SERVERS = ("openai_model", "vllm_model")
 REWIND_LIFE, REWIND_BY = 2, 2  # goes back after the second kill, by two snapshots
@@ -30,10 +31,18 @@ def _whole_groups(_: object, attribute: Attribute[int], value: int) -> None:
         )
 
 
-def _counts(_: object, attribute: Attribute[Any], value: str | None) -> None:
-    if value is not None and not re.fullmatch(r"[1-9][0-9]?(x[1-9][0-9]?){1,2}", value):
+def _counts(options: Options, attribute: Attribute[Any], value: str | None) -> None:
+    if value is None:
+        return
+    flag, number = f"--{attribute.name.replace('_', '-')}", "[1-9][0-9]?"
+    if options.env == PROGRAMS and not re.fullmatch(f"{number}x1(x{number})?", value):
         raise ValueError(
-            f"--{attribute.name.replace('_', '-')} must be like 2x3 (agent servers x tool servers) "
+            f"--env {PROGRAMS} has no tool servers: {flag} must be like 2x1 (two agent servers) "
+            f"or 2x1x3 (and three policy servers), not {value}"
+        )
+    if not re.fullmatch(f"{number}(x{number}){{1,2}}", value):
+        raise ValueError(
+            f"{flag} must be like 2x3 (agent servers x tool servers) "
             f"or 2x3x2 (x policy servers), not {value}"
         )
 
@@ -47,12 +56,15 @@ def _no_less_than(least: float) -> Callable[[object, Attribute[Any], float], Non
     return check
 
 
-def _short_for_llm(short: int, otherwise: int | None) -> Any:
-    """A default. On FrozenLake each LLM turn takes over half a second of CPU."""
-    return Factory(
-        lambda self: short if (self.policy, self.env) == ("llm", "frozenlake") else otherwise,
-        takes_self=True,
-    )
+def _default(usual: Any, *, llm: Any = None, programs: Any = None) -> Any:
+    """llm: on FrozenLake, where each LLM turn takes over half a second of CPU."""
+
+    def choose(options: Options) -> Any:
+        if options.env == PROGRAMS and programs:
+            return programs
+        return llm if llm and (options.policy, options.env) == ("llm", "frozenlake") else usual
+
+    return Factory(choose, takes_self=True)
 
 
 @frozen(kw_only=True)
@@ -62,16 +74,17 @@ class Options:
     env: str = "frozenlake"
     gym_python: str | None = None
     model_server: Literal["openai_model", "vllm_model"] = "vllm_model"
-    policy: Literal["llm", "scripted"] = "llm"
+    policy: Literal["llm", "scripted"] = field(default=_default("llm", programs="scripted"))
     data_plane: Literal["transfer_queue", "memory"] = "transfer_queue"
-    rollouts: int = field(default=_short_for_llm(12, 16), validator=_whole_groups)
-    turns: int | None = field(default=_short_for_llm(9, None))
+    rollouts: int = field(default=_default(16, llm=12, programs=8), validator=_whole_groups)
+    turns: int | None = field(default=_default(None, llm=9))
     crashes: int = field(default=2, validator=_no_less_than(0))
     seed: int = 0
     concurrency: int = field(default=8, validator=_no_less_than(1))
     drain: Literal["calls", "none"] | None = None
     interval_s: float = field(default=2.0, validator=_no_less_than(0.1))
-    delay_s: float = field(default=0.3, validator=_no_less_than(0))
+    # All coding agents run at once, and must still be at work when the second kill comes.
+    delay_s: float = field(default=_default(0.3, programs=0.8), validator=_no_less_than(0))
     deadline_s: float = field(default=900.0, validator=_no_less_than(1))
     sabotage: str | None = None
     plain: bool = False
@@ -84,21 +97,35 @@ class Options:
         if self.env not in ENVS:
             raise ValueError(f"--env must be one of {', '.join(ENVS)}, not {self.env!r}")
         if self.sabotage == "double_effect" and self.env.startswith(NEMO_GYM):
-            raise ValueError("--sabotage double_effect is for --env frozenlake")
+            raise ValueError("--sabotage double_effect is for --env frozenlake or programs")
+        if self.env == PROGRAMS:
+            self._check_programs()
         if self.policy == "llm" and self.env not in (*ENVS[:2], f"{NEMO_GYM}:blackjack"):
             raise ValueError(f"--env {self.env} is for --policy scripted: the LLM is too small")
-        if self.turns is not None and self.env.startswith(NEMO_GYM):
+        if self.turns is not None and self.env != "frozenlake":
             raise ValueError("--turns is for --env frozenlake")
         if self.turns is not None and not 2 <= self.turns <= MAX_TURNS:
             raise ValueError(f"--turns must be from 2 to {MAX_TURNS}, not {self.turns}")
         if self.rewind and self.crashes < REWIND_LIFE:
             raise ValueError(f"--rewind goes back after kill {REWIND_LIFE}: give --crashes as many")
 
+    def _check_programs(self) -> None:
+        if self.gym_python is not None or self.model_server != "vllm_model":
+            raise ValueError(f"--gym-python and --model-server are for --env {NEMO_GYM}")
+        if self.sabotage == "double_effect" and not self.crashes:
+            raise ValueError("--sabotage double_effect breaks a replay: give --crashes 1 or more")
+
     @property
     def drains(self) -> Literal["calls", "none"]:
-        """The LLM answers one call at a time, so waiting for its queue would prolong pauses."""
-        return self.drain or ("none" if self.policy == "llm" else "calls")
+        """The LLM answers one call at a time, so waiting for its queue would prolong pauses.
+        So would the slow replies that coding agents get."""
+        return self.drain or ("none" if self.policy == "llm" or self.env == PROGRAMS else "calls")
 
     @property
     def groups(self) -> int:
         return self.rollouts // GENERATIONS
+
+    @property
+    def seeds(self) -> list[int]:
+        """One per prompt group."""
+        return [1000 * (self.seed + 1) + GENERATIONS * group for group in range(self.groups)]

@@ -79,6 +79,8 @@ class Progress:
                     f"{event['continued']} rollouts continue, {event['answered']} had finished, "
                     f"{event['started_over']} start over"
                 )
+            case "resumed":
+                return "{rollout}: replays {calls} calls and {commands} commands".format_map(event)
             case "step":
                 self.step = event["step"]
                 states = ", ".join(f"{n} {state}" for state, n in sorted(self.counts().items()))

@@ -9,6 +9,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from quiesce.demo.anchors import Anchors
+from quiesce.demo.evidence import chained
 from quiesce.fsm.ports.outcome import Anchor
 from quiesce.participants.controller.controller import RlController
 from quiesce.participants.controller.training_rows import digest
@@ -83,6 +84,10 @@ def learn(step: int, rows: Mapping[str, Mapping[str, Any]], before: Anchor) -> d
         values = advantages([rows[rollout_id]["reward"] for rollout_id in members])
         for rollout_id, advantage in zip(members, values, strict=True):
             row = rows[rollout_id]
-            result = json.loads(row["result"])
-            used[rollout_id] = {"digest": digest(row), "advantage": advantage, "result": result}
+            used[rollout_id] = {
+                "digest": digest(row),
+                "advantage": advantage,
+                "result": json.loads(row["result"]),
+                "chained": chained(row),
+            }
     return {"step": step, "version": step, "parent": before.fingerprint, "rows": used}

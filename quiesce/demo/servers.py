@@ -1,4 +1,4 @@
-"""The demo's Gym servers on FrozenLake, each a process of its own.
+"""The demo's own Gym servers, each a process of its own.
 
     python -m quiesce.demo.servers SPEC NAME
 
@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING
 
 from starlette.types import ASGIApp
 
+from quiesce.demo.options import PROGRAMS
 from quiesce.participants.data_plane.participant import CaptureSink
 from quiesce.participants.gym.servers.serve import serve
 
@@ -26,6 +27,10 @@ TOKEN = "QUIESCE_TOKEN"  # of the control routes, in the environment of stock se
 
 
 def agent(spec: Spec, name: str) -> ASGIApp:
+    if spec.options.env == PROGRAMS:
+        from quiesce.demo.programs import server
+
+        return server.agent(spec, name)
     from quiesce.demo.loop import play
     from quiesce.participants.gym.servers.agent.server import AgentServer
 

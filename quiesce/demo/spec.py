@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import json
 import os
 from functools import partial
@@ -13,7 +14,8 @@ from attrs import field, frozen
 from quiesce.demo.envs import Env
 from quiesce.demo.frozenlake_env import FrozenLake
 from quiesce.demo.nemo.env import NemoGym
-from quiesce.demo.options import GENERATIONS, NEMO_GYM, Options
+from quiesce.demo.options import GENERATIONS, NEMO_GYM, PROGRAMS, Options
+from quiesce.demo.programs.env import Programs
 from quiesce.fsm.ports.strict import read, write
 from quiesce.participants.gym.protocol.wire import Kind
 
@@ -31,6 +33,10 @@ class Places:
         self.evidence = folder / "evidence.json"
         self.sink = folder / "sink"
         self.spec = folder / "spec.json"
+        self.calls = folder / "calls.jsonl"
+        self.repositories = folder / "repositories"
+        # No other demo's has this name, so it identifies the processes of this one's sandboxes.
+        self.scratch = folder / f"scratch-{hashlib.sha256(bytes(folder)).hexdigest()[:12]}"
 
     def make(self) -> None:
         for path in (self.snapshots, self.logs, self.anchors):
@@ -72,9 +78,7 @@ class Spec:
 
     @property
     def seeds(self) -> list[int]:
-        """One per prompt group."""
-        base = 1000 * (self.options.seed + 1)
-        return [base + GENERATIONS * group for group in range(self.options.groups)]
+        return self.options.seeds
 
     @property
     def prompts(self) -> list[dict[str, Any]]:
@@ -99,6 +103,8 @@ class Spec:
 
 
 def env_of(options: Options) -> Env:
+    if options.env == PROGRAMS:
+        return Programs(options)
     return NemoGym.of(options) if options.env.startswith(NEMO_GYM) else FrozenLake(options)
 
 

@@ -18,6 +18,8 @@ SLOW_START_S = 60.0
 class Story:
     """Turns events into sentences. `progress` has already seen each event."""
 
+    noun, unfinished, servers = "rollout", "unfinished", "the Gym servers"
+
     def __init__(
         self, options: Options, progress: Progress, clock: Callable[[], float] = time.monotonic
     ) -> None:
@@ -58,7 +60,16 @@ class Story:
         """The figures of a clean audit. A failed audit lists its problems instead."""
         if audit.problems:
             return []
-        figures, pauses_s = audit.figures, [one.pause_s for one in self._progress.saved]
+        lines = self._findings(audit)
+        if pauses_s := [one.pause_s for one in self._progress.saved]:
+            lines.append(
+                f"  {count(len(pauses_s), 'snapshot')} paused the {self.noun}s for "
+                f"{statistics.median(pauses_s):.2f} s each (median)."
+            )
+        return lines
+
+    def _findings(self, audit: Audit) -> list[str]:
+        figures = audit.figures
         lines = [
             f"Audit: {figures.rollouts} rollouts finished once each, and no training row is lost "
             "or duplicated.",
@@ -67,13 +78,8 @@ class Story:
         ]
         if self._progress.crashes:
             lines.append(
-                f"  The kills cost {_count(figures.turns_redone, 'turn')}. Starting over would "
+                f"  The kills cost {count(figures.turns_redone, 'turn')}. Starting over would "
                 f"have cost {figures.turns_redone_from_prompt}."
-            )
-        if pauses_s:
-            lines.append(
-                f"  {_count(len(pauses_s), 'snapshot')} paused the rollouts for "
-                f"{statistics.median(pauses_s):.2f} s each (median)."
             )
         return lines
 
@@ -89,13 +95,13 @@ class Story:
                 running = self._progress.counts().get("running", 0)
                 return [
                     f"Kill {len(self._progress.crashes)} of {self._options.crashes}: SIGKILL to "
-                    f"{processes} processes, with {_count(running, 'rollout')} unfinished."
+                    f"{processes} processes, with {count(running, self.noun)} {self.unfinished}."
                 ]
             case {"event": "restored", "snapshot": snapshot, "continued": continued}:
                 self._wants_example = True
                 return [
                     f"  Restored {snapshot} in {event['took_s']:.2f} s, with "
-                    f"{_count(continued, 'rollout')} to continue."
+                    f"{count(continued, self.noun)} to continue."
                 ]
             case {"event": "rollout", "rollout": name, "run": run, "turn": turn}:
                 return self._example(name, run, turn)
@@ -107,14 +113,14 @@ class Story:
         return []
 
     def _opening(self) -> list[str]:
+        plane = ", Ray and TransferQueue" if self._on_ray else " and an in-memory data plane"
+        return [self._headline(), f"Starting a trainer, {self.servers}{plane}."]
+
+    def _headline(self) -> str:
         options = self._options
         player = "A small LLM" if options.policy == "llm" else "A scripted policy"
         game = options.env if options.env.startswith(NEMO_GYM) else "FrozenLake"
-        plane = "Ray and TransferQueue" if self._on_ray else "an in-memory data plane"
-        return [
-            f"{player} plays {options.rollouts} multi-turn rollouts of {game}.",
-            f"Starting a trainer, the Gym servers{',' if self._on_ray else ' and'} {plane}.",
-        ]
+        return f"{player} plays {options.rollouts} multi-turn rollouts of {game}."
 
     def _example(self, name: str, run: int, turn: int) -> list[str]:
         """One continued rollout per restore, as the tool server's own log shows it."""
@@ -126,5 +132,5 @@ class Story:
         return [f"  Rollout {name}, for example, resumes at turn {turn}."]
 
 
-def _count(number: int, noun: str) -> str:
+def count(number: int, noun: str) -> str:
     return f"{number} {noun}{'' if number == 1 else 's'}"

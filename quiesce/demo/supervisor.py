@@ -18,8 +18,9 @@ from typing import Any
 from attrs import evolve, frozen
 
 from quiesce.demo import local_ray, sabotage
-from quiesce.demo.audit import Audit, Evidence, Finish, audit
+from quiesce.demo.audit import Audit, Evidence, Finish
 from quiesce.demo.effects import read_effects
+from quiesce.demo.envs import DemoFailed
 from quiesce.demo.events import Follow
 from quiesce.demo.options import REWIND_BY, REWIND_LIFE, Options
 from quiesce.demo.processes import Group, free_ports, undisturbed
@@ -33,10 +34,6 @@ from quiesce.watch import STATUS
 LOOK_EVERY_S = 0.1
 RAY_ATTEMPTS = 3
 KILLS_WITHIN = 0.85  # share of all turns; a later kill might find no rollout running
-
-
-class DemoFailed(Exception):
-    """The demo could not finish. The message names the process and the cause."""
 
 
 @frozen
@@ -80,6 +77,7 @@ class Supervisor:
     def run(self) -> Ended:
         """To the end. Raises DemoFailed; whatever happens, nothing that it started stays."""
         try:
+            self.spec.env.prepare(self.spec)
             self.start_model()
             for life in range(self.options.crashes + 1):
                 self._live(life)
@@ -93,6 +91,7 @@ class Supervisor:
             self.mortal.kill()
             self._lasting.kill()
             shutil.rmtree(self._ray_folder, ignore_errors=True)
+            self.spec.env.clean(self.spec)
 
     # -- one life ------------------------------------------------------------------------------
 
@@ -174,12 +173,9 @@ class Supervisor:
             self.mortal.start(name, start.module, *start.arguments, env=env, python=start.python)
 
     def start_model(self) -> None:
-        begun, options = time.monotonic(), self.options
-        module, arguments = "quiesce.demo.llm", ["--port", str(self.spec.ports["upstream"])]
-        if options.policy == "scripted":
-            module = "quiesce.demo.scripted"
-            arguments += ["--seed", str(options.seed), "--delay-s", str(options.delay_s)]
-        self._lasting.start("model", module, *arguments, env=self._env)
+        begun, start = time.monotonic(), self.spec.env.model(self.spec)
+        self.spec.write(self.places.spec)
+        self._lasting.start("model", start.module, *start.arguments, env=self._env)
         self.until(lambda: _listens(self.spec.ports["upstream"]), "the model")
         self._say("process", process="model", did="started", took_s=time.monotonic() - begun)
 
@@ -251,7 +247,7 @@ class Supervisor:
             left_behind=self._left_behind(),
             saved_by=tuple(self._saved_by) if self.options.restore_onto else None,
         )
-        return Ended(audit(evidence), found["rows_of"])
+        return Ended(self.spec.env.audit(self.spec, evidence, found), found["rows_of"])
 
     def _look_who_saved(self) -> None:
         newest = self.places.snapshots / str(read_catalog(self.places.snapshots).newest)

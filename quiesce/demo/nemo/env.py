@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 from attrs import frozen
 
-from quiesce.demo.envs import Start
+from quiesce.demo.envs import Env, Start
 from quiesce.demo.nemo.tasks import CARD_MOVES, STOCK, Stock
 from quiesce.demo.options import NEMO_GYM, Options
 from quiesce.participants.gym.protocol.wire import Kind
@@ -29,7 +29,7 @@ MAX_STEPS = 64  # of gymnasium_agent, whose default is 10
 
 
 @frozen
-class NemoGym:
+class NemoGym(Env):
     """stock: what is played. mixed: a second pair of servers plays it, whose sessions cannot be
     saved. model: the stock model server in front of the model."""
 

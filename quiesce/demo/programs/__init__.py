@@ -1,0 +1,1 @@
+"""`--env programs`: coding agents repair small repositories in sandboxes."""

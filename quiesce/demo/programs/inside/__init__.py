@@ -1,0 +1,1 @@
+"""Scripts that run in the sandboxes. They use the standard library only."""

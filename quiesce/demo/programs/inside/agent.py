@@ -1,0 +1,71 @@
+"""A small coding agent: it asks the model at OPENAI_BASE_URL, and runs the shell commands that it
+gets, until the model answers without one. Commands find the number of their turn in AGENT_TURN."""
+
+from __future__ import annotations
+
+import argparse
+import itertools
+import json
+import os
+import subprocess
+import urllib.request
+from typing import Any
+
+SYSTEM = "You are a coding agent. Work in the current folder, with the tool `shell`."
+SHELL = {
+    "name": "shell",
+    "description": "Run a command. Gives its output and its exit code.",
+    "parameters": {
+        "type": "object",
+        "properties": {"command": {"type": "string"}},
+        "required": ["command"],
+    },
+}
+
+
+def ask(body: dict[str, Any]) -> dict[str, Any]:
+    request = urllib.request.Request(
+        f"{os.environ['OPENAI_BASE_URL']}/chat/completions",
+        json.dumps(body).encode(),
+        {
+            "content-type": "application/json",
+            "authorization": f"Bearer {os.environ.get('OPENAI_API_KEY', 'none')}",
+        },
+    )
+    with urllib.request.urlopen(request) as reply:
+        message: dict[str, Any] = json.load(reply)["choices"][0]["message"]
+    return message
+
+
+def run(script: str, turn: int) -> str:
+    done = subprocess.run(
+        ["sh", "-c", script], env={**os.environ, "AGENT_TURN": str(turn)}, check=False,
+        stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT,
+    )  # fmt: skip
+    return f"{done.stdout.decode(errors='replace')}[exit code {done.returncode}]"
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("task")
+    parser.add_argument("--model", default="policy")
+    parser.add_argument("--user", default="agent", help="who asks, for the model server's log")
+    parser.add_argument("--shell-prefix", default="", help="a line to run before each command")
+    given = parser.parse_args()
+    messages = [{"role": "system", "content": SYSTEM}, {"role": "user", "content": given.task}]
+    tools = [{"type": "function", "function": SHELL}]
+    for turn in itertools.count(1):
+        said = ask({"model": given.model, "user": given.user, "messages": messages, "tools": tools})
+        messages.append(said)
+        if not said.get("tool_calls"):
+            print(said["content"])
+            return
+        for call in said["tool_calls"]:
+            command = json.loads(call["function"]["arguments"])["command"]
+            print(f"$ {command}", flush=True)
+            output = run(f"{given.shell_prefix}\n{command}", turn)
+            messages.append({"role": "tool", "tool_call_id": call["id"], "content": output})
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,75 @@
+"""The demo's sandboxes: what they are made of, and what is left of them."""
+
+from __future__ import annotations
+
+import contextlib
+import sys
+from collections.abc import Iterable
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from quiesce.demo.programs.repositories import REPOSITORIES, TESTS
+from quiesce.participants.sandbox.scratch import Scratch
+from quiesce.sandbox import Contents, Launch, OverlaySandbox, SandboxError
+
+if TYPE_CHECKING:
+    from quiesce.demo.spec import Places
+
+INSIDE = Path(__file__).resolve().with_name("inside")
+ENV = {
+    "PATH": f"{sys.base_prefix}/bin:/usr/bin:/bin",
+    # Python would not notice an edit that keeps a file's size, within a second of its bytecode.
+    "PYTHONDONTWRITEBYTECODE": "1",
+}
+
+
+def sandbox(places: Places, ports: Iterable[int] = ()) -> OverlaySandbox:
+    return OverlaySandbox(
+        lambda task: places.repositories / task["repository"],
+        read_only=INSIDE,
+        ports=ports,
+        scratch=places.scratch,
+    )
+
+
+async def try_out(places: Places) -> None:
+    """The tests of each repository must fail in a sandbox. Raises SandboxError if they do not, or
+    if this machine cannot start one."""
+    boxes = sandbox(places)
+    for name in REPOSITORIES:
+        launch = Launch(
+            name=name, task={"repository": name}, command=TESTS.split(), env=ENV, files={},
+            door="http://127.0.0.1:1024",  # never called: the tests start no shell
+        )  # fmt: skip
+        try:
+            ended = await (await boxes.start(launch, None, Contents())).wait()
+        finally:
+            await boxes.stop(name)
+        if "FAILED (failures=" not in ended.output:
+            raise SandboxError(f"the tests of {name} do not fail as they should: {ended.output}")
+
+
+def folders(places: Places) -> list[str]:
+    return sorted(str(path) for path in places.scratch.glob("*/*"))
+
+
+def processes(places: Places) -> list[int]:
+    """Sandboxes do not inherit the mark of the demo's processes. But bubblewrap has the scratch
+    folder in its arguments, and every process inside has it in its mounts."""
+    name, found = f"{places.scratch.name}/".encode(), []
+    for process in Path("/proc").glob("[0-9]*"):
+        with contextlib.suppress(OSError):
+            is_bwrap = (process / "comm").read_bytes() == b"bwrap\n"
+            if name in (process / ("cmdline" if is_bwrap else "mountinfo")).read_bytes():
+                found.append(int(process.name))
+    return sorted(found)
+
+
+def remove(places: Places) -> None:
+    """After the last kill, no server starts that would do it."""
+    with contextlib.suppress(OSError, SandboxError):
+        scratch = Scratch(places.scratch, "overlay")
+        for claim in scratch.abandoned():
+            claim.remove()
+        scratch.path.rmdir()
+        places.scratch.rmdir()

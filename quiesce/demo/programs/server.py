@@ -1,0 +1,110 @@
+"""The demo's program server, and the witness of what its agents really run."""
+
+from __future__ import annotations
+
+import socketserver
+import threading
+from typing import TYPE_CHECKING, Any
+
+from starlette.types import ASGIApp
+
+from quiesce.demo.effects import EffectLog
+from quiesce.demo.events import EventLog
+from quiesce.demo.programs.repositories import TESTS
+from quiesce.demo.programs.sandboxes import ENV, INSIDE, sandbox
+from quiesce.participants.gym.protocol import wire
+from quiesce.participants.gym.servers.program.runs import ProgramRun
+from quiesce.participants.gym.servers.program.server import Finished, ProgramServer
+from quiesce.participants.gym.servers.program.talk import SHELL
+from quiesce.participants.gym.servers.runs.known import SavedRun
+from quiesce.participants.sandbox.port import SandboxError
+
+if TYPE_CHECKING:
+    from quiesce.demo.spec import Spec
+
+TOKEN_FILE = "/tmp/witness"  # in a sandbox
+ROLLOUT = "p{group}_g{generation}"  # filled in from the task
+# A replay knows a command by its text, so what differs between lives is in variables.
+REPORT = f'python3 -IS "$INSIDE/report.py" $WITNESS {ROLLOUT} {TOKEN_FILE} || exit'
+LINE_BYTES = 256
+
+
+def agent(spec: Spec, name: str) -> ASGIApp:
+    witness = Witness(spec)
+    threading.Thread(target=witness.serve_forever, daemon=True).start()
+    port = witness.server_address[1]
+    command = ["python3", "-IS", INSIDE / "agent.py", "--user", f"{ROLLOUT}@{spec.life}"]
+    # With this variable, the stand-in for the shell lets commands pass without a record.
+    sabotage = {"QUIESCE_COMMAND": "sabotage"} if spec.options.sabotage == "double_effect" else {}
+    server = Witnessed(
+        name,
+        [*map(str, command), "--shell-prefix", REPORT, "{task}"],
+        {other: spec.url(other) for other, kind in spec.servers.items() if kind == "policy"},
+        spec.places.snapshots,
+        spec.token,
+        run_token=spec.run_token,
+        sandbox=sandbox(spec.places, [port]),
+        reward=reward,
+        env={**ENV, "INSIDE": INSIDE, "WITNESS": port, **sabotage},
+        resume="replay",  # the story says "replayed", so a handoff must not stand in for it
+        scratch=spec.places.scratch,
+    )
+    server.witness = witness
+    return server.app
+
+
+async def reward(finished: Finished) -> dict[str, Any]:
+    """1 if the tests pass. For the audit: the commands in the agent's transcript, and the token of
+    the last one that the sandbox's files have seen."""
+    if finished.code:
+        raise SandboxError(f"the agent ended with code {finished.code}: {finished.output[-500:]}")
+    tests, token = await finished.run(TESTS), await finished.run(["cat", TOKEN_FILE])
+    turns = sum(line.startswith("$ ") for line in finished.output.splitlines())
+    return {"reward": float(tests.code == 0), "turns": turns, "token": token.output}
+
+
+class Witnessed(ProgramServer):
+    """Tells the witness of each run that begins. Only the audit needs that."""
+
+    witness: Witness
+
+    def _new_run(self, request: wire.RunRequest, saved: SavedRun | None) -> ProgramRun:
+        self.witness.begins(request, saved)
+        return super()._new_run(request, saved)
+
+
+class Witness(socketserver.ThreadingTCPServer):
+    """Writes what inside/report.py reports to the effect log. Files in a sandbox could not tell of
+    a command that ran again in a replay: they are put back afterwards."""
+
+    daemon_threads, request_queue_size = True, 128
+
+    def __init__(self, spec: Spec) -> None:
+        super().__init__(("127.0.0.1", 0), _Report)
+        self._life, self._effects = spec.life, EffectLog(spec.places.effects)
+        self._events = EventLog(spec.places.events, shared=True)
+        self._runs: dict[str, dict[str, str]] = {}
+
+    def begins(self, request: wire.RunRequest, saved: SavedRun | None) -> None:
+        rollout, run = request.rollout_id, f"{self._life}.{request.attempt_index}"
+        lineage = str(request.lineage)
+        self._runs[rollout] = {wire.ROLLOUT: rollout, wire.RUN: run, wire.LINEAGE: lineage}
+        if saved is not None:
+            calls = len(saved.journal.committed())
+            commands = sum(entry.server == SHELL for entry in saved.record().entries)
+            said = {"rollout": rollout, "life": self._life, "calls": calls, "commands": commands}
+            self._events.write("resumed", **said)
+
+    def ran(self, rollout: str, turn: str, parent: str = "") -> str:
+        """Returns the effect's token."""
+        run = self._runs[rollout]
+        parent = parent or self._effects.record("seed", run, 0, "")
+        return self._effects.record("step", run | {wire.REQUEST: turn}, int(turn), parent)
+
+
+class _Report(socketserver.StreamRequestHandler):
+    server: Witness
+
+    def handle(self) -> None:
+        if words := self.rfile.readline(LINE_BYTES).decode().split():
+            self.wfile.write(self.server.ran(*words).encode())
