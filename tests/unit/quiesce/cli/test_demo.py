@@ -10,6 +10,7 @@ from attrs import fields
 
 from quiesce.cli import demo, main
 from quiesce.demo.options import Options
+from quiesce.participants.sandbox import bubblewrap
 from tests.fresh import REPOSITORY
 
 Output = pytest.CaptureFixture[str]
@@ -48,6 +49,27 @@ def test_the_flags_of_make_demo_never_fall_back(absent: str, capsys: Output) -> 
     (flags,) = re.findall(r"\ndemo:.*\n.*quiesce demo (.*)\$\(ARGS\)", makefile)
     assert started(flags, absent) is None
     assert f"needs {absent}. Run: " in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("flags", ["--policy llm --data-plane transfer_queue", ""])
+def test_coding_agents_get_the_scripted_policy(
+    flags: str, capsys: Output, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(bubblewrap, "find", lambda: "bwrap")
+    options = started(f"{flags} --env programs", "xllamacpp")
+    assert options == Options(env="programs", policy="scripted", rollouts=8)
+    notice = capsys.readouterr().err
+    assert ("uses --policy scripted" in notice) == bool(flags)
+    assert "xllamacpp" not in notice
+
+
+def test_without_bubblewrap_one_line_says_what_to_install(
+    tmp_path: Path, capsys: Output, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("PATH", str(tmp_path))
+    assert started("--policy llm --env programs") is None
+    [line] = capsys.readouterr().err.splitlines()
+    assert "install the package bubblewrap" in line
 
 
 @pytest.mark.parametrize("flag", ["--folder", "--gym-python"])

@@ -19,6 +19,12 @@ from quiesce.demo.options import Options
         ({"turns": 21}, "--turns must be from 2 to 20"),
         ({"turns": 5, "env": "nemo-gym"}, "--turns is for --env frozenlake"),
         ({"servers": "2"}, "--servers must be like 2x3"),
+        ({"env": "programs", "turns": 5}, "--turns is for --env frozenlake"),
+        ({"env": "programs", "servers": "2x3"}, "no tool servers: --servers must be like 2x1"),
+        ({"env": "programs", "restore_onto": "2"}, "--restore-onto must be like 2x1"),
+        ({"env": "programs", "gym_python": "python"}, "are for --env nemo-gym"),
+        ({"env": "programs", "model_server": "openai_model"}, "are for --env nemo-gym"),
+        ({"env": "programs", "sabotage": "double_effect", "crashes": 0}, "give --crashes 1"),
     ],
 )
 def test_a_wrong_option_is_named_with_what_it_takes(given: dict[str, Any], said: str) -> None:
