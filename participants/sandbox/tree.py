@@ -10,7 +10,8 @@ from msgspec import Meta, Struct
 
 from quiesce.participants.sandbox.port import SandboxError
 
-Count = Annotated[int, Meta(ge=0)]
+Count = Annotated[int, Meta(ge=0, le=(1 << 63) - 1)]
+Name = Annotated[str, Meta(max_length=4096)]  # a path
 
 
 class Node(Struct, frozen=True, omit_defaults=True, gc=False):
@@ -37,7 +38,7 @@ def shown(path: str) -> str:
 
 
 def changes(now: Tree, wanted: Tree) -> dict[str, Node]:
-    """The nodes to make, parents first. Raises SandboxError where that needs a file of the image:
+    """The nodes to make. Raises SandboxError where that needs a file of the image:
     it was changed, and nobody kept the original (P9)."""
     made = {path: node for path, node in wanted.items() if now.get(path) != node}
     for path, node in wanted.items():
@@ -51,16 +52,14 @@ def changes(now: Tree, wanted: Tree) -> dict[str, Node]:
             made[path] = GONE
         elif _has_lost_the_image(node, then):
             raise SandboxError(f"{shown(path)} was changed, and the saved run had not changed it")
-    return dict(sorted(made.items()))
+    return made
 
 
 _FOLDER = Node("dir")
 
 
 def _has_lost_the_image(node: Node, wanted: Node | None) -> bool:
-    if node.was == "dir":
-        return node.kind != "dir" and (wanted is None or wanted.kind == "dir")
-    return wanted is None
+    return wanted is None or (node.was == wanted.kind == "dir" and node.kind != "dir")
 
 
 def _above(path: str) -> Iterator[str]:

@@ -19,7 +19,7 @@ from quiesce.fsm.ports.daemons import to_daemon
 from quiesce.participants.sandbox.contents import Contents
 from quiesce.participants.sandbox.inside.files import CHUNK_BYTES
 from quiesce.participants.sandbox.port import SandboxError, State
-from quiesce.participants.sandbox.tree import Count, Node, Tree, changes, shown
+from quiesce.participants.sandbox.tree import Count, Name, Node, Tree, changes, shown
 
 T = TypeVar("T")
 Send = Callable[[bytes], Awaitable[bytes]]  # a request to the tool, and its answer
@@ -47,7 +47,7 @@ class _Seen(Struct, gc=False):
 
 
 class _Scan(Struct):
-    pages: dict[str, tuple[str, dict[str, _Seen] | None]]
+    pages: dict[str, tuple[str, dict[Name, _Seen] | None]]
 
 
 class _Read(Struct):
@@ -56,6 +56,10 @@ class _Read(Struct):
 
 class _Begun(Struct):
     image: str
+
+
+class _Failed(Struct):
+    error: str
 
 
 class _Value(Struct):
@@ -85,22 +89,25 @@ async def ask(send: Send, kind: type[T], data: bytes = b"", **request: Any) -> t
 def _parsed(answer: bytes, kind: type[T]) -> tuple[T, bytes]:
     line, _, data = answer.partition(b"\n")
     try:
-        said = json.loads(line)
-        if isinstance(said, dict) and "error" in said:
-            raise SandboxError(str(said["error"])[:1000])
-        return msgspec.convert(said, kind), data
+        if line.startswith(b'{"error"'):
+            raise SandboxError(msgspec.json.decode(line, type=_Failed).error[:1000])
+        return msgspec.json.decode(line, type=kind), data
     except (ValueError, RecursionError):
         raise SandboxError(f"the sandbox broke off its answer: {answer[:200]!r}") from None
 
 
 class Workspace:
-    """tops: the workspace first. home: the top that `put` leaves to the program. baseline: where
-    the tool keeps its list of the image; "" on an overlay. max_bytes: of all changed files."""
+    """tops: the workspace first. home: the top that `put` leaves to the program, unless it is the
+    workspace. baseline: where the tool keeps its list of the image; "" on an overlay. max_bytes: of
+    all changed files."""
 
     def __init__(
         self, send: Send, tops: Sequence[Top], home: str, baseline: str, max_bytes: int
     ) -> None:
-        self._send, self._home, self._max_bytes = send, f"{_latin(home)}/", max_bytes
+        self._send, self._max_bytes = send, max_bytes
+        # Home last: what `put` makes is then never a hard link to a file that it leaves alone.
+        tops = [tops[0], *sorted(tops[1:], key=lambda top: top.path == home)]
+        self._puts = {f"{_latin(t.path)}/": t.path != home or t is tops[0] for t in tops}
         listed = [{"path": _latin(t.path), "upper": t.upper, "lower": t.lower} for t in tops]
         self._where: dict[str, Any] = {"tops": listed, "baseline": baseline}
         self._image, self._pages = "", dict[str, _Page]()
@@ -110,7 +117,7 @@ class Workspace:
         self._image = (await ask(self._send, _Begun, operation="begin", **self._where))[0].image
         if state is not None:
             wanted = await to_daemon(self._tree_of, state, contents)
-            await self._write(dict(sorted(wanted.items())), contents)
+            await self._write(wanted, contents)
             await self._look(contents, wanted)
 
     async def save(self, contents: Contents) -> State:
@@ -130,9 +137,11 @@ class Workspace:
     def _changes_to(self, state: State, contents: Contents) -> Tree:
         now = {path: seen.node for page in self._pages.values() for path, seen in page.seen.items()}
         trees = now, self._tree_of(state, contents)
-        return changes(
-            *({p: n for p, n in t.items() if not p.startswith(self._home)} for t in trees)
-        )
+        return changes(*({p: n for p, n in tree.items() if self._is_put(p)} for tree in trees))
+
+    def _is_put(self, path: str) -> bool:
+        """Tops may lie in each other. The innermost decides."""
+        return self._puts.get(max(filter(path.startswith, self._puts), key=len, default=""), False)
 
     def _tree_of(self, state: State, contents: Contents) -> Tree:
         try:
@@ -208,8 +217,7 @@ def _latin(path: str) -> str:
 
 
 def _size_bytes(seen: _Seen) -> int:
-    size = seen.node.size
-    return size if seen.sparse is None else min(size, len(seen.sparse) * CHUNK_BYTES)
+    return seen.node.size if seen.sparse is None else sum(chunk[2] for chunk in _chunks("", seen))
 
 
 def _chunks(path: str, seen: _Seen) -> Iterator[Chunk]:
@@ -254,7 +262,9 @@ def _page(stamp: str, seen: dict[str, _Seen], contents: Contents) -> _Page:
 
 
 def _steps(made: Tree, contents: Contents) -> Iterator[tuple[tuple[Any, bytes], int]]:
-    """Each with its bytes. Modes come last, children first: they may forbid writing."""
+    """Each with its bytes. Parents come first, and hard links after their files. Modes come last,
+    children first: they may forbid writing."""
+    made = {p: made[p] for p in sorted(made, key=lambda p: (made[p].kind == "hard_link", p))}
     said = {p: msgspec.to_builtins(structs.replace(node, chunks=())) for p, node in made.items()}
     for path, node in made.items():
         yield (("make", path, said[path]), b""), 0

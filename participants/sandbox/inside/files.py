@@ -13,7 +13,6 @@ import hashlib
 import marshal
 import os
 import re
-import shutil
 import stat
 import time
 import zlib
@@ -24,13 +23,14 @@ if TYPE_CHECKING:
     from typing import Any
 
     Message = dict[str, Any]
-    Listing = dict[bytes, tuple[bool, Any]]  # of the image, by name: is it a folder, and its stamp
+    Listing = dict[bytes, tuple[bool, Any]]  # of the image, by name: is it a folder, and its mark
     Change = tuple[bytes, "os.stat_result | None", str]  # the path, what is there, what was there
 
 CHUNK_BYTES = 1 << 20
 PAGES = 256
 KINDS = {stat.S_IFREG: "file", stat.S_IFDIR: "dir", stat.S_IFLNK: "link", stat.S_IFIFO: "fifo"}
 VARYING = (b".git", b"__pycache__")  # differ between two copies of one image
+TEMPORARY = "/tmp/.quiesce"  # ours, where any user may write; never saved
 
 
 def text(raw: bytes) -> str:
@@ -45,6 +45,13 @@ def _stamp(status: os.stat_result) -> tuple[int, ...]:
     return status.st_ino, status.st_size, status.st_mtime_ns, status.st_ctime_ns, status.st_mode
 
 
+def _mark(path: bytes, status: os.stat_result) -> object:
+    """Equal as long as nothing changes that is saved. What a folder holds speaks for itself."""
+    if stat.S_ISDIR(status.st_mode):
+        return status.st_mode, status.st_uid, status.st_gid, _xattrs(path)
+    return _stamp(status)
+
+
 def _mounts() -> set[bytes]:
     with open("/proc/self/mountinfo", "rb") as table:
         points = [line.split(b" ")[4] for line in table]
@@ -52,9 +59,8 @@ def _mounts() -> set[bytes]:
 
 
 def _foreign(tops: list[Message]) -> set[bytes]:
-    """What is mounted below a top is not part of it, and neither are these scripts."""
-    own = os.fsencode(os.path.dirname(os.path.abspath(__file__)))
-    return _mounts() | {own} | {raw(top["path"]) for top in tops}
+    """What is mounted below a top is not part of it, and neither is another top."""
+    return _mounts() | {raw(TEMPORARY)} | {raw(top["path"]) for top in tops}
 
 
 # -- the image ------------------------------------------------------------------------------------
@@ -66,6 +72,8 @@ def begin(request: Message, _: bytes) -> tuple[Message, bytes]:
     tops, digest = request["tops"], hashlib.sha256()
     baseline: dict[bytes, Listing] = {}
     foreign, workspace = _foreign(tops), raw(tops[0]["path"])
+    for top in tops[1:]:
+        os.makedirs(raw(top["path"]), exist_ok=True)
     for top in tops if request["baseline"] else tops[:1]:
         folders = [(raw(top["path"]), top is tops[0])]
         while folders:
@@ -76,7 +84,7 @@ def begin(request: Message, _: bytes) -> tuple[Message, bytes]:
                     continue
                 status, counted = os.lstat(path), counts and name not in VARYING
                 is_dir = stat.S_ISDIR(status.st_mode)
-                listing[name] = is_dir, _stamp(status)
+                listing[name] = is_dir, _mark(path, status)
                 if is_dir:
                     folders.append((path, counted))
                 elif counted:
@@ -92,16 +100,16 @@ def begin(request: Message, _: bytes) -> tuple[Message, bytes]:
 
 def scan(request: Message, _: bytes) -> tuple[Message, bytes]:
     """Everything that differs from the image, in pages by folder. Of a page whose digest is
-    `known`, only that digest."""
+    `known`, only that digest. A file with several names belongs to the first top that has one."""
     baseline: dict[bytes, Listing] = {}
     if request["baseline"]:
         with open(request["baseline"], "rb") as file:
             baseline = marshal.loads(file.read())
     foreign, now_ns = _foreign(request["tops"]), time.time_ns()
-    changes = [one for top in request["tops"] for one in _changes(top, baseline, foreign)]
+    changes = [one for top in request["tops"] for one in sorted(_changes(top, baseline, foreign))]
     first: dict[tuple[int, int], bytes] = {}  # of the names of each hard-linked file
     pages: dict[int, list[Any]] = {}
-    for path, status, was in sorted(changes, key=lambda change: change[0]):
+    for path, status, was in changes:
         same, stamp = path, None
         if status is not None:
             if status.st_nlink > 1 and stat.S_ISREG(status.st_mode):
@@ -149,7 +157,11 @@ def _changes(top: Message, baseline: dict[bytes, Listing], foreign: set[bytes]) 
                 continue
             if stat.S_ISDIR(status.st_mode):
                 folders.append((below + b"/" + name, was == "dir"))
-            unchanged = before is not None and before[1] == _stamp(status)
+            mark = before and before[1]
+            if lower and was == "dir":
+                original = lower + path[len(root) :]
+                mark = _mark(original, os.lstat(original))
+            unchanged = mark is not None and mark == _mark(path, status)
             if stat.S_ISSOCK(status.st_mode):  # means nothing without its process
                 yield from [(path, None, was)] if was and not unchanged else []
             elif not unchanged and path not in above_mounts:
@@ -243,7 +255,7 @@ def _make(path: bytes, node: Message) -> None:
         if kind == "dir":
             os.chmod(path, 0o700)  # until it is closed
             return
-        shutil.rmtree(path)
+        _remove_folder(path)
     with contextlib.suppress(FileNotFoundError, NotADirectoryError):
         os.unlink(path)
     if kind != "gone":
@@ -261,6 +273,17 @@ def _make(path: bytes, node: Message) -> None:
             file.truncate(node.get("size", 0))
 
 
+def _remove_folder(path: bytes) -> None:
+    """Without recursion: a path has room for more folders than Python has for calls."""
+    folders = [path]
+    for folder in folders:
+        os.chmod(folder, 0o700)
+        for entry in list(os.scandir(folder)):
+            (folders.append if entry.is_dir(follow_symlinks=False) else os.unlink)(entry.path)
+    for folder in reversed(folders):
+        os.rmdir(folder)
+
+
 def _close(path: bytes, node: Message) -> None:
     if "owner" not in node:
         return
@@ -268,6 +291,8 @@ def _close(path: bytes, node: Message) -> None:
     if [status.st_uid, status.st_gid] != node["owner"]:
         os.lchown(path, *node["owner"])
     if node["kind"] != "link":
+        for name in _xattrs(path):  # of a folder that stayed
+            os.removexattr(path, raw(name))
         for name, value in node.get("xattrs", {}).items():
             os.setxattr(path, raw(name), base64.b64decode(value))
         os.chmod(path, node.get("mode", 0))  # after the owner and the data: both clear setuid
