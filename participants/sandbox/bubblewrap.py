@@ -30,7 +30,13 @@ CONFINED = (
     *("--unshare-all", "--unshare-user", "--disable-userns", "--hostname", "sandbox"),
     *("--uid", USER_ID, "--gid", USER_ID, "--cap-drop", "ALL"),
     *("--cap-add", "CAP_DAC_OVERRIDE"),  # for the tool, which saves files of any mode
-    *("--as-pid-1", "--new-session", "--die-with-parent"),
+    *("--as-pid-1", "--new-session", "--die-with-parent", "--chdir", "/"),
+)
+# To the kernel, root's program is the owner of /dev/null and /proc/meminfo, and may change their
+# modes for the whole host. bubblewrap has no read-only mount of a device that still works.
+AS_ROOT = (
+    *("unshare", "--map-root-user", "--mount", "sh", "-c"),
+    *('mount -o remount,bind,ro /dev && exec "$@"', "sh"),
 )
 
 
@@ -52,11 +58,14 @@ def _version(path: str) -> tuple[int, ...]:
     return tuple(map(int, re.findall(r"\d+", said)[:2]))
 
 
-def arguments(
-    folder: Path, layers: Mapping[str, Path | None], read_only: Sequence[Path]
+def command(
+    bwrap: str, folder: Path, layers: Mapping[str, Path | None], read_only: Sequence[Path]
 ) -> tuple[list[str], list[Top]]:
-    """Also makes what they need in `folder`. layers: the saved folders by their place, each with
+    """Also makes what it needs in `folder`. layers: the saved folders by their place, each with
     its image if it has one."""
+    for seen in filter(None, [*layers.values(), *read_only]):
+        if folder.resolve().is_relative_to(seen.resolve()):
+            raise SandboxError(f"programs would see each other in {seen}: move `scratch` out of it")
     python = Path(sys.executable).resolve()
     mounts, tops = [*_system(), *_written(folder)], []
     for number, (place, image) in enumerate(layers.items()):
@@ -79,7 +88,8 @@ def arguments(
     mounts.append((f"{OURS}/{INTERPRETER}", "--symlink", python))
     mounts.sort(key=lambda mount: str(mount[0]))  # a folder before what is mounted in it
     flat = [str(part) for place, *how in mounts for part in (*how, place)]
-    return [*CONFINED, "--proc", "/proc", "--dev", "/dev", *flat, "--remount-ro", "/"], tops
+    words = [bwrap, *CONFINED, "--proc", "/proc", "--dev", "/dev", *flat, "--remount-ro", "/"]
+    return [*AS_ROOT, *words, "--remount-ro", "/proc"] if os.geteuid() == 0 else words, tops
 
 
 def _system() -> Iterator[tuple[object, ...]]:

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import json
+import os
 import re
+import tempfile
 from collections.abc import Iterable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
@@ -20,6 +22,7 @@ from quiesce.participants.sandbox.base import (
     stand_in,
 )
 from quiesce.participants.sandbox.inside import install
+from quiesce.participants.sandbox.inside.files import TEMPORARY
 from quiesce.participants.sandbox.port import Launch, SandboxError
 from quiesce.participants.sandbox.scratch import Scratch
 from quiesce.participants.sandbox.workspace import MAX_BYTES, Top
@@ -34,7 +37,8 @@ class Provider(Protocol):
         """A new container from the task's image. Returns its id, which may be `name`."""
 
     async def exec(self, container: str, command: Sequence[str], stdin: bytes) -> bytes:
-        """Returns the command's stdout, however long it runs. Raises if its exit code is not 0."""
+        """Returns the command's stdout, however long it runs. Raises if its exit code is not 0.
+        Calls overlap: one lasts as long as the program."""
 
     async def remove(self, container: str) -> None:
         """It may be gone already, or be a dead server's. If `create` never returned, this gets the
@@ -71,22 +75,27 @@ class ExecSandbox(ToolSandbox):
 
     async def _open(self, launch: Launch, folder: Path) -> Opened:
         await to_daemon(_note, folder, launch.name)
-        container = await self._provider.create(launch.name, launch.task)
-        _note(folder, container)  # at once: a cancellation must not lose it
-        ours = OURS if self._records else f"/tmp{OURS}"
+        try:
+            container = await self._provider.create(launch.name, launch.task)
+        except Exception as error:
+            raise SandboxError(f"the provider cannot create a container: {error}") from error
+        await to_daemon(_note, folder, container)
+        ours = OURS if self._records else TEMPORARY
         script, request = await to_daemon(self._installation, ours)
         said = await self._exec(container, [self._python, "-IS", "-c", script], request)
-        home = said.decode(errors="replace").strip().rstrip("/") or "/tmp"
+        home = said.decode(errors="replace").strip()
         tops = [Top(path) for path in dict.fromkeys([*self._folders, home, "/tmp"])]
         tool = [f"{ours}/{INTERPRETER}", "-IS", f"{ours}/tool.py"]
         send = partial(self._exec, container, tool)
         return Opened(send, tops, home, f"{ours}/baseline", self._records)
 
     def _installation(self, ours: str) -> tuple[str, bytes]:
+        own = ["/", "/bin", "/tmp", tempfile.gettempdir(), os.path.expanduser("~")]
         request = {
             "folder": ours,
             "interpreter": INTERPRETER,
-            "server": install.identity(),
+            "saved": self._folders,
+            "server": install.identities([*own, *os.get_exec_path(), *self._folders]),
             "scripts": {name: path.read_text(encoding="utf-8") for name, path in SCRIPTS.items()},
             "stand_ins": {shell: stand_in(shell) for shell in ("sh", "bash") if self._records},
         }

@@ -66,14 +66,16 @@ class OverlaySandbox(ToolSandbox):
             raise SandboxError("OverlaySandbox reaches the door on 127.0.0.1: leave out door_host")
         image = _layer("image", self._image(launch.task)) if callable(self._image) else self._image
         layers = {self._place: image, **self._layers} | {self._place: image}
-        arguments, tops = await to_daemon(bubblewrap.arguments, folder, layers, self._read_only)
+        command, tops = await to_daemon(
+            bubblewrap.command, self._bwrap, folder, layers, self._read_only
+        )
         self._running[folder] = stack = contextlib.AsyncExitStack()
         ports = list({door.port, *self._ports})
-        host = await self._spawn(stack, arguments, ports, folder / "errors")
+        host = await self._spawn(stack, command, ports, folder / "errors")
         return Opened(partial(_send, host), tops, bubblewrap.HOME)
 
     async def _spawn(
-        self, stack: contextlib.AsyncExitStack, arguments: list[str], ports: list[int], errors: Path
+        self, stack: contextlib.AsyncExitStack, command: list[str], ports: list[int], errors: Path
     ) -> socket.socket:
         """The connection to the sandbox's first process, which ends when that is closed."""
         host, inside = socket.socketpair(type=socket.SOCK_SEQPACKET)
@@ -81,7 +83,7 @@ class OverlaySandbox(ToolSandbox):
         tool = f"{OURS}/{INTERPRETER}", "-ISB", f"{OURS}/tool.py", inside.fileno(), *ports
         with inside, open(errors, "wb") as stderr:  # noqa: ASYNC230  a new, empty file
             process = await asyncio.create_subprocess_exec(
-                self._bwrap, *arguments, *map(str, tool), env=bubblewrap.ENV,
+                *command, *map(str, tool), env=bubblewrap.ENV,
                 stdin=asyncio.subprocess.DEVNULL, stdout=stderr, stderr=stderr,
                 pass_fds=[inside.fileno()], start_new_session=True,
             )  # fmt: skip

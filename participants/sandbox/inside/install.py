@@ -9,11 +9,18 @@ import shutil
 import sys
 
 
-def identity() -> list[object]:
-    """Equal for two processes that have the same /bin/sh."""
-    with open("/proc/sys/kernel/random/boot_id", encoding="ascii") as boot:
-        status = os.stat("/bin")
-        return [boot.read(), status.st_dev, status.st_ino]
+def identities(folders: list[str]) -> list[str]:
+    """Of those that exist. Equal for two processes that have the same folder, under any name."""
+    with open("/proc/sys/kernel/random/boot_id", encoding="ascii") as file:
+        boot = file.read().strip()
+    found = [os.stat(folder) for folder in folders if os.path.isdir(folder)]
+    return [f"{boot} {status.st_dev} {status.st_ino}" for status in found]
+
+
+def home() -> str:
+    """A user without an entry in /etc/passwd has none of its own."""
+    path = os.path.realpath(os.path.expanduser("~"))
+    return path if path != "/" and os.path.isdir(path) and os.access(path, os.W_OK) else "/tmp"
 
 
 def write(path: str, text: str) -> None:
@@ -26,21 +33,23 @@ def write(path: str, text: str) -> None:
 
 def main() -> None:
     request = json.load(sys.stdin)
-    if request["stand_ins"] and identity() == request["server"]:
-        sys.exit("this is the server's own /bin, not a sandbox's; its shells stay as they are")
+    shells = {name: text for name, text in request["stand_ins"].items() if shutil.which(name)}
+    places = {name: {f"/bin/{name}", shutil.which(name) or ""} for name in shells}
+    of_shells = sorted(os.path.dirname(place) for name in shells for place in places[name])
+    for written in (*of_shells, *request["saved"], home(), "/tmp"):  # P11
+        if set(identities([written])) & set(request["server"]):
+            sys.exit(f"{written} is the server's own folder; a sandbox needs one of its own")
     folder = request["folder"]
     os.makedirs(f"{folder}/real")
     os.symlink(os.path.realpath(sys.executable), f"{folder}/{request['interpreter']}")
     for name, text in request["scripts"].items():
         write(f"{folder}/{name}", text)
-    shells = {name: text for name, text in request["stand_ins"].items() if shutil.which(name)}
-    places = {name: {f"/bin/{name}", shutil.which(name) or ""} for name in shells}
     for name in shells:  # all before the first is replaced: sh may be a link to bash
         shutil.copy(shutil.which(name) or "", f"{folder}/real/{name}")
     for name, text in shells.items():
         for place in places[name]:
             write(place, text)
-    print(os.path.realpath(os.path.expanduser("~")))
+    print(home())
 
 
 if __name__ == "__main__":
