@@ -72,7 +72,10 @@ class _Program:
         self.main.add_done_callback(lambda task: task.cancelled() or task.exception())
 
     async def wait(self) -> Exit:
-        return await asyncio.shield(self.main)
+        await asyncio.wait([self.main])
+        if self.main.cancelled():
+            raise SandboxError("the sandbox was stopped")
+        return self.main.result()
 
     async def run(self, command: Sequence[str]) -> Exit:
         return await self._run(command, {}, {})
@@ -90,6 +93,7 @@ class _Program:
 @define
 class _Started:
     claim: Claim
+    opening: asyncio.Task[Opened]
     workspace: Workspace | None = None
     program: _Program | None = None
 
@@ -106,7 +110,7 @@ class ToolSandbox(ABC):
 
     @abstractmethod
     async def _open(self, launch: Launch, folder: Path) -> Opened:
-        """folder: on the host, for this sandbox alone."""
+        """folder: on the host, for this sandbox alone. Never cancelled."""
 
     @abstractmethod
     async def _close(self, folder: Path) -> None:
@@ -116,8 +120,11 @@ class ToolSandbox(ABC):
         if not self._swept:
             self._swept = True
             await self._sweep()
-        self._started[launch.name] = started = _Started(self._scratch.claim(launch.name))
-        opened = await self._open(launch, started.claim.path)
+        claim = self._scratch.claim(launch.name)
+        opening = asyncio.create_task(self._open(launch, claim.path))
+        self._started[launch.name] = started = _Started(claim, opening)
+        # P12: a thread or a service would go on making what nobody could then remove.
+        opened = await asyncio.shield(opening)
         started.workspace = Workspace(
             opened.send, opened.tops, opened.home, opened.baseline, self._max_bytes
         )
@@ -133,8 +140,10 @@ class ToolSandbox(ABC):
 
     async def stop(self, name: str) -> None:
         if (started := self._started.pop(name, None)) is not None:
+            await asyncio.gather(started.opening, return_exceptions=True)
             if started.program is not None:
                 started.program.main.cancel()
+                await asyncio.wait([started.program.main])
             await self._remove(started.claim)
 
     async def forget(self, states: Sequence[State]) -> None:  # noqa: B027
