@@ -18,11 +18,13 @@ import sys
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
+    from collections.abc import Iterator
     from typing import NoReturn
 
 RECORDED_BYTES = 1 << 20  # of one command's output
 MARK = b"QUIESCE_COMMAND"  # in the environment of a recorded command: its shells are the real ones
-FORWARDED = (_signal.SIGHUP, _signal.SIGINT, _signal.SIGQUIT, _signal.SIGTERM)
+FRAME_BYTES = 16  # at most, beside its data
+FORWARDED = [getattr(_signal, f"SIG{n}") for n in ("HUP", "INT", "QUIT", "TERM", "USR1", "USR2")]
 PR_SET_PDEATHSIG = 1
 
 
@@ -57,8 +59,10 @@ class Door:
 
 
 def main(real: str, argv: list[str]) -> NoReturn:
-    for ignored in (_signal.SIGPIPE, _signal.SIGXFSZ):  # by Python, and children would inherit it
-        _signal.signal(ignored, _signal.SIG_DFL)
+    if _signal.getsignal(_signal.SIGINT) is _signal.default_int_handler:
+        _signal.signal(_signal.SIGINT, _signal.SIG_DFL)
+    while os.open(os.devnull, os.O_RDWR) < 2:  # else the door takes the place of a closed stdout
+        pass
     with open("/proc/self/environ", "rb") as file:  # Python adds to os.environ
         env = dict(pair.split(b"=", 1) for pair in file.read().split(b"\0") if pair.find(b"=") > 0)
     asked = b"\0".join(map(os.fsencode, argv[1:]))
@@ -68,7 +72,7 @@ def main(real: str, argv: list[str]) -> NoReturn:
     if status == 200:
         say_again(body)
     if status == 204:  # nothing of it can be recorded
-        os.execve(real, argv, {**env, MARK: b"session"})
+        become(real, argv, {**env, MARK: b"session"})
     if status in (201, 202):
         door = Door(body, b"transfer-encoding: chunked\r\nexpect: 100-continue\r\n")
         if door.status() == 100:
@@ -76,6 +80,12 @@ def main(real: str, argv: list[str]) -> NoReturn:
             mark = os.urandom(8).hex().encode()
             run(door, real, argv, {**env, MARK: mark} if status == 201 else env)
     sys.exit("quiesce: this run is over")
+
+
+def become(real: str, argv: list[str], env: dict[bytes, bytes]) -> NoReturn:
+    for ignored in (_signal.SIGPIPE, _signal.SIGXFSZ):  # by Python, and the shell would inherit it
+        _signal.signal(ignored, _signal.SIG_DFL)
+    os.execve(real, argv, env)
 
 
 def say_again(frames: bytes) -> NoReturn:
@@ -91,16 +101,18 @@ def say_again(frames: bytes) -> NoReturn:
 
 
 def run(door: Door, real: str, argv: list[str], env: dict[bytes, bytes]) -> NoReturn:
+    import ctypes
+
     merged = os.fstat(1)[1:3] == os.fstat(2)[1:3]  # one pipe keeps the order of the two
     pipes = {fd: os.pipe() for fd in ((1,) if merged else (1, 2))}
-    child = os.fork()
+    parent, child = os.getpid(), os.fork()
     if child == 0:
-        import ctypes
-
         ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, _signal.SIGKILL)  # who kills us means the shell
+        if os.getppid() != parent:
+            os._exit(1)
         os.dup2(pipes[1][1], 1)
         os.dup2(pipes[1 if merged else 2][1], 2)
-        os.execve(real, argv, env)
+        become(real, argv, env)
     for _, writing in pipes.values():
         os.close(writing)
     for number in FORWARDED:
@@ -114,10 +126,21 @@ def run(door: Door, real: str, argv: list[str], env: dict[bytes, bytes]) -> NoRe
     door.frame(b"x", b"%d" % code)
     door.send(b"0\r\n\r\n")
     door.status()
-    if sources and os.fork() == 0:  # what it left running may go on printing
-        while sources:
-            copy(sources, None)
+    list(copy(sources, 0))  # most pipes are at their end
+    for source, fd in sources.items():
+        if os.fork() == 0:
+            pass_on(source, fd)
     end_with(code)
+
+
+def pass_on(source: int, fd: int) -> NoReturn:
+    """What the command left running may go on printing. This holds no other descriptor: the program
+    may wait for the end of one."""
+    for other in {*map(int, os.listdir("/proc/self/fd"))} - {source, fd}:
+        os.closerange(other, other + 1)
+    while (data := os.read(source, RECORDED_BYTES)) and write(fd, data):
+        pass
+    os._exit(0)
 
 
 def pump(door: Door, child: int, sources: dict[int, int]) -> int:
@@ -128,26 +151,30 @@ def pump(door: Door, child: int, sources: dict[int, int]) -> int:
         for fd, data in copy(sources, 0 if ended else 0.02):
             if room_bytes > 0:
                 door.frame(b"%d" % fd, data[:room_bytes])
-            room_bytes -= len(data)
+            room_bytes -= len(data) + FRAME_BYTES
     return -os.WTERMSIG(status) if os.WIFSIGNALED(status) else os.WEXITSTATUS(status)
 
 
-def copy(sources: dict[int, int], timeout_s: float | None) -> list[tuple[int, bytes]]:
-    """What the pipes have now, to our own descriptors. A pipe at its end leaves `sources`."""
-    copied = []
+def copy(sources: dict[int, int], timeout_s: float) -> Iterator[tuple[int, bytes]]:
+    """What the pipes have now, to our own descriptors. Each piece is yielded first: the program may
+    kill us as soon as it has read it. A pipe leaves `sources` at its end, or when the program stops
+    reading: the command then finds it broken."""
     for source in select.select(list(sources), [], [], timeout_s)[0]:
         if data := os.read(source, RECORDED_BYTES):
-            write(sources[source], data)
-            copied.append((sources[source], data))
-        else:
+            yield sources[source], data
+        if not data or not write(sources[source], data):
             del sources[source]
-    return copied
+            os.close(source)
 
 
-def write(fd: int, data: bytes) -> None:
-    while data:
-        select.select([], [fd], [])  # the program may have made it non-blocking
-        data = data[os.write(fd, data) :]
+def write(fd: int, data: bytes) -> bool:
+    try:
+        while data:
+            select.select([], [fd], [])  # the program may have made it non-blocking
+            data = data[os.write(fd, data) :]
+    except OSError:
+        return False
+    return True
 
 
 def left_running(mark: bytes) -> list[bytes]:

@@ -41,6 +41,8 @@ def run(request: Message, _: bytes) -> tuple[Message, bytes]:
         os.makedirs(os.path.dirname(path), exist_ok=True)
         with open(path, "w", encoding="utf-8") as file:
             file.write(content)
+    for number in (signal.SIGHUP, signal.SIGINT, signal.SIGQUIT):  # `&` and nohup ignore these
+        signal.signal(number, signal.SIG_DFL)
     reading, writing = os.pipe()
     process = subprocess.Popen(
         request["command"], cwd=request["cwd"], env=env, start_new_session=True,
