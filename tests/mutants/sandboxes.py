@@ -1,0 +1,55 @@
+"""Safeguards of sandboxes: their files, their isolation and their end."""
+
+from __future__ import annotations
+
+from tests.mutants.safeguard import Safeguard
+
+SANDBOX, UNIT = "participants/sandbox", "tests/unit/participants/sandbox"
+OF_FILES, OF_PUT = f"{UNIT}/test_files.py", f"{UNIT}/test_put.py"
+OF_CLEANUP, SECURITY = f"{UNIT}/test_cleanup.py", "tests/security/test_sandboxes.py"
+
+# Only tests that need no root: one that is skipped would let its mutant live.
+# fmt: off
+ROWS = (
+    Safeguard(f"{SANDBOX}/inside/shell.py", "len(data) + FRAME_BYTES", "len(data)",
+              "P5: a record has room for the exit code",
+              f"{UNIT}/test_shell.py::test_output_that_drips_leaves_room_in_the_record_for_the_exit_code"),
+    Safeguard(f"{SANDBOX}/inside/shell.py", "        say_again(body)", "        status = 204",
+              "P5: a recorded command does not run again",
+              f"{UNIT}/test_shell.py::test_a_recorded_command_is_printed_and_not_run"),
+    Safeguard(f"{SANDBOX}/inside/files.py", "_is_fresh(status, now_ns) and now_ns", "0",
+              "P8: a change within one tick of the clock is saved",
+              f"{OF_FILES}::test_a_change_within_one_tick_of_the_clock_is_seen"),
+    Safeguard(f"{SANDBOX}/inside/files.py", "status.st_nlink > 1 and", "False and",
+              "P8: hard links stay one file",
+              f"{OF_FILES}::test_strange_files_come_back_as_they_were[overlay]"),
+    Safeguard(f"{SANDBOX}/workspace.py", "if size_bytes > self._max_bytes:", "if False:",
+              "P8: no program fills the snapshots",
+              f"{OF_FILES}::test_what_cannot_be_saved_is_refused_by_name_until_it_is_gone[overlay]"),
+    Safeguard(f"{SANDBOX}/tree.py", "elif _has_lost_the_image(node, then):", "elif False:",
+              "P9: no program goes on with a mix of two runs' files",
+              f"{OF_PUT}::test_what_the_image_has_lost_is_a_mismatch[overlay]"),
+    Safeguard(f"{SANDBOX}/workspace.py", "if value.image != self._image:", "if False:",
+              "P9: saved changes are not laid over another image",
+              f"{OF_PUT}::test_a_state_of_another_image_or_release_is_refused[overlay]"),
+    Safeguard(f"{SANDBOX}/workspace.py", " or t is tops[0]", "",
+              "P9: a workspace that is the home folder is put back",
+              f"{OF_PUT}::test_the_workspace_is_put_back_wherever_it_is"),
+    Safeguard(f"{SANDBOX}/overlay.py", "env=bubblewrap.ENV", "env={**os.environ, **bubblewrap.ENV}",
+              "P11: the server's secrets stay outside",
+              f"{SECURITY}::test_a_program_sees_nothing_of_the_server_or_of_other_sandboxes"),
+    Safeguard(f"{SANDBOX}/bubblewrap.py", '"--unshare-all",', '"--unshare-all", "--share-net",',
+              "P11: a program reaches no other server of the host",
+              f"{SECURITY}::test_of_the_hosts_sockets_only_the_door_and_the_given_ports_answer"),
+    Safeguard(f"{SANDBOX}/scratch.py", "fcntl.flock(self._fd, fcntl.LOCK_EX | fcntl.LOCK_NB)",
+              "pass",
+              "P12: a sweep takes nothing of a living server",
+              f"{OF_CLEANUP}::test_the_next_start_removes_a_dead_servers_sandboxes_and_no_others[overlay]"),
+    Safeguard(f"{SANDBOX}/base.py", "            await self._sweep()", "            pass",
+              "P12: what a dead server left is removed",
+              f"{OF_CLEANUP}::test_the_next_start_removes_a_dead_servers_sandboxes_and_no_others[overlay]"),
+    Safeguard(f"{SANDBOX}/base.py", "await asyncio.shield(opening)", "await opening",
+              "P12: what a cancelled start makes is removed",
+              f"{OF_CLEANUP}::test_a_container_that_arrives_after_the_cancellation_is_removed"),
+)
+# fmt: on

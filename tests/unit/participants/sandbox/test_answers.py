@@ -1,0 +1,47 @@
+"""The host believes nothing that the tool in a sandbox says."""
+
+import json
+
+import pytest
+
+from quiesce.participants.sandbox.workspace import Top, Workspace
+from quiesce.sandbox import Contents, SandboxError
+
+
+def scan(path="/w/f", sparse=None, **node):
+    seen = {"node": {"kind": "file", "size": 1, **node}, "stamp": "", "sparse": sparse}
+    return json.dumps({"pages": {"0": ["", {path: seen}]}}).encode() + b"\n"
+
+
+READ = b'{"lengths": [1]}\nx'
+GARBAGE = {
+    "nothing": [b""],
+    "no JSON": [b"\xff\0"],
+    "a list": [b"[]\n"],
+    "nested": [b'{"x": ' + b"[" * 100_000],
+    "a strange error": [b'{"error": {}}\n'],
+    "broken off": [scan()[:-9]],
+    "a device": [scan(kind="device"), READ],
+    "a negative size": [scan(size=-1), READ],
+    "half a letter": [scan("/w/\ud800"), READ],
+    "an endless path": [scan("/" * 100_000), READ],
+    "too large": [scan(size=1 << 62), READ],
+    "one chunk many times": [scan(sparse=[0] * 11), b'{"lengths": %a}\n' % ([1] * 11) + b"x" * 11],
+    "more bytes": [scan(), b'{"lengths": [2]}\nxx'],
+    "fewer bytes": [scan(), READ[:-1]],
+    "fewer chunks": [scan(), b'{"lengths": []}\n'],
+}
+
+
+@pytest.mark.parametrize("case", GARBAGE)
+async def test_garbage_is_a_sandbox_error_and_spoils_no_later_save(case):
+    answers = list(GARBAGE[case])
+
+    async def send(request):
+        return answers.pop(0)
+
+    workspace, contents = Workspace(send, [Top("/w")], "/home", "", max_bytes=10), Contents()
+    with pytest.raises(SandboxError):
+        await workspace.save(contents)
+    answers[:] = scan(), READ
+    assert b"x" in map(contents.get, (await workspace.save(contents)).contents)

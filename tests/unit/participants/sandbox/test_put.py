@@ -1,0 +1,139 @@
+"""P9: what a replay has changed is put back, or it is a mismatch."""
+
+import asyncio
+import tempfile
+from pathlib import Path
+
+import pytest
+from attrs import evolve
+from hypothesis import event, given, settings
+from hypothesis import strategies as st
+
+from quiesce.sandbox import SandboxError
+from tests.sampling import EXAMPLES
+from tests.sandboxes import needs_bubblewrap, needs_containers, on_both, opened
+
+PATHS = st.sampled_from(["a", "b", "n", "old", "old/a", "old/deep", "old/deep/b", "n/a", "old/n"])
+OPERATIONS = st.lists(
+    st.builds(
+        lambda operation, p, q: operation.format(p=p, q=q),
+        st.sampled_from(
+            [
+                "test -p {p} || echo {q} >> {p}",
+                "rm -rf {p}; echo {q} > {p}",
+                "rm -rf {p}",
+                "rm -rf {p}; mkdir -p {p}",
+                "mv -T {p} {q}",
+                "ln -fT {p} {q}",
+                "rm -rf {p}; ln -s /workspace/{q} {p}",
+                "rm -rf {p}; mkfifo {p}",
+                "chmod 500 {p}",
+                "chmod 755 {p}",
+            ]
+        ),
+        PATHS,
+        PATHS,
+    ),
+    min_size=3,
+    max_size=12,
+)
+
+
+def script(operations):
+    return "".join(f"({operation}) || :\n" for operation in operations)
+
+
+@on_both
+@settings(max_examples=EXAMPLES // 20)
+@given(before=OPERATIONS, replay=st.none() | OPERATIONS, after=OPERATIONS)
+def test_any_tree_is_restored_and_put_back(kind, before, replay, after):
+    async def check(folder):
+        async with opened(kind, folder) as lab:
+            box = await lab.start()
+            await box.sh(script(before))
+            state, saved = await box.save(), await box.tree()
+            box = await lab.start(state)
+            assert await box.tree() == saved
+            await box.sh(script(replay or before))
+            try:
+                await box.put(state)
+            except SandboxError as error:
+                refused = str(error)
+            else:
+                refused = ""
+                assert await box.tree() == saved
+            event("refused" if refused else "put back")
+            assert not refused or "the saved run had not changed it" in refused
+            await box.sh(script(after))
+            assert await (await lab.start(await box.save())).tree() == await box.tree()
+
+    with tempfile.TemporaryDirectory() as folder:
+        asyncio.run(check(Path(folder)))
+
+
+@on_both
+async def test_put_undoes_a_replay_and_leaves_the_home_folder_alone(lab):
+    box = await lab.start()
+    await box.sh("echo x >> a; rm b; mkdir d e; echo 1 > d/one; ln d/one d/two; echo 1 > ~/log")
+    state = await box.save()
+    again = await lab.start(state)
+    await again.py("import os; os.setxattr('e', 'user.x', b'x')")
+    await again.sh(
+        "echo x >> a; echo b > b; echo 2 >> d/two; chmod 000 d; touch old/deep/new /tmp/new\n"
+        "mkdir -p n/n/n; echo 2 >> ~/log; echo 3 > $TMPDIR/own"
+    )
+    await again.put(state)
+    assert await again.tree() == await box.tree()
+    assert await again.sh("cat ~/log $TMPDIR/own; test ! -e /tmp/new") == "1\n2\n3\n"
+
+
+@on_both
+async def test_what_the_image_has_lost_is_a_mismatch(lab):
+    state = await (await lab.start()).save()
+    for change, name in {"echo x >> a": "a", "chmod 700 old": "old", "rm -r old": "old"}.items():
+        again = await lab.start(state)
+        await again.sh(change)
+        with pytest.raises(SandboxError, match=f"'/workspace/{name}' was changed"):
+            await again.put(state)
+
+
+@on_both
+async def test_a_state_of_another_image_or_release_is_refused(lab):
+    state = await (await lab.start()).save()
+    with pytest.raises(SandboxError, match="its version is 99"):
+        await lab.start(evolve(state, value={**state.value, "version": 99}))
+    await lab.stop()
+    (lab.image / ".git").mkdir()
+    (lab.image / ".git/index").write_text("differs between two clones")
+    await lab.start(state)
+    await lab.stop()
+    (lab.image / "old/a").write_text("of another size")
+    with pytest.raises(SandboxError, match="the image has other files"):
+        await lab.start(state)
+
+
+@needs_bubblewrap
+@pytest.mark.parametrize(
+    ("place", "log"),
+    [("/home/agent/repo", "12"), ("/tmp/in/repo", "12"), ("/home", "12"), ("/home/agent", "1")],
+)
+async def test_the_workspace_is_put_back_wherever_it_is(tmp_path, place, log):
+    async with opened("overlay", tmp_path, workspace=place) as lab:
+        box = await lab.start()
+        await box.sh("printf 1 | tee new > ~/log")
+        again = await lab.start(state := await box.save())
+        await again.sh("printf 2 | tee -a new >> ~/log")
+        await again.put(state)
+        assert await again.sh("cat new a ~/log") == f"1a\n{log}"
+
+
+@needs_containers
+async def test_a_file_that_has_a_name_in_the_home_folder_too_is_put_back(tmp_path):
+    """Package managers link from their caches."""
+    async with opened("exec", tmp_path) as lab:
+        box = await lab.start()
+        await box.sh("echo 1 > ~/cached; ln ~/cached /tmp/used")
+        again = await lab.start(state := await box.save())
+        assert await again.sh("echo 2 >> /tmp/used; cat ~/cached") == "1\n2\n"
+        await again.put(state)
+        assert await again.sh("cat /tmp/used") == "1\n"
