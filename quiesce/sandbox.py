@@ -2,6 +2,7 @@
 
 from quiesce.participants.sandbox.by_exec import ExecSandbox, Provider
 from quiesce.participants.sandbox.contents import Contents
+from quiesce.participants.sandbox.nemo_gym import NemoGymProvider
 from quiesce.participants.sandbox.overlay import OverlaySandbox
 from quiesce.participants.sandbox.port import Exit, Launch, Program, Sandbox, SandboxError, State
 
@@ -10,6 +11,7 @@ __all__ = [
     "ExecSandbox",
     "Exit",
     "Launch",
+    "NemoGymProvider",
     "OverlaySandbox",
     "Program",
     "Provider",

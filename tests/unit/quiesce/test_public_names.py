@@ -29,8 +29,8 @@ PUBLIC = {
     ),
     "quiesce.object_store": "BucketStore",
     "quiesce.sandbox": (
-        "Contents ExecSandbox Exit Launch OverlaySandbox Program Provider Sandbox SandboxError "
-        "State"
+        "Contents ExecSandbox Exit Launch NemoGymProvider OverlaySandbox Program Provider Sandbox "
+        "SandboxError State"
     ),
     "quiesce.testing": (
         "BarrierConformance CaptureSinkConformance Conformance DataPlaneConformance IN_PROCESS "

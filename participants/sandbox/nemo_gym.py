@@ -1,0 +1,129 @@
+"""The sandbox providers of NeMo Gym, for `ExecSandbox`."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import secrets
+import shlex
+import tempfile
+from collections.abc import Callable, Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+from quiesce.fsm.ports.daemons import to_daemon
+from quiesce.participants.sandbox.base import log
+from quiesce.participants.sandbox.inside.files import TEMPORARY
+from quiesce.participants.sandbox.port import SandboxError
+
+CALL_S, POLL_S = 120, 2.0  # the limit of one `exec`, and the longest pause between two
+POLL_FAILURES = 5  # in a row; one lost answer must not cost hours of work
+# `mv`: a provider that repeats this starts nothing twice. Most commands end during the loop.
+START = """\
+if mv {at}.new {at}.in 2>/dev/null; then
+  ({command} <{at}.in >{at}.out 2>{at}.err; echo $? >{at}.code) </dev/null >/dev/null 2>&1 &
+  echo $! >{at}.pid
+  for _ in 0 1 2 3 4 5 6 7 8 9; do [ -e /proc/$!/exe ] && sleep 0.03; done
+fi
+"""
+POLL = """\
+if [ -e "/proc/$(cat {at}.pid)/exe" ]; then echo runs
+else cat {at}.code 2>/dev/null || echo killed; tail -c 500 {at}.err; fi
+"""
+
+
+class NemoGymProvider:
+    """A `Provider` over one of NeMo Gym's, such as `create_provider({"docker": {}})`.
+
+    spec: the `SandboxSpec` of each sandbox, or a function of the task that gives it.
+
+    Their `exec` has a time limit, runs few commands at once and carries only text. So a command
+    runs in the background, with files for its input and output, and is polled. The sandboxes of a
+    dead server are removed only if the provider has `serialize_handle` and `connect`.
+    """
+
+    def __init__(self, provider: Any, spec: Any | Callable[[Mapping[str, Any]], Any]) -> None:
+        self.name = f"nemo_gym_{provider.name}"
+        self._provider, self._spec = provider, spec
+        self._handles: dict[str, Any] = {}
+
+    async def create(self, name: str, task: Mapping[str, Any]) -> str:
+        spec = self._spec(task) if callable(self._spec) else self._spec
+        self._handles[name] = handle = await self._provider.create(spec)
+        await self._shell(handle, f"mkdir -p {TEMPORARY}")  # an upload would make it root's
+        for path, text in spec.files.items():
+            await self._upload(handle, text.encode(), path)
+        serialize = getattr(self._provider, "serialize_handle", None)
+        container = json.dumps([handle.sandbox_id, serialize and await serialize(handle)])
+        self._handles[container] = self._handles.pop(name)
+        return container
+
+    async def exec(self, container: str, command: Sequence[str], stdin: bytes) -> bytes:
+        handle, at = self._handles[container], f"{TEMPORARY}/{secrets.token_hex(8)}"
+        await self._upload(handle, stdin, f"{at}.new")
+        start, poll = START.format(at=at, command=shlex.join(command)), POLL.format(at=at)
+        said, pause_s = await self._shell(handle, start + poll, detaches=True), 0.05
+        while said.strip() == "runs":
+            await asyncio.sleep(pause_s := min(1.5 * pause_s, POLL_S))
+            said = await self._poll(handle, poll)
+        code, _, errors = said.partition("\n")
+        stdout = await self._download(handle, f"{at}.out") if code == "0" else None
+        await self._shell(handle, f"rm -f {at}.*")
+        if stdout is None:
+            raise SandboxError(f"exit status {code}: {errors.strip()}")
+        return stdout
+
+    async def remove(self, container: str) -> None:
+        handle = self._handles.pop(container, None)
+        if handle is None and container.startswith("["):
+            handle = await self._of_a_dead_server(*json.loads(container))
+        if handle is not None:
+            await self._provider.close(handle)
+
+    async def _of_a_dead_server(self, sandbox_id: str, descriptor: Any) -> Any:
+        why = "this provider cannot connect to one"
+        if descriptor is not None:
+            try:
+                return await self._provider.connect(descriptor)
+            except Exception as error:  # noqa: BLE001  no type says that it is gone
+                why = repr(error)
+        log.warning("a dead server's sandbox %s may still run: %s", sandbox_id, why)
+        return None
+
+    async def _poll(self, handle: Any, script: str) -> str:
+        for _ in range(POLL_FAILURES - 1):
+            try:
+                return await self._shell(handle, script)
+            except Exception:  # noqa: BLE001  each provider has errors of its own
+                await asyncio.sleep(POLL_S)
+        return await self._shell(handle, script)
+
+    async def _shell(self, handle: Any, script: str, *, detaches: bool = False) -> str:
+        run = self._provider.exec
+        if detaches:  # where this is offered, `exec` may end what a command leaves running
+            run = getattr(self._provider, "exec_with_background_services", run)
+        result = await run(handle, script, timeout_s=CALL_S)
+        if result.return_code:
+            raise SandboxError(f"exit status {result.return_code}: {(result.stderr or '')[-500:]}")
+        return result.stdout or ""
+
+    async def _upload(self, handle: Any, data: bytes, target: str) -> None:
+        with tempfile.TemporaryDirectory(prefix="quiesce-") as folder:
+            await to_daemon(_write, file := Path(folder, "file"), data)
+            await self._provider.upload_file(handle, file, target)
+
+    async def _download(self, handle: Any, source: str) -> bytes:
+        with tempfile.TemporaryDirectory(prefix="quiesce-") as folder:
+            await self._provider.download_file(handle, source, file := Path(folder, "file"))
+            return await to_daemon(_read, file)
+
+
+def _write(file: Path, data: bytes) -> None:
+    file.write_bytes(data)
+    file.chmod(0o644)  # it may arrive as root's
+
+
+def _read(file: Path) -> bytes:
+    if file.is_symlink() or not file.is_file():  # P11: `docker cp` copies a link as a link
+        raise SandboxError("the file with its output was replaced")
+    return file.read_bytes()
