@@ -141,10 +141,12 @@ class ToolSandbox(ABC):
     async def stop(self, name: str) -> None:
         if (started := self._started.pop(name, None)) is not None:
             await asyncio.gather(started.opening, return_exceptions=True)
-            if started.program is not None:
-                started.program.main.cancel()
-                await asyncio.wait([started.program.main])
+            running = [started.program.main] if started.program else []
+            for task in running:
+                task.cancel()
             await self._remove(started.claim)
+            # Only now: a provider's `exec` may not give way before its container is gone.
+            await asyncio.gather(*running, return_exceptions=True)
 
     async def forget(self, states: Sequence[State]) -> None:  # noqa: B027
         """Nothing to do: these states go with their snapshots."""

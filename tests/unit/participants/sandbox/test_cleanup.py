@@ -12,7 +12,7 @@ import pytest
 
 from quiesce.sandbox import SandboxError
 from tests.fresh import REPOSITORY
-from tests.sandboxes import Lab, on_both, opened, processes_with
+from tests.sandboxes import Containers, Lab, needs_containers, on_both, opened, processes_with
 
 OWNER = """
 import asyncio, pathlib, sys
@@ -99,6 +99,23 @@ async def test_a_container_that_arrives_after_the_cancellation_is_removed(tmp_pa
     allowed.set()
     await lab.stop()
     assert (removed, lab.folders()) == (["its-own-id"], [])
+
+
+@needs_containers
+async def test_stop_ends_a_program_whose_exec_cannot_be_cancelled(tmp_path):
+    class Stubborn(Containers):
+        async def exec(self, *call):
+            task = asyncio.create_task(super().exec(*call))
+            try:
+                return await asyncio.shield(task)
+            finally:
+                await asyncio.gather(task, return_exceptions=True)
+
+    provider = Stubborn(tmp_path / "containers", tmp_path / "image")
+    async with opened("exec", tmp_path, provider=provider) as lab:
+        await (await lab.start(command=["sleep", "600"])).sh("true")
+        await lab.stop()
+        assert lab.folders() == []
 
 
 @on_both
