@@ -140,7 +140,7 @@ def _layer(argument: str, given: Folder) -> Path:
     path = _existing(argument, given).resolve()
     if not path.is_dir():
         raise ValueError(f"{argument}: {path} must be a folder; unpack it first")
-    if path.stat().st_uid != os.geteuid():
-        why = "a program could not change its files; copy it, or chown -R it"
-        raise ValueError(f"{argument}: {path} belongs to another user, so {why}")
+    if (path.stat().st_uid, path.stat().st_gid) != (os.geteuid(), os.getegid()):
+        why = f"a program could not change its files; chown -R {os.geteuid()}:{os.getegid()} a copy"
+        raise ValueError(f"{argument}: {path} belongs to another user or group, so {why}")
     return path

@@ -10,7 +10,7 @@ import pytest
 
 from quiesce.participants.sandbox import workspace
 from quiesce.participants.sandbox.inside import files
-from quiesce.sandbox import SandboxError
+from quiesce.sandbox import OverlaySandbox, SandboxError
 from tests.fresh import REPOSITORY
 from tests.sandboxes import Containers, needs_containers, on_both, opened
 
@@ -189,6 +189,13 @@ async def test_a_container_without_root_is_saved_but_records_no_commands(tmp_pat
         await box.sh("chmod 000 ~/shut")
         with pytest.raises(SandboxError, match="'/tmp/shut': Permission denied"):
             await box.save()
+
+
+@pytest.mark.parametrize("other", ["geteuid", "getegid"])
+def test_an_image_that_no_program_could_change_is_refused(tmp_path, monkeypatch, other):
+    monkeypatch.setattr(os, other, lambda: 4321)
+    with pytest.raises(ValueError, match="belongs to another user or group"):
+        OverlaySandbox(tmp_path)
 
 
 def test_the_scripts_inside_have_the_syntax_of_the_oldest_python():
