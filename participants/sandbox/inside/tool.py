@@ -34,7 +34,7 @@ PR_CAP_AMBIENT, PR_CAP_AMBIENT_CLEAR_ALL = 47, 4
 
 def run(request: Message, _: bytes) -> tuple[Message, bytes]:
     """A command to its end, whatever it leaves running."""
-    env = {**os.environ, **request["env"]}
+    env = {**os.environ, "PWD": request["cwd"], **request["env"]}  # some programs believe PWD
     os.makedirs(env["TMPDIR"], exist_ok=True)
     for name, content in request["files"].items():
         path = os.path.join(env["HOME"], name)
