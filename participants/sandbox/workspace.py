@@ -6,7 +6,9 @@ the bytes, whose digests it makes itself.
 
 from __future__ import annotations
 
+import errno
 import json
+import os
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import accumulate, pairwise
 from typing import Any, TypeVar
@@ -27,6 +29,7 @@ Chunk = tuple[str, int, int]  # path, number, length
 VERSION = 1  # of a state's value and its pages
 BATCH_BYTES, BATCH_ITEMS = 1 << 24, 4096  # of one request
 MAX_BYTES = 1 << 32
+LOOKS = 5  # at files that vanish
 
 
 @frozen
@@ -121,14 +124,14 @@ class Workspace:
             await self._look(contents, wanted)
 
     async def save(self, contents: Contents) -> State:
-        await self._look(contents, {})
+        await self._look_again_if_gone(contents)
         pages = self._pages.values()
         value = _Value(VERSION, self._image, sorted(page.digest for page in pages))
         needed = frozenset[str]().union(*(page.contents for page in pages))
         return State(msgspec.to_builtins(value), needed, external=False)
 
     async def put(self, state: State, contents: Contents) -> None:
-        await self._look(contents, {})
+        await self._look_again_if_gone(contents)
         made = await to_daemon(self._changes_to, state, contents)
         if made:
             await self._write(made, contents)
@@ -158,6 +161,16 @@ class Workspace:
         return {path: node for page in pages for path, node in page.items()}
 
     # -- out of the sandbox --------------------------------------------------------------------
+
+    async def _look_again_if_gone(self, contents: Contents) -> None:
+        """A waiting program may still rename its own temporary files."""
+        for left in reversed(range(LOOKS)):
+            try:
+                return await self._look(contents, {})
+            except SandboxError as error:
+                if not left or not str(error).endswith(os.strerror(errno.ENOENT)):
+                    raise
+        return None
 
     async def _look(self, contents: Contents, written: Tree) -> None:
         """Bring the pages up to date, all or none. written: just now, so not worth reading."""
