@@ -12,12 +12,12 @@ PIECE_BYTES = 1 << 16
 
 async def relay(listener: socket.socket) -> None:
     """Until it is cancelled."""
-    loop, room = asyncio.get_running_loop(), asyncio.Semaphore(MAX_CONNECTIONS)
+    room = asyncio.Semaphore(MAX_CONNECTIONS)
     listener.setblocking(False)
     async with asyncio.TaskGroup() as connections:
         while await room.acquire():
             try:
-                inner, _ = await loop.sock_accept(listener)
+                inner = await _accepted(listener)
             except OSError:  # out of descriptors for now
                 room.release()
                 await asyncio.sleep(0.1)
@@ -25,6 +25,19 @@ async def relay(listener: socket.socket) -> None:
             task = connections.create_task(_carry(inner, listener.getsockname()))
             task.add_done_callback(lambda _, inner=inner: inner.close())  # type: ignore[misc]
             task.add_done_callback(lambda _: room.release())
+
+
+async def _accepted(listener: socket.socket) -> socket.socket:
+    """`loop.sock_accept` leaks a connection that arrives just as it is cancelled."""
+    loop, ready = asyncio.get_running_loop(), asyncio.Event()
+    loop.add_reader(listener, ready.set)
+    try:
+        await ready.wait()
+    finally:
+        loop.remove_reader(listener)
+    inner, _ = listener.accept()
+    inner.setblocking(False)
+    return inner
 
 
 async def _carry(inner: socket.socket, address: tuple[str, int]) -> None:
