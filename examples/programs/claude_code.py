@@ -1,0 +1,30 @@
+"""Claude Code, on the messages API. Install it into a folder of its own:
+
+npm install --prefix FOLDER --ignore-scripts @anthropic-ai/claude-code@2.1.358
+"""
+
+import platform
+
+CPU = "arm64" if platform.machine() == "aarch64" else "x64"
+
+
+def options(folder):
+    """For `ProgramServer` and `check_program`. It finds the model by ANTHROPIC_BASE_URL."""
+    return {
+        "command": [
+            # Without install scripts, there is no `claude` but the platform's own.
+            f"{folder}/node_modules/@anthropic-ai/claude-code-linux-{CPU}/claude",
+            *("--model", "policy", "--allowedTools", "Bash,Edit,Read,Write"),
+            *("--print", "{task}"),
+        ],
+        "env": {
+            # A restore would lose the folder that an earlier command changed into.
+            "CLAUDE_BASH_MAINTAIN_PROJECT_WORKING_DIR": "1",
+            "CLAUDE_CODE_DISABLE_NONESSENTIAL_TRAFFIC": "1",
+            "DISABLE_AUTOUPDATER": "1",
+            "DISABLE_ERROR_REPORTING": "1",
+            "DISABLE_TELEMETRY": "1",
+        },
+        # Its commands name random files of its own, so a replay never finds them in the record.
+        "resume": "handoff",
+    }

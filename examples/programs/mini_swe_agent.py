@@ -1,0 +1,21 @@
+"""mini-swe-agent, on the chat completions API. Install it into a folder of its own, with the Python
+that runs the server, because the sandbox sees no other one:
+
+python -m venv FOLDER && FOLDER/bin/pip install mini-swe-agent==2.4.6
+"""
+
+
+def options(folder):
+    """For `ProgramServer` and `check_program`. It finds the model by OPENAI_API_BASE."""
+    return {
+        "command": [
+            f"{folder}/bin/mini",
+            *("--yolo", "--exit-immediately", "--model", "openai/policy"),
+            *("--task", "{task}"),
+        ],
+        "env": {
+            "MSWEA_CONFIGURED": "true",  # or it asks questions at its first start
+            "MSWEA_COST_TRACKING": "ignore_errors",  # the policy has no price
+            "LITELLM_LOCAL_MODEL_COST_MAP": "True",  # or it downloads the prices
+        },
+    }
