@@ -1,0 +1,84 @@
+"""The program of `benchmarks.programs`: `program_agent.py TASK`, with a `Task` as JSON. It does so
+little that the figures are quiesce's, and needs only the standard library."""
+
+from __future__ import annotations
+
+import http.client
+import itertools
+import json
+import os
+import random
+import subprocess
+import sys
+import threading
+import time
+from pathlib import Path
+from typing import TypedDict
+
+FILE_BYTES, FOLDER_FILES = 20_480, 100
+TOOLS = [{"type": "function", "function": {"name": "work"}}]
+
+
+class Task(TypedDict):
+    """files: in the workspace. makes: it makes them itself, in its first turn. changes: so many of
+    them in each other turn. tool_s: how long a turn's tool takes besides, on average."""
+
+    name: str
+    files: int
+    makes: bool
+    changes: int
+    conversations: int
+    tool_s: float
+
+
+def path_of(number: int) -> Path:
+    return Path(f"{number // FOLDER_FILES}/{number}")
+
+
+def write(path: Path) -> None:
+    path.parent.mkdir(exist_ok=True)
+    path.write_bytes(os.urandom(FILE_BYTES - 1) + b"\n")
+
+
+def work(task: Task, turn: int, draw: random.Random) -> None:
+    """Through the shell, so that a replay does not do it again."""
+    every = range(task["files"])
+    if task["changes"]:
+        numbers = every if task["makes"] and turn == 1 else draw.sample(every, task["changes"])
+        given = " ".join(map(str, numbers))
+        subprocess.run(
+            ["sh", "-c", '"$0" -IS "$1"', sys.executable, __file__],
+            input=given.encode(),
+            check=True,
+        )
+    if task["tool_s"]:
+        time.sleep(draw.expovariate(1 / task["tool_s"]))
+
+
+def converse(task: Task, name: str) -> None:
+    """Each request tells how long the previous one took."""
+    _, _, address, path = os.environ["OPENAI_BASE_URL"].split("/", 3)
+    messages, draw, took_s = [{"role": "user", "content": name}], random.Random(name), 0.0
+    for turn in itertools.count(1):
+        asked = {"user": name, "turn": turn, "took_s": took_s, "messages": messages, "tools": TOOLS}
+        door, begun_s = http.client.HTTPConnection(address), time.perf_counter()
+        door.request("POST", f"/{path}/chat/completions", json.dumps(asked).encode())
+        said = json.load(door.getresponse())["choices"][0]["message"]
+        took_s = time.perf_counter() - begun_s
+        door.close()
+        work(task, turn, draw)
+        messages += [said, {"role": "tool", "content": "done"}]
+
+
+def main(task: Task) -> None:
+    for number in range(1, task["conversations"]):
+        threading.Thread(target=converse, args=(task, f"{task['name']}.{number}")).start()
+    converse(task, task["name"])
+
+
+if __name__ == "__main__":
+    if sys.argv[1:]:
+        main(json.loads(sys.argv[1]))
+    else:
+        for number in sys.stdin.read().split():
+            write(path_of(int(number)))

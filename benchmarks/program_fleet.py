@@ -1,0 +1,214 @@
+"""A program server in this process with real sandboxes, whose programs take a turn when told to."""
+
+from __future__ import annotations
+
+import asyncio
+import ctypes
+import json
+import math
+import os
+import platform
+import struct
+import sys
+import time
+from collections.abc import AsyncIterator, Mapping, Sequence
+from contextlib import asynccontextmanager
+from functools import cache
+from pathlib import Path
+from typing import Any
+
+import httpx
+from attrs import frozen
+
+from benchmarks import program_agent
+from benchmarks.fleet import TOKEN, Model, Rows
+from benchmarks.program_agent import Task
+from benchmarks.saves import Job
+from quiesce.gym import GymServer, NemoGymActor, PolicyServer, ProgramServer, RunRequest
+from quiesce.participants.gym.protocol.reply import call_id
+from quiesce.participants.gym.servers.policy.formats import chat
+from quiesce.participants.gym.servers.policy.formats.reply_format import Generation, ToolCall
+from quiesce.participants.sandbox import bubblewrap
+from quiesce.participants.testing.in_process import ByHost, InProcess
+from quiesce.sandbox import Contents, ExecSandbox, OverlaySandbox, Sandbox, State
+
+AGENT, PYTHON = Path(program_agent.__file__).resolve(), Path(sys.executable).resolve()
+READ_ONLY = (*bubblewrap.SYSTEM, sys.base_prefix, os.path.realpath(sys.base_prefix), AGENT)
+LOOK_EVERY_S = 0.01
+PERF_EVENT_OPEN = {"x86_64": 298, "aarch64": 241}
+
+
+@cache
+def _task_clock() -> int:
+    """A descriptor, or -1. `getrusage` would miss what a sandbox's first process reaps."""
+    software, task_clock, inherit, unprivileged = 1, 1, 1 << 1, 1 << 5 | 1 << 6
+    event = struct.pack("IIQ24xQ16x", software, 64, task_clock, inherit | unprivileged)
+    number = PERF_EVENT_OPEN.get(platform.machine())
+    return -1 if number is None else ctypes.CDLL(None).syscall(number, event, 0, -1, -1, 8)
+
+
+def all_cpu_s() -> float:
+    """Of this thread, and of all threads and processes that it has started since the first call.
+    NaN where the kernel does not count for us."""
+    fd = _task_clock()
+    return math.nan if fd < 0 else struct.unpack("Q", os.read(fd, 8))[0] / 1e9
+
+
+@frozen
+class Copy:
+    """One save point. new_bytes: of contents that the one before did not have."""
+
+    took_s: float
+    cpu_s: float
+    ended_s: float
+    new_bytes: int
+
+
+class Timed:
+    """A sandbox whose saves are measured."""
+
+    def __init__(self, sandbox: Sandbox) -> None:
+        self._sandbox, self._known = sandbox, dict[str, frozenset[str]]()
+        self.copies = list[Copy]()
+        all_cpu_s()
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._sandbox, name)
+
+    async def save(self, name: str, contents: Contents) -> State:
+        cpu_s, begun_s = all_cpu_s(), time.perf_counter()
+        state = await self._sandbox.save(name, contents)
+        ended_s, cpu_s = time.perf_counter(), all_cpu_s() - cpu_s
+        new = state.contents - self._known.get(name, frozenset())
+        self._known[name] = state.contents
+        new_bytes = sum(len(contents.get(digest)) for digest in new)
+        self.copies.append(Copy(ended_s - begun_s, cpu_s, ended_s, new_bytes))
+        return state
+
+
+class Folders:
+    """The cheapest `Provider`: a container is a few folders, and each command gets a root of its
+    own with them. It works on the image itself, and cannot have its shells replaced."""
+
+    def __init__(self, image: Path, scratch: Path) -> None:
+        self._places = {
+            "/workspace": image,
+            "/tmp": scratch / "tmp",
+            "/home/agent": scratch / "home",
+        }
+
+    async def create(self, name: str, _: Mapping[str, Any]) -> str:
+        for folder in self._places.values():
+            folder.mkdir(parents=True, exist_ok=True)
+        return name
+
+    async def exec(self, _: str, command: Sequence[str], stdin: bytes) -> bytes:
+        mounts = [("--bind", folder, place) for place, folder in self._places.items()]
+        mounts += [("--ro-bind-try", path, path) for path in READ_ONLY]
+        process = await asyncio.create_subprocess_exec(
+            bubblewrap.find(), "--unshare-pid", "--die-with-parent", "--proc", "/proc",
+            "--dev", "/dev", *(str(part) for mount in mounts for part in mount), *command,
+            env={**bubblewrap.ENV, "HOME": "/home/agent"},
+            stdin=asyncio.subprocess.PIPE, stdout=asyncio.subprocess.PIPE,
+        )  # fmt: skip
+        try:
+            output, _errors = await process.communicate(stdin)
+        except asyncio.CancelledError:
+            process.kill()
+            await process.communicate()
+            raise
+        if process.returncode:
+            raise RuntimeError(f"exit code {process.returncode}")
+        return output
+
+    async def remove(self, _: str) -> None:
+        """The folders go with the benchmark's."""
+
+
+def overlay(image: Path, scratch: Path) -> Sandbox:
+    return OverlaySandbox(image, read_only=AGENT, scratch=scratch)
+
+
+def walk(image: Path, scratch: Path) -> Sandbox:
+    provider = Folders(image, scratch)
+    return ExecSandbox(provider, python=str(PYTHON), record_commands=False, scratch=scratch)
+
+
+class ToolModel(Model):
+    """Always calls a tool. answered_s: when. took_s: what the calls took, as programs measured."""
+
+    def __init__(self, *, scattered: bool) -> None:
+        super().__init__(0, 0, scattered=scattered)
+        self.answered_s, self.took_s = list[float](), list[float]()
+
+    def go_on(self, delay_s: float) -> None:
+        self._allowed.clear()  # also for those that were allowed single turns
+        super().go_on(delay_s)
+
+    async def handle_async_request(self, request: httpx.Request) -> httpx.Response:
+        asked = json.loads(await request.aread())
+        self.took_s.append(asked["took_s"])
+        await super().handle_async_request(request)
+        self.answered_s.append(time.perf_counter())
+        said = Generation(len(self.answered_s), "policy", "", [ToolCall("work")])
+        return httpx.Response(200, json=chat.reply(said))
+
+
+class Programs:
+    """To `benchmarks.saves.Job` it is a fleet."""
+
+    def __init__(self, root: Path, sandbox: Sandbox, *, scattered: bool) -> None:
+        self.model, self.sandbox = ToolModel(scattered=scattered), Timed(sandbox)
+        policy = PolicyServer("policy", "http://model", Rows(), root, TOKEN, inner=self.model)
+        self.server = ProgramServer(
+            "agent", [PYTHON, "-IS", AGENT, "{task}"], {"policy": "http://policy"}, root, TOKEN,
+            sandbox=self.sandbox, scratch=root.parent, inner=InProcess(policy.app),
+        )  # fmt: skip
+        servers = [GymServer(kind, kind, f"http://{kind}") for kind in ("agent", "policy")]
+        network = ByHost({"agent": self.server.app, "policy": policy.app})
+        self.actors = [NemoGymActor(servers, TOKEN, transport=network)]
+        self._runs: list[asyncio.Task[Any]] = []
+
+    def begin(self, task: Task, saved_turns: int = 0) -> None:
+        """saved_turns: it goes on after so many, from the first restore."""
+        again = int(saved_turns > 0)
+        request = RunRequest(
+            rollout_id=task["name"], attempt_index=again, incarnation=1 + again, lineage=0,
+            expect="continuation" if again else "fresh",
+            expect_call=call_id(saved_turns) if again else None, task={"task": task},
+        )  # fmt: skip
+        self._runs.append(asyncio.create_task(self.server.run(request)))
+
+    async def until(self, count: str, number: int) -> None:
+        """Until this count of the server has come so far. Raises RuntimeError if it never will."""
+        while self.server.counts[count] < number:
+            if self.server.counts["failed_saves"]:
+                raise RuntimeError("files were not saved; the log says why")
+            for run in filter(asyncio.Task.done, self._runs):
+                raise RuntimeError(f"a program has ended: {run.result().error}")
+            await asyncio.sleep(LOOK_EVERY_S)
+
+    async def take_a_turn(self, names: Sequence[str]) -> None:
+        """Up to their next save points, at which the model has not answered yet."""
+        for name in names:
+            await self.model.asked(name)
+        points = self.server.counts["save_points"]
+        self.model.allow(names)
+        await self.until("save_points", points + len(names))
+
+    async def stop(self) -> None:
+        await self.server.aclose()
+        await asyncio.gather(*self._runs, return_exceptions=True)
+
+
+@asynccontextmanager
+async def programs(
+    folder: Path, sandbox: Sandbox, *, scattered: bool = False
+) -> AsyncIterator[tuple[Programs, Job]]:
+    """With the engine that saves them into `folder/root`."""
+    fleet = Programs(folder / "root", sandbox, scattered=scattered)
+    job = Job(folder / "root", fleet)
+    try:
+        yield fleet, job
+    finally:
+        await job.close()
