@@ -46,7 +46,7 @@ look: .venv/test
 # long, each commit tries some: SAMPLE=all, here and in every other suite, tries all of them.
 test: $(TEST_ENV)/test
 	$(TEST_ENV)/bin/pytest -n auto --maxprocesses 4 --dist loadgroup \
-		-m "not slow and not frameworks and not crashes and not install" $(ARGS)
+		-m "not slow and not frameworks and not crashes and not install and not programs" $(ARGS)
 
 .PHONY: test-lowest test-newest
 test-lowest test-newest: test-%:
@@ -57,6 +57,7 @@ test-all: export SAMPLE = all
 test-all:
 	$(MAKE) --no-print-directory test test-faults test-http-faults test-agents mutants check types \
 		test-install test-stores test-nemo-gym slow test-trl test-model-servers soak
+	$(MAKE) --no-print-directory test-programs HARNESSES=all
 	$(MAKE) --no-print-directory test-nemo-gym GYM=0.7
 
 # Installs from a checkout, a git address and a wheel into empty environments, and runs the demo.
@@ -69,6 +70,15 @@ test-agents: .venv-agents/ready
 	.venv-agents/bin/pytest -n auto --maxprocesses 4 --dist loadgroup --loop-table \
 		tests/unit/participants/replay/test_shapes_of_loops.py tests/unit/participants/gym/servers/policy/test_capture.py \
 		$(wildcard tests/agents tests/environments) $(ARGS)
+
+# Coding agents from PyPI and npm in sandboxes, killed and restored, in a network namespace that has
+# only loopback. Needs bubblewrap and ip. HARNESSES=all adds Codex, Claude Code and OpenCode.
+.PHONY: test-programs bench-programs
+HARNESSES ?=
+test-programs: .venv/test .venv-programs/$(or $(HARNESSES),ready)
+	HARNESSES=$(HARNESSES) unshare --map-root-user --net sh -c \
+		'PATH=$$PATH:/usr/sbin:/sbin ip link set lo up && exec "$$@"' - \
+		$(BIN)/pytest tests/programs $(if $(HARNESSES),,--ignore tests/programs/test_examples.py) $(ARGS)
 
 # Stock NeMo Gym, wrapped: what its servers do as processes that are killed, what they say, and its
 # own tests. The trainer of the drills is in the demo's environment. SHORT=1: one drill, and not
@@ -154,6 +164,10 @@ soak: .venv/test
 bench: .venv/test
 	$(BIN)/python -m benchmarks $(ARGS)
 
+# What programs cost: the figures of docs/harnesses.md. Needs bubblewrap and 6 GB of disk.
+bench-programs: .venv/test
+	$(BIN)/python -m benchmarks.programs $(ARGS)
+
 # All sizes, up to 10,000 rollouts, and torch's ways to save; the page is the reference report.
 bench-full: .venv/demo
 	$(BIN)/python -m benchmarks --full --record $(ARGS)
@@ -204,6 +218,22 @@ FRAMEWORKS := $(wildcard examples/agents/requirements.txt examples/environments/
 	$(BIN)/uv venv --quiet --clear --python $(PYTHON) .venv-agents
 	$(BIN)/uv pip install --quiet --python .venv-agents/bin/python -e '.[dev]' \
 		$(addprefix -r ,$(FRAMEWORKS))
+	touch $@
+
+# Only harnesses, and nothing of ours. Sandboxes see it read-only, so bytecode is compiled here.
+NPM_PROGRAMS := npm install --prefix .venv-programs --ignore-scripts --no-audit --no-fund \
+	--loglevel error --save-exact
+.venv-programs/ready: .venv/bin/uv
+	$(BIN)/uv venv --quiet --clear --python $(BIN)/python .venv-programs
+	$(BIN)/uv pip install --quiet --python .venv-programs/bin/python mini-swe-agent==2.4.6 \
+		litellm==1.114.2
+	LITELLM_LOCAL_MODEL_COST_MAP=True MSWEA_SILENT_STARTUP=1 MSWEA_GLOBAL_CONFIG_DIR=.venv-programs \
+		.venv-programs/bin/python -c 'import minisweagent.run.mini, minisweagent.models.litellm_model'
+	$(NPM_PROGRAMS) @mariozechner/pi-coding-agent@0.73.1
+	touch $@
+
+.venv-programs/all: .venv-programs/ready
+	$(NPM_PROGRAMS) @openai/codex@0.177.3 @anthropic-ai/claude-code@2.1.358 opencode-ai@1.19.5
 	touch $@
 
 .venv-stores/ready: .venv/bin/uv pyproject.toml tests/stores/requirements.txt

@@ -1,0 +1,32 @@
+"""The harnesses of examples/programs, where `make test-programs` installs them."""
+
+from __future__ import annotations
+
+import os
+import shutil
+from importlib import import_module
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from quiesce.participants.sandbox.bubblewrap import ENV
+from quiesce.sandbox import OverlaySandbox
+from tests.fresh import REPOSITORY
+
+INSTALLED = REPOSITORY / ".venv-programs"
+PI, MINI = "pi", "mini_swe_agent"
+NEEDS_HARNESSES = [
+    pytest.mark.programs,
+    pytest.mark.skipif("HARNESSES" not in os.environ, reason="run by make test-programs"),
+    pytest.mark.timeout(600),  # a harness takes seconds of CPU time just to start
+]
+
+
+def options(harness: str, image: Path, **of_sandbox: Any) -> dict[str, Any]:
+    """Those of the example, with a sandbox that has the harness."""
+    given = import_module(f"examples.programs.{harness}").options(INSTALLED)
+    node = Path(shutil.which("node") or "node").resolve().parent  # not always below /usr
+    sandbox = OverlaySandbox(image, read_only=[INSTALLED, node], **of_sandbox)
+    env = {"PATH": f"{ENV['PATH']}:{node}", **given.get("env", {})}
+    return {**given, "env": env, "sandbox": sandbox}
