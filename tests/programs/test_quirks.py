@@ -1,0 +1,65 @@
+"""What real harnesses need of a sandbox, shown without them."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+
+import pytest
+
+from quiesce.participants.sandbox import workspace
+from quiesce.participants.sandbox.relay import relay
+from quiesce.sandbox import Contents, Launch, OverlaySandbox
+from tests.programs.harnesses import NEEDS_HARNESSES
+from tests.waiting import settle
+
+pytestmark = NEEDS_HARNESSES
+
+
+@pytest.fixture
+async def started(tmp_path):
+    (tmp_path / "image").mkdir()
+    sandbox = OverlaySandbox(tmp_path / "image", scratch=tmp_path)
+    with socket.create_server(("127.0.0.1", 0)) as door:
+        url = f"http://127.0.0.1:{door.getsockname()[1]}/key"
+        command = ["printenv", "PWD"]
+        launch = Launch(name="one", task={}, command=command, env={}, files={}, door=url)
+        try:
+            yield sandbox, await sandbox.start(launch, None, Contents())
+        finally:
+            await sandbox.stop("one")
+
+
+async def test_pwd_is_the_workspace(started):
+    """OpenCode takes it for its project."""
+    assert (await started[1].wait()).output == "/workspace\n"
+
+
+async def test_a_file_that_is_renamed_during_a_save_is_saved_under_its_new_name(
+    started, monkeypatch
+):
+    """Claude Code writes its settings so, while it waits for the model."""
+    (sandbox, program), contents, ask = started, Contents(), workspace.ask
+    await program.run(["sh", "-c", "echo text > draft"])
+
+    async def renaming(*given, **request):
+        if request["operation"] == "read":
+            await program.run(["mv", "draft", "final"])
+        return await ask(*given, **request)
+
+    monkeypatch.setattr(workspace, "ask", renaming)
+    saved = b"".join(map(contents.get, (await sandbox.save("one", contents)).contents))
+    assert b"/workspace/final" in saved
+    assert b"/workspace/draft" not in saved
+
+
+async def test_a_program_may_connect_just_as_its_sandbox_is_stopped():
+    loop, raised = asyncio.get_running_loop(), []
+    loop.set_exception_handler(lambda _, context: raised.append(context["exception"]))
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        task = asyncio.create_task(relay(listener))
+        await settle()
+        with socket.create_connection(listener.getsockname()):
+            loop.call_soon(task.cancel)  # in the loop's next turn, before it sees the connection
+            await asyncio.wait([task])
+    assert raised == []
