@@ -224,7 +224,8 @@ def show(columns: Sequence[str], rows: Sequence[Sequence[object]]) -> None:
     print(_grid(columns, rows), end="\n\n", flush=True)
 
 
-SECTIONS = {"turn": cost_of_a_turn, "many": many_at_once, "sub-agents": sub_agents}
+# The first measures memory, which the second would leave behind.
+SECTIONS = {"many": many_at_once, "turn": cost_of_a_turn, "sub-agents": sub_agents}
 
 
 def main() -> None:
@@ -233,7 +234,7 @@ def main() -> None:
     names = parser.parse_args().sections or list(SECTIONS)
     if unknown := set(names) - set(SECTIONS):
         parser.error(f"no section {min(unknown)}: there are {', '.join(SECTIONS)}")
-    for name in names:
+    for name in filter(names.__contains__, SECTIONS):
         # Sub-agents are warned of just what is measured.
         level = logging.ERROR if name == "sub-agents" else logging.WARNING
         logging.getLogger("quiesce.gym.program").setLevel(level)
