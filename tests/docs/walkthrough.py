@@ -14,7 +14,11 @@ ACTIVATED = {"VIRTUAL_ENV": sys.prefix, "PATH": f"{sys.prefix}/bin:{os.environ['
 
 def on_free_ports(name: str, folder: Path, *ports: int) -> Path:
     text = (Path(__file__).parents[2] / "docs" / name).read_text(encoding="utf-8")
+    (folder / name).write_text(with_free_ports(text, *ports), encoding="utf-8")
+    return folder / name
+
+
+def with_free_ports(text: str, *ports: int) -> str:
     for port, free in zip(ports, free_ports(len(ports)), strict=True):
         text = re.sub(rf"\b{port}\b", str(free), text)
-    (folder / name).write_text(text, encoding="utf-8")
-    return folder / name
+    return text

@@ -1,0 +1,41 @@
+"""docs/programs.md, as a new user would follow it; the harnesses' environment replaces its install
+line."""
+
+import re
+
+from tests.docs.snippets import play, snippets
+from tests.docs.walkthrough import ACTIVATED, with_free_ports
+from tests.fresh import REPOSITORY
+from tests.programs.harnesses import INSTALLED, NEEDS_HARNESSES
+
+pytestmark = NEEDS_HARNESSES
+
+MODEL = """
+from quiesce.gym import serve
+from quiesce.participants.testing.loop_check.model import ScriptedModel
+from test_agent import MODEL
+
+serve(ScriptedModel(lambda asked, _: MODEL[len(asked["messages"]) // 2 - 1]), "127.0.0.1", 8100)
+"""
+
+
+def job_of_the_agents_page():
+    """For one rollout, with a model that plays the page's script."""
+    files = {block.file: block.text for block in snippets(REPOSITORY / "docs/agents.md")}
+    files["trainer.py"] = re.sub(
+        r"(?m)^TASK = .*\n.*", 'TASK = {"task": "Fix add."}\nSTEPS = GROUPS_PER_STEP = 1',
+        files["trainer.py"],
+    )  # fmt: skip
+    files["job.sh"] = re.sub("python -m quiesce.demo.*", "python model.py &", files["job.sh"])
+    files["model.py"] = MODEL
+    names = ("policy.py", "trainer.py", "job.sh", "model.py")
+    blocks = "".join(f"`{name}`:\n```\n{files[name]}```\n" for name in names)
+    return f"{blocks}```console\n$ bash job.sh\n...\nrewards [1.0]\n```\n"
+
+
+def test_the_page_does_what_it_says(tmp_path):
+    text = (REPOSITORY / "docs/programs.md").read_text() + job_of_the_agents_page()
+    installed = str(INSTALLED)
+    text = text.replace("{sys.prefix}", installed).replace("sys.prefix", repr(installed))
+    (page := tmp_path / "programs.md").write_text(with_free_ports(text, *range(8100, 8104)))
+    play(page, tmp_path, environment=ACTIVATED, skip=lambda line: line.startswith("pip install"))
