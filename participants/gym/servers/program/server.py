@@ -22,7 +22,7 @@ from quiesce.participants.gym.servers.hold.routes import Route
 from quiesce.participants.gym.servers.http.asgi import LOOPBACK, address_of, log_raised
 from quiesce.participants.gym.servers.http.listening import serving
 from quiesce.participants.gym.servers.program import saved
-from quiesce.participants.gym.servers.program.command_line import Command, CommandLine
+from quiesce.participants.gym.servers.program.command_line import Command, CommandLine, arguments_of
 from quiesce.participants.gym.servers.program.door import Door
 from quiesce.participants.gym.servers.program.forgetting import Forgetting
 from quiesce.participants.gym.servers.program.life import Life
@@ -49,11 +49,10 @@ class Finished:
     output: str
     _program: Program = field(repr=False)
 
-    async def run(self, command: str | Sequence[str]) -> Exit:
+    async def run(self, command: Command) -> Exit:
         """Run a command in the workspace, such as the tests. A text goes to `sh -c`."""
-        return await self._program.run(
-            ["sh", "-c", command] if isinstance(command, str) else command
-        )
+        words = ["sh", "-c", command] if isinstance(command, str) else arguments_of(command)
+        return await self._program.run(words)
 
 
 class ProgramServer(RunServer[ProgramRun]):
@@ -282,9 +281,8 @@ async def _end_of(life: Life, program: Program) -> Exit:
 
 
 def _check(sandbox: Sandbox, reward: object, door_host: str) -> None:
-    if missing := [
-        m for m in ("start", "save", "put", "stop", "forget") if not hasattr(sandbox, m)
-    ]:
+    methods = ("start", "save", "put", "stop", "forget")
+    if missing := [name for name in methods if not hasattr(sandbox, name)]:
         raise ValueError(f"sandbox has no {', '.join(missing)}: see quiesce.sandbox.Sandbox")
     if reward is not None and not callable(reward):
         raise ValueError(f"reward must be a function of the finished program, not {reward!r:.80}")

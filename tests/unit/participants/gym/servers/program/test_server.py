@@ -66,6 +66,7 @@ async def test_a_field_that_the_task_lacks_is_named(root):
 
 
 async def runs_the_tests(finished):
+    assert (await finished.run([Path("/bin/make"), "test"])).output == '["/bin/make", "test"]'
     return (await finished.run("pytest -q")).output == '["sh", "-c", "pytest -q"]'
 
 
