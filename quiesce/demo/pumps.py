@@ -25,13 +25,21 @@ class TrainPump:
     """One optimizer step at a time. The policy version is the step.
 
     groups_per_step: complete groups that one step uses; the last step takes what is left.
+    notes_chains: a step also keeps how many calls of each row form one prefix chain, for the audit.
     """
 
-    def __init__(self, rl: RlController, anchors: Anchors, *, groups_per_step: int) -> None:
+    def __init__(
+        self,
+        rl: RlController,
+        anchors: Anchors,
+        *,
+        groups_per_step: int,
+        notes_chains: bool = False,
+    ) -> None:
         if groups_per_step < 1:
             raise ValueError("groups_per_step must be at least 1")
         self.rl, self.anchors, self.groups_per_step = rl, anchors, groups_per_step
-        self.anchor = anchors.newest()
+        self.anchor, self._notes_chains = anchors.newest(), notes_chains
 
     def load(self, anchor: Anchor | None) -> None:
         """After a restore: go on from the checkpoint that it named (R6). Raises ValueError."""
@@ -62,7 +70,11 @@ class TrainPump:
         return min(self.groups_per_step, self.rl.open_groups)
 
     async def _train(self, step: int) -> None:
-        body = learn(step, await self.rl.rows(step), self.anchor)
+        rows = await self.rl.rows(step)
+        body = learn(step, rows, self.anchor)
+        if self._notes_chains:
+            for rollout_id, row in rows.items():
+                body["rows"][rollout_id]["chained"] = chained(row)
 
         async def write_anchor() -> None:
             writing = asyncio.ensure_future(asyncio.to_thread(self.anchors.write, step, body))
@@ -84,10 +96,6 @@ def learn(step: int, rows: Mapping[str, Mapping[str, Any]], before: Anchor) -> d
         values = advantages([rows[rollout_id]["reward"] for rollout_id in members])
         for rollout_id, advantage in zip(members, values, strict=True):
             row = rows[rollout_id]
-            used[rollout_id] = {
-                "digest": digest(row),
-                "advantage": advantage,
-                "result": json.loads(row["result"]),
-                "chained": chained(row),
-            }
+            result = json.loads(row["result"])
+            used[rollout_id] = {"digest": digest(row), "advantage": advantage, "result": result}
     return {"step": step, "version": step, "parent": before.fingerprint, "rows": used}

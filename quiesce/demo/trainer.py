@@ -25,7 +25,7 @@ from quiesce.demo import evidence, local_ray, sabotage
 from quiesce.demo.anchors import BOOTSTRAP, Anchors
 from quiesce.demo.effects import read_effects
 from quiesce.demo.events import EventLog
-from quiesce.demo.options import GENERATIONS, REWIND_BY, REWIND_LIFE, Options
+from quiesce.demo.options import GENERATIONS, PROGRAMS, REWIND_BY, REWIND_LIFE, Options
 from quiesce.demo.pumps import TrainPump
 from quiesce.demo.spec import Spec, write_whole
 from quiesce.gym import receiving
@@ -69,7 +69,8 @@ class Trainer:
             ListLoader(prompts),
             group_size=GENERATIONS,
         )
-        self.train = TrainPump(self.rl, self.anchors, groups_per_step=1)
+        chains = spec.options.env == PROGRAMS
+        self.train = TrainPump(self.rl, self.anchors, groups_per_step=1, notes_chains=chains)
         # One group may run ahead of training for each that fits into the rollouts in flight.
         ahead = spec.options.concurrency // GENERATIONS + 2
         self.pump = RolloutPump(
