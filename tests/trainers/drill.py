@@ -1,0 +1,113 @@
+"""One trainer, killed and started again, with quiesce and alone.
+
+    python -m tests.trainers.drill NAME [--short] [--keep FOLDER]
+
+The module NAME of this package has `live(probe)`: one life of the example, on the stand-in model.
+Every batch of the killed run must equal that of a run that nobody killed.
+"""
+
+import argparse
+import importlib
+import json
+import multiprocessing
+import os
+import signal
+import socket
+from contextlib import suppress
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+from tests.trainers.probe import Probe
+from tests.trainers.stand_in import GROUPS, SIBLINGS, STEPS, write_tokenizer
+
+# Checkpoints are of steps 3, 6, 9 and 12.
+KILLS = [("generating", 5), ("training", 8), ("saving", 9), ("checkpointing", 12)]
+LIFE_TIMEOUT_S = 600.0
+
+
+def be(live, folder, log, quiesce, kill):
+    os.setsid()
+    with (folder / "log.txt").open("ab") as output:
+        os.dup2(output.fileno(), 1)
+        os.dup2(output.fileno(), 2)
+    live(Probe(folder, log, quiesce, kill, os.getpid()))
+
+
+def run(live, folder, kills, *, quiesce):
+    """What each life told. Lives are forks, because importing a trainer takes longer than one."""
+    write_tokenizer(folder / "model")
+    lives = []
+    for number, kill in enumerate([*kills, None]):
+        log = folder / f"life_{number}.jsonl"
+        fork = multiprocessing.get_context("fork")
+        process = fork.Process(target=be, args=(live, folder, log, quiesce, kill))
+        process.start()
+        try:
+            process.join(LIFE_TIMEOUT_S)
+            ended = process.exitcode
+        finally:
+            with suppress(ProcessLookupError):
+                os.killpg(process.pid, signal.SIGKILL)
+        tail = "\n".join((folder / "log.txt").read_text(errors="replace").splitlines()[-60:])
+        assert ended == (-signal.SIGKILL if kill else 0), f"{tail}\n{log}: exit {ended}"
+        lives.append([json.loads(line) for line in log.read_text().splitlines()])
+    return lives
+
+
+def of(event, *lives):
+    return [told for life in lives for told in life if told["event"] == event]
+
+
+def redone(*lives):
+    """Turns and tokens that the last life generated again, and its seconds to the first new turn."""
+    *before, last = lives
+    known = {tuple(told["turn"]) for told in of("turn", *before)}
+    again = [told for told in of("turn", last) if tuple(told["turn"]) in known]
+    new = [told["at"] for told in of("turn", last) if tuple(told["turn"]) not in known]
+    seconds = f"{new[0] - of('begins', last)[0]['at']:.1f}" if new else "no turn was left"
+    return len(again), sum(told["tokens"] for told in again), seconds
+
+
+def check(whole, lives):
+    expected = {told["step"]: told["rows"] for told in of("learns", whole)}
+    assert list(expected) == list(range(1, STEPS + 1))
+    assert all(len(rows) == GROUPS * SIBLINGS for rows in expected.values())
+    assert {told["step"] for told in of("learns", *lives)} == set(expected)
+    for told in of("learns", *lives):
+        assert told["rows"] == expected[told["step"]], f"the batch of step {told['step']} differs"
+    for life in lives:
+        # A rollout may have been saved between its model call and its move.
+        moves, turns = len(of("move", life)), len(of("turn", life))
+        assert moves <= turns + 2 * GROUPS * SIBLINGS, "environments made saved moves again"
+    assert of("move", whole), "no move was observed"
+
+
+def drill(name, folder, *, short):
+    module = importlib.import_module(f"tests.trainers.{name}")
+    kills = KILLS[:3] if short else KILLS
+    # Nobody kills it, and it runs without quiesce: recording changes nothing either.
+    (whole,) = run(module.live, folder / "whole", [], quiesce=False)
+    runs = {"quiesce": run(module.live, folder / "quiesce", kills, quiesce=True)}
+    check(whole, runs["quiesce"])
+    if not short:
+        runs["alone"] = run(module.live, folder / "alone", kills, quiesce=False)
+    for number, (doing, step) in enumerate(kills):
+        costs = [redone(*lives[: number + 2]) for lives in runs.values()]
+        cells = (" / ".join(map(str, figures)) for figures in zip(*costs, strict=True))
+        print("|", " | ".join([module.TITLE, f"{doing}, step {step}", *cells]), "|", flush=True)
+
+
+def main():
+    parser = argparse.ArgumentParser()
+    parser.add_argument("name")
+    parser.add_argument("--short", action="store_true", help="three kills, and no run alone")
+    parser.add_argument("--keep", type=Path, help="a new folder for the runs, which stays")
+    given = parser.parse_args()
+    if [name for _, name in socket.if_nameindex()] != ["lo"]:
+        parser.error("trainers call outside hosts: use `make test-trainers`, which has only loopback")
+    with TemporaryDirectory() as made:
+        drill(given.name, (given.keep or Path(made)).resolve(), short=given.short)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,100 @@
+"""What stands in for the GPUs: a tokenizer, and a model whose answers depend on all it has learned.
+
+An asynchronous trainer's batches depend on timing, so two runs can be compared only if the model
+keeps to a timetable. The first half of a rollout is sampled one step ahead, from the weights before
+those of its second half. Every weight update and checkpoint thus finds rollouts half done.
+"""
+
+import asyncio
+import json
+from hashlib import sha256
+
+from tokenizers import Tokenizer, decoders, models, pre_tokenizers
+from transformers import PreTrainedTokenizerFast, Qwen2Config
+
+STEPS, CHECKPOINT_EVERY, GROUPS, SIBLINGS, TURNS = 12, 3, 2, 4, 6
+SNAPSHOT_EVERY_TURNS = 10  # in place of the timer
+CHAT = (
+    "{% for said in messages %}<|im_start|>{{ said.role }}\n{{ said.content }}<|im_end|>\n"
+    "{% endfor %}{% if add_generation_prompt %}<|im_start|>assistant\n{% endif %}"
+)
+
+
+def write_tokenizer(folder):
+    """A model folder without weights. Each byte is a token."""
+    special = ["<|endoftext|>", "<|im_start|>", "<|im_end|>"]
+    words = [*special, *sorted(pre_tokenizers.ByteLevel.alphabet())]
+    tokenizer = Tokenizer(models.BPE({word: number for number, word in enumerate(words)}, []))
+    tokenizer.pre_tokenizer = pre_tokenizers.ByteLevel(add_prefix_space=False)
+    tokenizer.decoder = decoders.ByteLevel()
+    PreTrainedTokenizerFast(
+        tokenizer_object=tokenizer,
+        pad_token=special[0],
+        eos_token=special[2],
+        additional_special_tokens=special[1:2],
+        chat_template=CHAT,
+    ).save_pretrained(folder)
+    Qwen2Config(vocab_size=len(words), architectures=["Qwen2ForCausalLM"]).save_pretrained(folder)
+
+
+def digest(*values):
+    return sha256(json.dumps(values, sort_keys=True).encode()).hexdigest()
+
+
+class Model:
+    """Trainer and inference engine in one. Use it from one event loop.
+
+    snapshot: a coroutine function that takes one; None for the trainer alone. ahead: whether the
+    trainer generates for the next step while it trains. Groups are counted from 0 in the data
+    set's order, steps from 1, and the weights after step n have version n.
+    """
+
+    def __init__(self, probe, snapshot, *, ahead):
+        self.probe, self.snapshot, self.ahead = probe, snapshot, ahead
+        self.trained = self.served = {"version": 0, "weights": ""}
+        self.turns, self.half_done, self.changed = 0, set(), asyncio.Condition()
+
+    async def sample(self, group, member, turn, prompt_ids):
+        """A card from 1 to 9, and its log probability. Report the reply with `probe.turn`."""
+        step = group // GROUPS + 1
+        async with self.changed:
+            if turn >= TURNS // 2:
+                self.half_done.add((group, member))
+                self.changed.notify_all()
+            await self.changed.wait_for(lambda: self._is_due(step, turn))
+        self.turns += 1
+        if self.snapshot and self.turns % SNAPSHOT_EVERY_TURNS == 0:
+            await self.snapshot()
+        self.probe.reached("generating", step, turn)
+        number = int(digest(self.served["weights"], group, member, list(prompt_ids)), 16)
+        return number % 9 + 1, -(number % 1000 + 1) / 1024
+
+    def _is_due(self, step, turn):
+        if not self.ahead:
+            return True
+        if turn == TURNS - 1 and step < STEPS:
+            waiting = [group for group, _ in self.half_done if group // GROUPS == step]
+            if len(waiting) < GROUPS * SIBLINGS:
+                return False
+        return self.served["version"] >= step - (2 if turn < TURNS // 2 else 1)
+
+    async def learn(self, rows):
+        """One optimizer step. rows: all that reaches it of each rollout, as JSON, in any order."""
+        step, rows = self.trained["version"] + 1, sorted(rows, key=digest)
+        self.probe.tell("learns", step=step, rows=rows)
+        self.trained = {"version": step, "weights": digest(self.trained["weights"], rows)}
+        self.probe.reached("training", step)
+
+    async def sync(self):
+        """The inference engine gets the trainer's weights."""
+        async with self.changed:
+            self.served = self.trained
+            self.changed.notify_all()
+
+    async def save(self, path):
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.write_text(json.dumps(self.trained))
+        self.probe.reached("checkpointing", self.trained["version"])
+
+    async def load(self, path):
+        self.trained = json.loads(path.read_text())
