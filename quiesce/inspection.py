@@ -22,6 +22,7 @@ from quiesce.fsm.ports.store import SavedPart
 from quiesce.participants.controller.participant import Controller
 from quiesce.participants.data_plane.participant import DataPlanePart
 from quiesce.participants.gym.participant import Gym
+from quiesce.participants.local.participant import LocalRollouts
 from quiesce.participants.transfer_queue.contents import inspect as transfer_queue_part
 from quiesce.rehearsal import rehearse
 from quiesce.storage.disk import durable
@@ -39,12 +40,14 @@ OURS: dict[str, type[Participant]] = {
     "gym": Gym,
     "controller": Controller,
     "data_plane": DataPlanePart,
+    "local_rollouts": LocalRollouts,
 }
 # What only ours write: a participant of somebody else may have one of these names, too.
 OUR_FILES = {
     "gym": re.compile(r"gym/(agent|policy|resource)/"),
     "controller": re.compile(r"controller/index\.json"),
     "data_plane": re.compile(r"data_plane/(train|capture|transfer_queue)"),
+    "local_rollouts": re.compile(r"local_rollouts/schedule\.json"),
 }
 Inspect = Callable[[SavedPart], Mapping[str, Any]]
 MISSING_SHOWN = 10

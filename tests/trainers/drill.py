@@ -59,7 +59,7 @@ def of(event, *lives):
 
 
 def redone(*lives):
-    """Turns and tokens that the last life generated again, and its seconds to the first new turn."""
+    """Turns and tokens that the last life generated again, and seconds to its first new turn."""
     *before, last = lives
     known = {tuple(told["turn"]) for told in of("turn", *before)}
     again = [told for told in of("turn", last) if tuple(told["turn"]) in known]
@@ -104,7 +104,9 @@ def main():
     parser.add_argument("--keep", type=Path, help="a new folder for the runs, which stays")
     given = parser.parse_args()
     if [name for _, name in socket.if_nameindex()] != ["lo"]:
-        parser.error("trainers call outside hosts: use `make test-trainers`, which has only loopback")
+        parser.error(
+            "trainers call outside hosts: use `make test-trainers`, which has only loopback"
+        )
     with TemporaryDirectory() as made:
         drill(given.name, (given.keep or Path(made)).resolve(), short=given.short)
 

@@ -38,6 +38,7 @@ MAY_IMPORT = {
         *("fsm/ports", "fsm/tables", "participants/trouble"),
         *("participants/data_plane", "participants/gym/protocol"),
     ),
+    "participants/local": ("fsm/ports", "participants/gym/protocol/values"),
     "participants/replay": (
         *("fsm/ports/logs", "fsm/tables/run", "fsm/running/machine", "fsm/running/heap"),
         *("participants/gym/protocol/reply", "participants/gym/protocol/growing"),

@@ -1,0 +1,175 @@
+"""The histories of a job, from a rollout's first call until a checkpoint contains it."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+from collections.abc import Iterable, Sequence
+
+from quiesce.fsm.ports.logs import logger
+from quiesce.participants.local.catch_up import CatchUp, Schedule, group_of
+from quiesce.participants.local.history import Change, History
+
+log = logger("quiesce.local")
+
+
+class Keeper:
+    """For one event loop. The trainer calls `consumed`, `saved` and `forget`; the coroutines are
+    for `play`, which may call them through Ray."""
+
+    def __init__(self, catch_up_timeout_s: float) -> None:
+        self._catch_up_timeout_s = catch_up_timeout_s
+        self._numbers = itertools.count()
+        self._playing: dict[str, int] = {}  # with their recorded calls under way
+        self._open, self._answered = asyncio.Event(), asyncio.Event()
+        self._open.set()
+        self._take((), Schedule())
+
+    def _take(self, histories: Iterable[History], schedule: Schedule) -> None:
+        self._histories: dict[str, History] = {}
+        self._versions: dict[str, int] = {}
+        for history in histories:
+            self._put(history)
+        self._unclaimed = set(self._histories)
+        self._consumed: dict[str, int] = {}
+        self._finished: dict[str, None] = {}  # in the order of their ends
+        self._failed: set[str] = set()  # groups
+        self._played = False
+        self._step = schedule.step
+        self._catch_up = CatchUp(schedule, self._catch_up_timeout_s)
+
+    def _put(self, history: History) -> None:
+        self._histories[history.name] = history
+        self._versions[history.name] = next(self._numbers)
+
+    def _schedule(self) -> Schedule:
+        """A group with a failure may go another way next time, so nobody waits for it (E7)."""
+        left = self._catch_up
+        consumed = left.consumed | self._consumed
+        finished = dict.fromkeys([*self._finished, *left.finished])
+        unfinished = sorted({*self._playing, *left.unfinished} - finished.keys())
+        free = self._failed | consumed.keys()
+        return Schedule(
+            consumed,
+            tuple(name for name in finished if group_of(name) not in self._failed),
+            tuple(name for name in unfinished if group_of(name) not in free),
+            self._step,
+        )
+
+    # -- the trainer ---------------------------------------------------------------------------
+
+    def consumed(self, step: int, groups: Iterable[str]) -> None:
+        """This step has trained on these groups or discarded them, and the model serves its
+        weights."""
+        self._reach(step)
+        self._consumed |= dict.fromkeys(_checked(groups), step)
+        self._catch_up.reached(step)
+
+    def saved(self, step: int) -> None:
+        """The trainer's checkpoint of this step is whole, so the groups consumed up to it may go
+        (E8). Call it inside `exclusive`, and set the anchor there."""
+        self._reach(step)
+        consumed = self._catch_up.consumed | self._consumed
+        self.forget(group for group, at in consumed.items() if at <= step)
+        if self._played and step > self._catch_up.last_step and self._unclaimed:
+            log.warning(
+                "the trainer never came back to %d restored rollouts, such as %s; they are dropped",
+                len(self._unclaimed),
+                min(self._unclaimed),
+            )
+            self._drop(set(self._unclaimed))
+
+    def forget(self, groups: Iterable[str]) -> None:
+        """The trainer will not play these groups again."""
+        gone = _checked(groups)
+        self._consumed = {g: step for g, step in self._consumed.items() if g not in gone}
+        self._failed -= gone
+        self._catch_up.release_groups(gone)
+        self._drop({name for name in self._histories if group_of(name) in gone})
+
+    def _reach(self, step: int) -> None:
+        if type(step) is not int:
+            raise ValueError(f"step must be an int, not {step!r}")
+        self._step = max(self._step, step)
+
+    def _drop(self, names: set[str]) -> None:
+        for name in names:
+            del self._histories[name], self._versions[name]
+            self._finished.pop(name, None)
+        self._unclaimed -= names
+        self._catch_up.release(names)
+
+    # -- a rollout -----------------------------------------------------------------------------
+
+    async def begin(self, empty: History) -> History:
+        name = empty.name
+        if name in self._playing or name in self._finished:
+            raise ValueError(
+                f"member {empty.member} of group {empty.group!r} has been played already: give "
+                "each group a name of its own, with the epoch in it if prompts come again"
+            )
+        saved = self._histories.get(name)
+        if saved is None or saved.task != empty.task:
+            self._put(empty)
+            if saved is not None:
+                log.warning("%s starts over: it has another task than in the snapshot", name)
+        self._playing[name], self._played = 0, True
+        self._unclaimed.discard(name)
+        self._catch_up.begins(name, known=saved is not None)
+        return self._histories[name]
+
+    async def add(self, name: str, changes: Sequence[Change]) -> None:
+        if changes and name in self._histories:  # it may have been forgotten meanwhile
+            self._put(self._histories[name].after(changes))
+
+    async def ask(self, name: str, changes: Sequence[Change]) -> bool:
+        """May a call go out now? If not, wait with `until_open` and ask again."""
+        await self.add(name, changes)
+        if not self._open.is_set() or self._catch_up.holds(name):
+            return False
+        self._count(name, 1)
+        return True
+
+    async def until_open(self, name: str) -> None:
+        if self._catch_up.holds(name):
+            await self._catch_up.over.wait()
+        await self._open.wait()
+
+    async def answered(self, name: str, changes: Sequence[Change]) -> None:
+        await self.add(name, changes)
+        self._count(name, -1)
+
+    async def start_over(self, name: str) -> None:
+        if name in self._histories:
+            self._put(self._histories[name].emptied())
+
+    async def end(self, name: str, changes: Sequence[Change]) -> None:
+        await self.add(name, changes)
+        await self._catch_up.until_due(name)
+        if name in self._histories and name in self._playing:
+            self._finished[name] = None
+        self._leave(name)
+
+    async def leave(self, name: str) -> None:
+        """It raised or was cancelled. Its history stays, for whoever plays it again."""
+        self._finished.pop(name, None)
+        if name in self._histories:
+            self._failed.add(group_of(name))
+        self._leave(name)
+
+    def _leave(self, name: str) -> None:
+        self._playing.pop(name, None)
+        self._answered.set()
+        self._catch_up.release([name])
+
+    def _count(self, name: str, calls: int) -> None:
+        if name in self._playing:
+            self._playing[name] += calls
+        self._answered.set()
+
+
+def _checked(groups: Iterable[str]) -> set[str]:
+    names = set(groups)
+    if isinstance(groups, str) or not all(isinstance(name, str) for name in names):
+        raise ValueError(f"groups must be a list of the names given to play(), not {groups!r}")
+    return names

@@ -1,0 +1,180 @@
+"""An asynchronous trainer: workers put finished rollouts into a queue, and each step takes two."""
+
+import asyncio
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from quiesce import MemoryStore
+from quiesce.local import recorded
+from quiesce.participants.testing import virtual_time
+from tests.unit.participants.local.job import life
+
+BATCH, WORKERS, STEPS = 2, 3, 5
+
+
+class Trainer:
+    """batches: by step, each rollout's group and the weights that its turns were sampled from."""
+
+    def __init__(self, living, turns_s, trained=()):
+        self.living, self.turns_s, self.batches = living, turns_s, dict(trained)
+        self.version, self.queue = len(self.batches), asyncio.Queue()
+        done = {group for batch in self.batches.values() for group, _ in batch}
+        self.prompts = (str(n) for n in range(BATCH * STEPS) if str(n) not in done)
+
+    async def generate(self, seconds):
+        version = self.version
+        await asyncio.sleep(seconds)
+        return version
+
+    async def loop(self, group):
+        turns_s = enumerate(self.turns_s[int(group)])
+        return [await recorded(turn, lambda s=s: self.generate(s)) for turn, s in turns_s]
+
+    async def work(self):
+        for group in self.prompts:
+            versions = await self.living.play(lambda group=group: self.loop(group), group)
+            self.queue.put_nowait((group, versions))
+
+    async def train(self, checkpoint_at=None):
+        self.workers = [asyncio.create_task(self.work()) for _ in range(WORKERS)]
+        while self.version < STEPS:
+            batch = [await self.queue.get() for _ in range(BATCH)]
+            await asyncio.sleep(3)
+            self.version += 1
+            self.batches[self.version] = batch
+            self.living.rollouts.consumed(self.version, [group for group, _ in batch])
+            if self.version == checkpoint_at:
+                self.living.rollouts.saved(self.version)
+
+
+@given(
+    turns_s=st.lists(st.lists(st.integers(1, 9), min_size=1, max_size=4), min_size=10, max_size=10),
+    kills_s=st.lists(st.integers(0, 40), min_size=1, max_size=3),
+    checkpoint_at=st.integers(0, STEPS),
+)
+def test_repeated_steps_get_the_same_batches_and_weights_never_go_back(
+    turns_s, kills_s, checkpoint_at
+):
+    async def job():
+        store, known, checkpoint = MemoryStore(), {}, {}
+        for kill_s in [*kills_s, 1000]:
+            async with life(store) as living:
+                trainer = Trainer(living, turns_s, checkpoint)
+                training = asyncio.create_task(trainer.train(checkpoint_at))
+                await asyncio.wait([training], timeout=kill_s + 0.5)
+                await living.save()
+            for step, batch in trainer.batches.items():
+                assert known.setdefault(step, batch) == batch
+                assert all(versions == sorted(versions) for _, versions in batch)
+            if trainer.version >= checkpoint_at:
+                checkpoint = {step: known[step] for step in range(1, checkpoint_at + 1)}
+        assert len({group for batch in known.values() for group, _ in batch}) == BATCH * STEPS
+
+    virtual_time.run(job())
+
+
+async def two_steps_and_one_unfinished(store):
+    """b is consumed by step 1, a by step 2; then d and c finish, and e does not."""
+    async with life(store) as first:
+        for group in "badc":
+            await first.play(group=group)
+        first.rollouts.consumed(1, ["b"])
+        first.rollouts.consumed(2, ["a"])
+        first.play(group="e")
+        await asyncio.sleep(2.5)
+        await first.save()
+
+
+def begun(living, groups):
+    ended = []
+    for group in groups:
+        living.play(group=group).add_done_callback(lambda _, group=group: ended.append(group))
+    return ended
+
+
+async def test_rollouts_come_back_step_by_step_and_then_in_their_old_order(store):
+    await two_steps_and_one_unfinished(store)
+    async with life(store) as second:
+        ended = begun(second, "abcde")
+        await asyncio.sleep(60)
+        assert ended == ["b"]
+        second.rollouts.consumed(1, ["b"])
+        await asyncio.sleep(60)
+        assert (ended, second.asked) == (["b", "a"], [])
+        second.rollouts.consumed(2, ["a"])
+        await asyncio.sleep(60)
+        assert ended == list("badce")
+
+
+async def test_a_rollout_that_the_snapshot_lacks_ends_the_catch_up(store, caplog):
+    await two_steps_and_one_unfinished(store)
+    async with life(store) as second:
+        ended = begun(second, "aez")
+        await asyncio.sleep(60)
+    assert sorted(ended) == list("aez")
+    assert "given up: the trainer plays z/0, which the snapshot lacks" in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("groups", "awaited"), [("ae", "rollout b/0"), ("abe", "consumed(1, ...)")]
+)
+async def test_nobody_waits_for_ever(store, caplog, groups, awaited):
+    await two_steps_and_one_unfinished(store)
+    async with life(store, catch_up_timeout_s="1m") as second:
+        await asyncio.sleep(600)  # the trainer loads its weights
+        ended = begun(second, groups)
+        await asyncio.sleep(59)
+        assert "a" not in ended
+        await asyncio.sleep(59)
+        assert sorted(ended) == list(groups)
+        await second.save()
+    assert f"waited 60 s for {awaited}" in caplog.text
+    caplog.clear()
+    async with life(store) as third:
+        await asyncio.gather(*(third.play(group=group) for group in groups))
+    assert caplog.messages == []
+
+
+async def test_nobody_waits_for_a_group_that_had_a_failure(store, caplog):
+    async def fails():
+        raise ConnectionError
+
+    async with life(store) as first:
+        with pytest.raises(ConnectionError):
+            await first.play(fails)
+        await first.play(member=1)  # in its place
+        await first.play(group="other")
+        await first.save()
+    async with life(store) as second:
+        await asyncio.gather(second.play(), second.play(group="other"))
+    assert caplog.messages == []
+
+
+async def test_a_trainer_may_resume_from_a_checkpoint_newer_than_the_snapshot(store, caplog):
+    await two_steps_and_one_unfinished(store)
+    async with life(store) as second:
+        second.rollouts.saved(3)
+        second.rollouts.forget(["d"])
+        await asyncio.gather(second.play(group="c"), second.play(group="e"))
+    assert (len(second.asked), caplog.messages) == (2, [])
+
+
+async def test_histories_stay_until_a_checkpoint_contains_their_step(store):
+    async with life(store) as first:
+        for step, group in enumerate("abc", start=1):
+            await first.play(group=group)
+            first.rollouts.consumed(step, [group])
+        first.rollouts.saved(1)
+    assert set(first.rollouts._histories) == {"b/0", "c/0"}
+
+
+async def test_rollouts_that_the_trainer_never_comes_back_to_are_dropped(store, caplog):
+    await two_steps_and_one_unfinished(store)
+    async with life(store) as second:
+        await second.play(group="z")
+        second.rollouts.consumed(3, ["z"])
+        second.rollouts.saved(3)
+    assert "never came back to 5 restored rollouts, such as a/0" in caplog.text
+    assert second.rollouts._histories == {}

@@ -1,0 +1,207 @@
+import asyncio
+import threading
+
+import numpy as np
+import pytest
+
+from quiesce.local import play, recorded
+from quiesce.participants.local.playing import OWNERS
+from tests.unit.participants.local.job import TURNS, Dice, life
+
+
+async def saved_at(store, seconds, loop=lambda living: living.game()):
+    """Plays to the end, with one save on the way."""
+    async with life(store) as first:
+        playing = first.play(lambda: loop(first))
+        await asyncio.sleep(seconds)
+        await first.save()
+        return await playing
+
+
+@pytest.mark.parametrize("calls", range(2 * TURNS + 1))
+async def test_a_rollout_goes_on_after_its_last_saved_call(store, calls):
+    before = await saved_at(store, calls + 0.5)
+    async with life(store) as second:
+        after = await second.play()
+    assert after[: calls + 2] == before[: calls + 2]
+    assert len(second.asked) == TURNS - (calls + 1) // 2
+    assert Dice.moves == TURNS - calls // 2
+    assert OWNERS == {}
+
+
+async def test_a_rollout_survives_one_kill_after_another(store):
+    asked = []
+    for _ in range(TURNS):
+        async with life(store) as living:
+            living.play()
+            await asyncio.sleep(2.5)
+            await living.save()
+        asked.append(living.asked[0])
+    async with life(store) as last:
+        seen = await last.play()
+    assert last.asked == []
+    assert asked == [seen[:2], seen[:4], seen[:6]]
+
+
+async def test_a_save_holds_no_rollout(store):
+    async with life(store) as living:
+        await living.engine.save(then="stay_paused")
+        assert len(await living.play()) == 2 + 2 * TURNS
+
+
+async def test_siblings_and_equal_calls_keep_their_own_replies(store):
+    async def twice(living):
+        return await asyncio.gather(living.model("same", 2), living.model("same", 1))
+
+    async def both(living):
+        return [await living.play(lambda: twice(living), member=member) for member in (0, 1)]
+
+    async with life(store) as first:
+        before = await both(first)
+        await first.save()
+    async with life(store) as second:
+        assert await both(second) == before
+    assert second.asked == []
+
+
+async def test_a_loop_may_change_the_reply_that_it_got(store):
+    async def appends(_):
+        reply = await recorded("x", lambda: asyncio.sleep(0, [1]))
+        reply.append(2)
+        return reply
+
+    assert await saved_at(store, 1, appends) == [1, 2]
+    async with life(store) as second:
+        assert await second.play(lambda: appends(second)) == [1, 2]
+
+
+async def test_a_call_that_was_under_way_is_made_again_beside_a_saved_session(store, caplog):
+    async def beside(living):
+        return await asyncio.gather(living.game(), living.model("slow", 100))
+
+    game, _ = await saved_at(store, 50, beside)
+    async with life(store) as second:
+        assert (await second.play(lambda: beside(second)))[0] == game
+    assert (second.asked, caplog.messages) == (["slow"], [])
+
+
+async def test_without_a_session_a_changed_loop_keeps_the_calls_that_agree(store):
+    async def talks(living, second):
+        return [await living.model("first"), await living.model(second)]
+
+    before = await saved_at(store, 9, lambda living: talks(living, "old"))
+    async with life(store) as second:
+        after = await second.play(lambda: talks(second, "new"))
+    assert (after[0], second.asked) == (before[0], ["new"])
+
+
+@pytest.mark.parametrize(
+    ("changed", "why"),
+    [({"prompt": "roll"}, "makes a call that the saved"), ({"turns": 1}, "ends earlier")],
+)
+async def test_a_loop_that_leaves_its_session_halfway_starts_over(store, caplog, changed, why):
+    async def forgiving(living):
+        try:
+            return await living.game(**changed)
+        except BaseException:  # noqa: BLE001
+            return "swallowed"
+
+    before = await saved_at(store, 9)
+    async with life(store) as second:
+        after = await second.play(lambda: forgiving(second))
+        await second.save()
+    assert after[1] != before[1]
+    assert f"g/0 starts over: it {why}" in caplog.text
+    async with life(store) as third:
+        assert await third.play(lambda: forgiving(third)) == after
+
+
+async def test_another_task_drops_the_history(store, caplog):
+    before = await saved_at(store, 9)
+    async with life(store) as second:
+        assert (await second.play(task={"level": np.arange(2)}))[1] != before[1]
+    assert "another task" in caplog.text
+
+
+class Flaky:
+    def __init__(self, failures):
+        self.failures = failures
+
+    async def generate(self):
+        await asyncio.sleep(1)
+        self.failures -= 1
+        if self.failures >= 0:
+            raise ConnectionError("away")
+        return "card"
+
+    async def retries(self):
+        try:
+            return await recorded("x", self.generate)
+        except ConnectionError as error:
+            return str(error), await recorded("x", self.generate)
+
+
+async def test_a_failure_that_the_loop_survived_is_raised_again(store):
+    await saved_at(store, 9, lambda _: Flaky(1).retries())
+    async with life(store) as second:
+        assert await second.play(Flaky(9).retries) == ("away", "card")
+
+
+async def test_a_failure_that_ended_the_loop_costs_no_saved_turn(store):
+    async def loop(living, failures):
+        return await living.model("first"), await recorded("x", Flaky(failures).generate)
+
+    async with life(store) as first:
+        with pytest.raises(ConnectionError):
+            await first.play(lambda: loop(first, 1))
+        await first.save()
+    async with life(store) as second:
+        assert (await second.play(lambda: loop(second, 0)))[1] == "card"
+    assert second.asked == []
+
+
+async def test_a_saved_failure_does_not_end_every_later_life(store):
+    await saved_at(store, 9, lambda _: Flaky(1).retries())
+    async with life(store) as second:
+        assert await second.play(lambda: recorded("x", Flaky(0).generate)) == "card"
+
+
+async def test_a_reply_that_cannot_be_pickled_is_asked_for_again(store, caplog):
+    async def locks(_):
+        return [await recorded("x", lambda: asyncio.sleep(0, threading.Lock())) for _ in range(2)]
+
+    await saved_at(store, 1, locks)
+    async with life(store) as second:
+        assert len(await second.play(lambda: locks(second))) == 2
+    assert caplog.text.count("a reply of type lock cannot be pickled") == 1
+
+
+async def test_outside_of_play_nothing_is_recorded(store):
+    async with life(store) as living:
+        assert await living.game() != await living.game()
+
+
+async def test_a_name_is_played_once(store):
+    async with life(store) as living:
+        first = living.play()
+        for _ in ("while it runs", "and after its end"):
+            with pytest.raises(ValueError, match="with the epoch in it"):
+                await living.play()
+            await first
+
+
+async def test_wrong_arguments_are_named(store):
+    async with life(store) as living:
+        for arguments, advice in [
+            ((living.rollouts, 7, 0, living.game), "group must be a str"),
+            ((living.engine, "g", 0, living.game), "neither a LocalRollouts"),
+            ((living.rollouts, "g", 0, asyncio.Future()), "lambda"),
+        ]:
+            with pytest.raises(ValueError, match=advice):
+                await play(*arguments)
+        with pytest.raises(Exception, match="the request is not JSON"):
+            await living.play(lambda: living.model({"client": object()}))
+        with pytest.raises(ValueError, match="a list of the names"):
+            living.rollouts.consumed(1, "g")
+        with pytest.raises(ValueError, match="step must be an int"):
+            living.rollouts.saved("3")

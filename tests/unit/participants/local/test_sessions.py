@@ -1,0 +1,232 @@
+import asyncio
+import random
+import threading
+import uuid
+
+import attrs
+import pytest
+
+from quiesce.local import checkpointed, play
+from tests.unit.participants.local.job import Dice, life
+
+
+class Counter:
+    def __init__(self):
+        self.total, self.again = 0, self.add  # it refers to itself
+
+    def add(self, amount):
+        self.total += amount + random.random()
+        return self.total
+
+
+@checkpointed("add")
+class Plain(Counter):
+    pass
+
+
+@checkpointed("add")
+@attrs.define
+class Slotted:
+    total: float = 0
+    add = Counter.add
+
+
+@checkpointed("add", leave_out=["lock"])
+class Locked(Counter):
+    def __init__(self):
+        super().__init__()
+        self.lock = threading.Lock()
+
+
+@checkpointed("add")
+class WithCodec(Counter):
+    def __getstate__(self):
+        return str(self.total)
+
+    def __setstate__(self, state):
+        self.total = float(state)
+
+
+@checkpointed("add")
+class Nested(Plain):
+    def __init__(self):
+        super().__init__()
+        self.add(1)
+
+    def add(self, amount):
+        return super().add(amount)
+
+
+async def twice(store, loop, changed=None):
+    """What it gives before a save, and after the restore."""
+    async with life(store) as first:
+        before = await first.play(loop)
+        await first.save()
+    async with life(store) as second:
+        return before, await second.play(changed or loop)
+
+
+@pytest.mark.parametrize("kind", [Plain, Slotted, Locked, WithCodec, Nested])
+async def test_a_session_comes_back_with_its_replies(store, kind, caplog):
+    async def loop():
+        counter = kind()
+        return counter.add(1), counter.add(amount=2), counter.total
+
+    before, after = await twice(store, loop)
+    assert (after, caplog.messages) == (before, [])
+
+
+async def test_a_session_refers_to_itself_and_keeps_what_was_left_out(store):
+    async def loop():
+        counter = Locked()
+        lock = counter.lock
+        counter.add(1)
+        return counter.again.__self__ is counter, counter.lock is lock
+
+    assert await twice(store, loop) == ((True, True), (True, True))
+
+
+async def test_a_thread_without_the_context_finds_its_rollout(store):
+    async def loop():
+        counter, totals = Plain(), []
+        thread = threading.Thread(target=lambda: totals.append(counter.add(1)))
+        thread.start()
+        thread.join()
+        return totals
+
+    before, after = await twice(store, loop)
+    assert after == before != []
+
+
+async def test_other_arguments_do_not_get_the_saved_reply(store, caplog):
+    async def loop(*amounts):
+        counter = Plain()
+        return [counter.add(amount) for amount in amounts]
+
+    _, after = await twice(store, lambda: loop(1, 2), lambda: loop(1, 100))
+    assert after[1] > 100
+    assert "starts over: Plain#1 gets a call of add with other arguments" in caplog.text
+    _, after = await twice(store, lambda: loop(1, 2), lambda: loop(50))
+    assert 50 < after[0] < 51
+
+
+async def test_a_start_over_resets_an_environment_that_was_made_outside(store):
+    async def loop(outer, amount):
+        inner = Slotted()
+        return outer.add(10), inner.add(1), inner.add(amount)
+
+    old, new = Plain(), Plain()
+    _, after = await twice(store, lambda: loop(old, 1), lambda: loop(new, 2))
+    assert 10 < after[0] < 11
+
+
+@checkpointed("execute", leave_out=["instance_id"], session=lambda *_, state, **__: state)
+class SharedTool:
+    async def execute(self, instance_id, seconds, **given):
+        given["state"]["begun"] = given["state"].get("begun", 0) + 1
+        await asyncio.sleep(seconds)
+        given["state"].setdefault("throws", []).append(random.random())
+        return given["state"]["throws"][-1]
+
+
+async def test_a_shared_tool_saves_the_state_that_it_is_given_between_calls(store, caplog):
+    tool = SharedTool()
+
+    async def loop():
+        state = {}
+        first = await tool.execute(uuid.uuid4().hex, 1, state=state)
+        await asyncio.gather(*(tool.execute("id", seconds, state=state) for seconds in (1, 9)))
+        return first, state["begun"], len(state["throws"])
+
+    async with life(store) as first:
+        playing = [first.play(loop, member=member) for member in (0, 1)]
+        await asyncio.sleep(5)
+        await first.save()
+        before = await asyncio.gather(*playing)
+    async with life(store) as second:
+        assert [await second.play(loop, member=member) for member in (0, 1)] == before
+    assert caplog.messages == []
+
+
+async def test_a_call_that_was_cut_off_is_in_no_saved_state(store):
+    tool = SharedTool()
+
+    async def loop(limit_s):
+        state = {}
+        try:
+            await asyncio.wait_for(tool.execute("id", 5, state=state), limit_s)
+        except TimeoutError:
+            await tool.execute("id", 1, state=state)
+        return state["begun"]
+
+    async def skips_it():
+        await tool.execute("id", 1, state=(state := {}))
+        return state["begun"]
+
+    assert await twice(store, lambda: loop(1), skips_it) == (2, 1)
+
+
+async def test_two_rollouts_cannot_share_a_session(store):
+    dice = Dice()
+
+    async def loop():
+        dice.reset()
+        await dice.step(1)
+
+    async with life(store) as living:
+        living.play(loop)
+        with pytest.raises(ValueError, match=r"g/0 and g/1 use the same Dice: .* `session=`"):
+            await living.play(loop, member=1)
+
+
+async def test_a_session_that_cannot_be_pickled_is_played_again(store, caplog):
+    async def loop():
+        counter = Plain()
+        counter.lock = threading.Lock()
+        return counter.add(1) == counter.total
+
+    assert await twice(store, loop) == (True, True)
+    (said,) = caplog.messages
+    assert "sessions of Plain are not saved" in said
+    assert "'lock' cannot be pickled" in said
+
+
+async def test_a_state_that_cannot_be_loaded_costs_only_its_rollout(store, caplog, monkeypatch):
+    async def loop():
+        return WithCodec().add(1)
+
+    monkeypatch.setattr(WithCodec, "__setstate__", lambda *_: 1 / 0)
+    before, after = await twice(store, loop)
+    assert after != before
+    assert "the saved state of WithCodec#1 cannot be loaded: ZeroDivisionError" in caplog.text
+
+
+async def test_the_exception_of_a_call_is_saved_with_its_state(store):
+    async def loop():
+        counter = Plain()
+        with pytest.raises(TypeError):
+            counter.add("one")
+        return counter.add(1)
+
+    before, after = await twice(store, loop)
+    assert after == before
+
+
+async def test_an_environment_outlives_its_rollout(store):
+    counter = Plain()
+    async with life(store) as living:
+        await play(living.rollouts, "g", 0, lambda: asyncio.sleep(0, counter.add(1)))
+    assert counter.add(1) > 2
+
+
+@pytest.mark.parametrize(
+    ("wrap", "advice"),
+    [
+        (lambda: checkpointed(Counter), "name the methods"),
+        (checkpointed, "name the methods"),
+        (lambda: checkpointed("step")(Counter), "Counter has no plain method 'step'"),
+    ],
+)
+def test_a_wrong_line_is_refused(wrap, advice):
+    with pytest.raises(ValueError, match=advice):
+        wrap()
