@@ -21,12 +21,14 @@ log = logger("quiesce.local")
 @frozen
 class Schedule:
     """consumed: by group, the step that took it. finished: rollouts in the order of their ends.
-    unfinished: those that wait until the trainer has caught up. step: the trainer's last."""
+    unfinished: those that wait until the trainer has caught up. step, saved_step: the trainer's
+    last step, and that of its last checkpoint."""
 
     consumed: dict[str, int] = field(factory=dict)
     finished: tuple[str, ...] = ()
     unfinished: tuple[str, ...] = ()
     step: int = 0
+    saved_step: int = 0
 
 
 def group_of(name: str) -> str:

@@ -35,7 +35,7 @@ class Keeper:
         self._finished: dict[str, None] = {}  # in the order of their ends
         self._failed: set[str] = set()  # groups
         self._played = False
-        self._step = schedule.step
+        self._step, self._saved_step = schedule.step, schedule.saved_step
         self._catch_up = CatchUp(schedule, self._catch_up_timeout_s)
 
     def _put(self, history: History) -> None:
@@ -54,6 +54,7 @@ class Keeper:
             tuple(name for name in finished if group_of(name) not in self._failed),
             tuple(name for name in unfinished if group_of(name) not in free),
             self._step,
+            self._saved_step,
         )
 
     # -- the trainer ---------------------------------------------------------------------------
@@ -69,8 +70,16 @@ class Keeper:
         """The trainer's checkpoint of this step is whole, so the groups consumed up to it may go
         (E8). Call it inside `exclusive`, and set the anchor there."""
         self._reach(step)
+        if step < self._saved_step:
+            raise ValueError(
+                f"the trainer is at its checkpoint of step {step}, but these rollouts belong to "
+                f"that of step {self._saved_step}: resume from that one, or go back with "
+                f"restore(anchor=lambda anchor: anchor.step == {step})"
+            )
+        self._saved_step = step
         consumed = self._catch_up.consumed | self._consumed
         self.forget(group for group, at in consumed.items() if at <= step)
+        self._catch_up.reached(step)
         if self._played and step > self._catch_up.last_step and self._unclaimed:
             log.warning(
                 "the trainer never came back to %d restored rollouts, such as %s; they are dropped",
@@ -139,9 +148,9 @@ class Keeper:
         await self.add(name, changes)
         self._count(name, -1)
 
-    async def start_over(self, name: str) -> None:
+    async def start_over(self, name: str, changes: Sequence[Change]) -> None:
         if name in self._histories:
-            self._put(self._histories[name].emptied())
+            self._put(self._histories[name].emptied().after(changes))
 
     async def end(self, name: str, changes: Sequence[Change]) -> None:
         await self.add(name, changes)

@@ -19,25 +19,21 @@ T = TypeVar("T")
 
 
 class Playing:
-    """One rollout, and the line to its keeper. owned: ids of the objects that it has claimed."""
+    """One run of a rollout, and the line to its keeper. over: tasks that the loop has left behind
+    are not part of the rollout any more."""
 
-    def __init__(self, keeper: Any, empty: History) -> None:
-        self._keeper, self.name, self.run = keeper, empty.name, Run(empty)
+    def __init__(self, keeper: Any, history: History) -> None:
+        self._keeper, self.name, self.run = keeper, history.name, Run(history)
         self._in_order = asyncio.Lock()  # Ray may reorder calls to an asynchronous actor
         self._loop = asyncio.get_running_loop()
-        self.owned: list[int] = []
-
-    def call(self, method: str, *arguments: Any) -> Awaitable[Any]:
-        function = getattr(self._keeper, method)
-        answer: Awaitable[Any] = getattr(function, "remote", function)(*arguments)
-        return answer
+        self._owned: list[int] = []
+        self.over = False
 
     async def tell(self, method: str) -> Any:
         async with self._in_order:
-            changes = self.run.changes
-            return await self.call(
-                method, self.name, [changes.popleft() for _ in range(len(changes))]
-            )
+            waiting = self.run.changes
+            changes = [waiting.popleft() for _ in range(len(waiting))]
+            return await self.call(method, [] if self.over else changes)
 
     def tell_soon(self) -> None:
         """From any thread. As a rule the loop's next call has taken the changes along by then."""
@@ -48,9 +44,37 @@ class Playing:
 
         asyncio.run_coroutine_threadsafe(tell(), self._loop)
 
+    def call(self, method: str, *arguments: Any) -> Awaitable[Any]:
+        return _call(self._keeper, method, self.name, *arguments)
+
+    def claim(self, holder: object) -> None:
+        if id(holder) not in OWNERS:
+            OWNERS[id(holder)] = holder, self
+            self._owned.append(id(holder))
+        elif (owner := OWNERS[id(holder)][1]) is not self:
+            raise ValueError(
+                f"{owner.name} and {self.name} use the same {type(holder).__qualname__}: make one "
+                "for each rollout, or name a rollout's state with `checkpointed(session=...)`"
+            )
+
+    async def play(self, loop: Callable[[], Awaitable[T]]) -> T:
+        token = BRANCH.set("")
+        try:
+            with current(self):
+                result = await _follow(self.run, loop)
+            await self.tell("end")
+            return result
+        finally:
+            self.over = True
+            BRANCH.reset(token)
+            for number in self._owned:
+                del OWNERS[number]
+
 
 # Unset outside of `play`; None inside a recorded call, whose own calls are part of its reply.
 CURRENT: ContextVar[Playing | None] = ContextVar("quiesce_playing")
+# The last call of this task. Parallel tasks may ask the same thing, and arrive in any order (E1).
+BRANCH: ContextVar[str] = ContextVar("quiesce_branch", default="")
 # Executors do not pass the context on, so in their threads an environment is known by its id.
 OWNERS: dict[int, tuple[object, Playing]] = {}
 
@@ -62,6 +86,19 @@ def current(playing: Playing | None) -> Iterator[None]:
         yield
     finally:
         CURRENT.reset(token)
+
+
+def playing_here(holder: object = None) -> Playing | None:
+    playing = CURRENT.get(OWNERS.get(id(holder), (None, None))[1])
+    if playing is not None and playing.run.diverged:
+        raise StartOver
+    return None if playing is None or playing.over else playing
+
+
+def _call(keeper: Any, method: str, *arguments: Any) -> Awaitable[Any]:
+    function = getattr(keeper, method)
+    answer: Awaitable[Any] = getattr(function, "remote", function)(*arguments)
+    return answer
 
 
 async def play(
@@ -82,29 +119,19 @@ async def play(
     if not callable(loop):
         raise ValueError("loop must be a function: write `lambda: agent_loop(...)`")
     empty = History(group, member, digest(task, "task"))
-    playing = Playing(rollouts, empty)
-    playing.run = Run(await playing.call("begin", empty))
+    playing = Playing(rollouts, await _call(rollouts, "begin", empty))
     try:
-        with current(playing):
-            try:
-                result = await _follow(playing.run, loop)
-            except StartOver:
-                log.warning("%s starts over: %s", playing.name, playing.run.diverged)
-                for session in playing.run.sessions.values():
-                    session.reset()
-                playing.run = Run(empty)
-                await playing.call("start_over", playing.name)
-                result = await loop()
-        await playing.tell("end")
+        with suppress(StartOver):
+            return await playing.play(loop)
+        log.warning("%s starts over: %s", playing.name, playing.run.diverged)
+        for session in playing.run.sessions.values():
+            session.reset()
+        await playing.tell("start_over")
+        return await Playing(rollouts, empty).play(loop)
     except BaseException:
-        playing.run.changes.clear()
         with suppress(Exception):  # the loop's error says more than that of a dead actor
-            await playing.call("leave", playing.name)
+            await playing.call("leave")
         raise
-    finally:
-        for number in playing.owned:
-            del OWNERS[number]
-    return result
 
 
 async def _follow(run: Run, loop: Callable[[], Awaitable[T]]) -> T:
@@ -129,10 +156,11 @@ async def recorded(request: Any, call: Callable[[], Awaitable[T]]) -> T:
     request: JSON of all that decides the reply, such as token ids and sampling parameters, without
     ids that change with a restart. The reply must be picklable.
     """
-    if (playing := CURRENT.get(None)) is None:
+    if (playing := playing_here()) is None:
         return await call()
     run = playing.run
-    key = run.numbered(digest(request, "request"))
+    key = run.numbered(digest([BRANCH.get(), request], "request"))
+    BRANCH.set(key)
     if (outcome := run.replayed(key)) is None:
         outcome = await _made(playing, key, call)
     else:
@@ -144,7 +172,7 @@ async def recorded(request: Any, call: Callable[[], Awaitable[T]]) -> T:
 async def _made(playing: Playing, key: str, call: Callable[[], Awaitable[Any]]) -> Outcome:
     run = playing.run
     while not await playing.tell("ask"):
-        await playing.call("until_open", playing.name)
+        await playing.call("until_open")
     try:
         with current(None):
             outcome = Outcome(await call())

@@ -48,14 +48,10 @@ class Run:
         self.diverged, self.saw_failure = "", False
 
     def numbered(self, call: str) -> str:
-        """Equal calls are told apart by their order."""
-        self._counts[call] += 1
-        return f"{call}#{self._counts[call]}"
+        return _numbered(self._counts, call)
 
     def replayed(self, call: str) -> Outcome | None:
         """None: the call is to be made (E1)."""
-        if self.diverged:
-            raise StartOver
         if reply := self._calls.get(call):
             return self.outcome(reply)
         if call not in self._calls:
@@ -78,9 +74,9 @@ class Run:
         self.saw_failure |= outcome.raised
         return outcome
 
-    def session(self, holder: object, leave_out: Collection[str]) -> LiveSession:
+    def session(self, holder: object, leave_out: Collection[str], branch: str) -> LiveSession:
         if id(holder) not in self.sessions:
-            name = self.numbered(type(holder).__qualname__)
+            name = self.numbered(f"{type(holder).__qualname__}:{branch}")
             saved = self._unopened.pop(name, None)
             self.sessions[id(holder)] = LiveSession(self, name, holder, leave_out, saved)
         return self.sessions[id(holder)]
@@ -103,8 +99,9 @@ class LiveSession:
     def __init__(
         self, run: Run, name: str, holder: object, leave_out: Collection[str], saved: Session | None
     ) -> None:
-        self._run, self._name, self._holder, self._leave_out = run, name, holder, leave_out
+        self._run, self.name, self._holder, self._leave_out = run, name, holder, leave_out
         self._saved, self._left = saved, dict(saved.replies if saved else {})
+        self._kind, self._counts = type(holder).__qualname__, Counter[str]()
         self._replies: dict[str, bytes] = {}
         self._under_way: set[str] = set()
         self._is_saved = True
@@ -115,12 +112,10 @@ class LiveSession:
         return self._saved is not None and 0 < len(self._left) < len(self._saved.replies)
 
     def numbered(self, call: str) -> str:
-        return self._run.numbered(f"{self._name}.{call}").removeprefix(f"{self._name}.")
+        return _numbered(self._counts, call)
 
     def replayed(self, call: str) -> Outcome | None:
         """None: the call is to be made, and then given to `record` or `cut_off`."""
-        if self._run.diverged:
-            raise StartOver
         if self._saved is not None and call in self._left:
             outcome = self._run.outcome(self._left.pop(call), self._holder)
             if not self._left:
@@ -128,9 +123,9 @@ class LiveSession:
             return outcome
         if self._left:
             method = call.partition(":")[0]
-            self._run.leave_history(f"{self._name} gets a call of {method} with other arguments")
+            self._run.leave_history(f"{self._kind} gets a call of {method} with other arguments")
             self._left.clear()
-            self._run.changes.append(Moved(self._name, None))
+            self._run.changes.append(Moved(self.name, None))
         self._under_way.add(call)
         return None
 
@@ -143,11 +138,11 @@ class LiveSession:
             self._replies[call] = outcome.pickled(self._holder)
             if not self._under_way:
                 state = pickles.export(self._holder, self._leave_out)
-                self._run.changes.append(Moved(self._name, Session(self._replies, state)))
+                self._run.changes.append(Moved(self.name, Session(self._replies, state)))
                 self._replies = {}
         except Exception as error:  # noqa: BLE001  whatever its class raises
             _warn_once(
-                f"sessions of {type(self._holder).__qualname__} are not saved, so a restore makes "
+                f"sessions of {self._kind} are not saved, so a restore makes "
                 "their calls again. Name what can be left out in `leave_out`, or define "
                 "__getstate__ and __setstate__",
                 error,
@@ -170,7 +165,13 @@ class LiveSession:
         try:
             pickles.put_back(self._holder, state, self._leave_out)
         except Exception as error:  # noqa: BLE001  whatever its class raises
-            self._run.diverge(f"the saved state of {self._name} cannot be loaded: {error!r}")
+            self._run.diverge(f"the saved state of {self._kind} cannot be loaded: {error!r}")
+
+
+def _numbered(counts: Counter[str], call: str) -> str:
+    """Equal calls are told apart by their order."""
+    counts[call] += 1
+    return f"{call}#{counts[call]}"
 
 
 _warned: set[str] = set()

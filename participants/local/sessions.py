@@ -11,7 +11,14 @@ from typing import Any, TypeVar
 
 from attrs import define, frozen
 
-from quiesce.participants.local.playing import CURRENT, OWNERS, Playing, current, digest
+from quiesce.participants.local.playing import (
+    BRANCH,
+    CURRENT,
+    Playing,
+    current,
+    digest,
+    playing_here,
+)
 from quiesce.participants.local.run import LiveSession, Outcome
 
 C = TypeVar("C", bound=type)
@@ -85,14 +92,15 @@ class _Method:
 
     def call(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> _Call | None:
         """None outside of `play`, and inside of another saved call."""
-        playing = CURRENT.get(OWNERS.get(id(args[0]), (None, None))[1])
-        if playing is None:
+        if (playing := playing_here(args[0])) is None:
             return None
         holder = args[0] if self.session is None else self.session(*args, **kwargs)
-        _claim(holder, playing)
-        session = playing.run.session(holder, self.leave_out)
+        playing.claim(holder)
+        session = playing.run.session(holder, self.leave_out, BRANCH.get())
         given = self._arguments(args, kwargs, holder)
         key = session.numbered(f"{self.name}:{digest(given, 'arguments')}")
+        if CURRENT.get(None):  # a thread's own context would carry it into other rollouts
+            BRANCH.set(digest([session.name, key], "call"))
         return _Call(playing, session, key, session.replayed(key))
 
     def _arguments(self, args: tuple[Any, ...], kwargs: dict[str, Any], holder: object) -> Any:
@@ -134,21 +142,10 @@ def _wrapped(function: Function, method: _Method) -> Function:
 def _claiming(init: Function) -> Function:
     @wraps(init)
     def __init__(self: object, *args: Any, **kwargs: Any) -> None:  # noqa: N807
-        playing = CURRENT.get(None)
+        playing = playing_here()
         with current(None):  # what it calls of itself has to run in every life
             init(self, *args, **kwargs)
         if playing is not None:
-            _claim(self, playing)
+            playing.claim(self)
 
     return __init__
-
-
-def _claim(holder: object, playing: Playing) -> None:
-    if id(holder) not in OWNERS:
-        OWNERS[id(holder)] = holder, playing
-        playing.owned.append(id(holder))
-    elif (owner := OWNERS[id(holder)][1]) is not playing:
-        raise ValueError(
-            f"{owner.name} and {playing.name} use the same {type(holder).__qualname__}: make one "
-            "for each rollout, or tell `checkpointed` where a rollout's state is with `session=`"
-        )

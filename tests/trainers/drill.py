@@ -11,6 +11,7 @@ import importlib
 import json
 import multiprocessing
 import os
+import re
 import signal
 import socket
 from contextlib import suppress
@@ -89,6 +90,8 @@ def drill(name, folder, *, short):
     (whole,) = run(module.live, folder / "whole", [], quiesce=False)
     runs = {"quiesce": run(module.live, folder / "quiesce", kills, quiesce=True)}
     check(whole, runs["quiesce"])
+    said = (folder / "quiesce" / "log.txt").read_text(errors="replace")
+    assert not re.findall(".*(?:starts over|is given up|are not saved|never came back).*", said)
     if not short:
         runs["alone"] = run(module.live, folder / "alone", kills, quiesce=False)
     for number, (doing, step) in enumerate(kills):

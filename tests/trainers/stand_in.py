@@ -92,6 +92,10 @@ class Model:
             self.changed.notify_all()
 
     async def save(self, path):
+        if self.ahead and self.snapshot:
+            # No checkpoint has the weights that first halves were sampled from, so a run that lost
+            # one of those turns could not be compared.
+            await self.snapshot()
         path.parent.mkdir(parents=True, exist_ok=True)
         path.write_text(json.dumps(self.trained))
         self.probe.reached("checkpointing", self.trained["version"])

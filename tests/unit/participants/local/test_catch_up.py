@@ -161,6 +161,15 @@ async def test_a_trainer_may_resume_from_a_checkpoint_newer_than_the_snapshot(st
     assert (len(second.asked), caplog.messages) == (2, [])
 
 
+async def test_a_checkpoint_older_than_the_snapshots_is_refused(store):
+    async with life(store) as first:
+        first.rollouts.saved(6)
+        await first.save()
+    async with life(store) as second:
+        with pytest.raises(ValueError, match=r"belong to that of step 6: .* anchor.step == 3"):
+            second.rollouts.saved(3)
+
+
 async def test_histories_stay_until_a_checkpoint_contains_their_step(store):
     async with life(store) as first:
         for step, group in enumerate("abc", start=1):

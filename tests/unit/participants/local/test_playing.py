@@ -64,6 +64,36 @@ async def test_siblings_and_equal_calls_keep_their_own_replies(store):
     assert second.asked == []
 
 
+async def test_parallel_tasks_keep_their_own_replies_whichever_comes_first(store, caplog):
+    async def branch(living, name, seconds):
+        await living.model(name, seconds)
+        return await living.game()
+
+    async def loop(living):
+        return await asyncio.gather(branch(living, "slow", 9), branch(living, "fast", 1))
+
+    before = await saved_at(store, 99, loop)
+    async with life(store) as second:
+        assert await second.play(lambda: loop(second)) == before
+    assert (second.asked, caplog.messages) == ([], [])
+
+
+async def test_tasks_of_the_run_that_started_over_leave_no_trace(store):
+    async def loop(living, prompt):
+        async def beside():
+            return [await living.model(prompt, 20), await living.model("then")]
+
+        return await asyncio.gather(beside(), living.game(prompt))
+
+    await saved_at(store, 9, lambda living: loop(living, "old"))
+    async with life(store) as second:
+        after = await second.play(lambda: loop(second, "new"))
+        await second.save()
+    assert second.asked.count("then") == 1
+    async with life(store) as third:
+        assert await third.play(lambda: loop(third, "new")) == after
+
+
 async def test_a_loop_may_change_the_reply_that_it_got(store):
     async def appends(_):
         reply = await recorded("x", lambda: asyncio.sleep(0, [1]))

@@ -105,7 +105,7 @@ async def test_other_arguments_do_not_get_the_saved_reply(store, caplog):
 
     _, after = await twice(store, lambda: loop(1, 2), lambda: loop(1, 100))
     assert after[1] > 100
-    assert "starts over: Plain#1 gets a call of add with other arguments" in caplog.text
+    assert "starts over: Plain gets a call of add with other arguments" in caplog.text
     _, after = await twice(store, lambda: loop(1, 2), lambda: loop(50))
     assert 50 < after[0] < 51
 
@@ -175,7 +175,7 @@ async def test_two_rollouts_cannot_share_a_session(store):
 
     async with life(store) as living:
         living.play(loop)
-        with pytest.raises(ValueError, match=r"g/0 and g/1 use the same Dice: .* `session=`"):
+        with pytest.raises(ValueError, match=r"g/0 and g/1 use the same Dice: .*session="):
             await living.play(loop, member=1)
 
 
@@ -198,7 +198,7 @@ async def test_a_state_that_cannot_be_loaded_costs_only_its_rollout(store, caplo
     monkeypatch.setattr(WithCodec, "__setstate__", lambda *_: 1 / 0)
     before, after = await twice(store, loop)
     assert after != before
-    assert "the saved state of WithCodec#1 cannot be loaded: ZeroDivisionError" in caplog.text
+    assert "the saved state of WithCodec cannot be loaded: ZeroDivisionError" in caplog.text
 
 
 async def test_the_exception_of_a_call_is_saved_with_its_state(store):
