@@ -2,29 +2,28 @@
 
 from __future__ import annotations
 
-from base64 import b64decode, b64encode
 from collections.abc import Iterable, Mapping
 from typing import Any
 
+import msgspec
 from attrs import field, frozen
-
-from quiesce.fsm.ports import strict
 
 
 @frozen
 class Session:
-    """One environment. replies: by call, pickled. state: after all of them, pickled."""
+    """One environment. replies: each call and its pickled reply, in the order in which they
+    began. state: after all of them, pickled."""
 
-    replies: Mapping[str, bytes]
+    replies: tuple[tuple[str, bytes], ...]
     state: bytes
 
 
 @frozen
 class Called:
-    """A recorded call. reply: None while the call is under way."""
+    """A recorded call and its pickled reply."""
 
     call: str
-    reply: bytes | None
+    reply: bytes
 
 
 @frozen
@@ -45,7 +44,7 @@ class History:
     group: str
     member: int
     task: str
-    calls: Mapping[str, bytes | None] = field(factory=dict)
+    calls: Mapping[str, bytes] = field(factory=dict)
     sessions: Mapping[str, Session] = field(factory=dict)
 
     @property
@@ -61,52 +60,17 @@ class History:
             if isinstance(change, Called):
                 calls[change.call] = change.reply
             else:
-                before, now = sessions.pop(change.name, Session({}, b"")), change.session
+                before, now = sessions.pop(change.name, Session((), b"")), change.session
                 if now is not None:
-                    sessions[change.name] = Session({**before.replies, **now.replies}, now.state)
+                    sessions[change.name] = Session(before.replies + now.replies, now.state)
         return History(self.group, self.member, self.task, calls, sessions)
 
 
-@frozen
-class _SavedSession:
-    replies: dict[str, str]
-    state: str
-
-
-@frozen
-class _Saved:
-    """With bytes in base64; "" for a call under way."""
-
-    group: str
-    member: int
-    task: str
-    calls: dict[str, str]
-    sessions: dict[str, _SavedSession]
-
-
 def to_record(history: History) -> Any:
-    sessions = {
-        name: _SavedSession(_texts(session.replies), b64encode(session.state).decode())
-        for name, session in history.sessions.items()
-    }
-    calls = _texts(history.calls)
-    return strict.write(_Saved(history.group, history.member, history.task, calls, sessions))
+    """With bytes in base64."""
+    return msgspec.to_builtins(history)
 
 
 def from_record(record: Any) -> History:
     """Raises ValueError. Nothing is unpickled here."""
-    saved = strict.read(_Saved, record, "a history")
-    calls = {call: reply or None for call, reply in _bytes(saved.calls).items()}
-    sessions = {
-        name: Session(_bytes(session.replies), b64decode(session.state, validate=True))
-        for name, session in saved.sessions.items()
-    }
-    return History(saved.group, saved.member, saved.task, calls, sessions)
-
-
-def _texts(replies: Mapping[str, bytes | None]) -> dict[str, str]:
-    return {call: b64encode(reply or b"").decode() for call, reply in replies.items()}
-
-
-def _bytes(replies: Mapping[str, str]) -> dict[str, bytes]:
-    return {call: b64decode(reply, validate=True) for call, reply in replies.items()}
+    return msgspec.convert(record, History)

@@ -78,7 +78,7 @@ class LocalRollouts(Keeper, Participant):
         return {
             "rollouts": len(histories),
             "finished": len(schedule.finished),
-            "replies": sum(bool(reply) for one in histories for reply in one.calls.values()),
+            "replies": sum(len(one.calls) for one in histories),
             "sessions": sum(len(one.sessions) for one in histories),
             "steps_to_repeat": sorted(set(schedule.consumed.values())),
         }

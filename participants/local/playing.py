@@ -145,7 +145,8 @@ async def _follow(run: Run, loop: Callable[[], Awaitable[T]]) -> T:
         raise
     if run.diverged:
         raise StartOver
-    run.leave_history("it ends earlier than the saved rollout")
+    if any(session.left for session in run.sessions.values()):
+        run.diverge("it ends earlier than the saved rollout")
     return result
 
 

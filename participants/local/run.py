@@ -1,4 +1,4 @@
-"""One pass of a rollout's loop: answered from its history as far as that goes, then live."""
+"""One run of a rollout's loop: answered from its history as far as that goes, then live."""
 
 from __future__ import annotations
 
@@ -38,28 +38,27 @@ class Outcome:
 
 class Run:
     """changes: what the keeper has not been told yet; threads may add to it. diverged: why this
-    pass cannot go on. saw_failure: a recorded exception was raised again."""
+    run cannot go on. saw_failure: a saved exception was raised again. is_live: a recorded call
+    has had a new reply."""
 
     def __init__(self, history: History) -> None:
-        self._calls, self._unopened = history.calls, dict(history.sessions)
-        self._counts = Counter[str]()
+        self._history, self._counts = history, Counter[str]()
         self.sessions: dict[int, LiveSession] = {}  # by the id of their holder
         self.changes = deque[Change]()
-        self.diverged, self.saw_failure = "", False
+        self.diverged, self.saw_failure, self.is_live = "", False, False
 
     def numbered(self, call: str) -> str:
-        return _numbered(self._counts, call)
+        """Equal calls are told apart by their order."""
+        self._counts[call] += 1
+        return f"{call}#{self._counts[call]}"
 
     def replayed(self, call: str) -> Outcome | None:
         """None: the call is to be made (E1)."""
-        if reply := self._calls.get(call):
-            return self.outcome(reply)
-        if call not in self._calls:
-            self.leave_history("it makes a call that the saved rollout did not make")
-            self.changes.append(Called(call, None))
-        return None
+        reply = self._history.calls.get(call)
+        return None if reply is None else self.outcome(reply)
 
     def record(self, call: str, outcome: Outcome) -> None:
+        self.is_live = True
         try:
             self.changes.append(Called(call, outcome.pickled()))
         except Exception as error:  # noqa: BLE001  whatever its class raises
@@ -77,16 +76,9 @@ class Run:
     def session(self, holder: object, leave_out: Collection[str], branch: str) -> LiveSession:
         if id(holder) not in self.sessions:
             name = self.numbered(f"{type(holder).__qualname__}:{branch}")
-            saved = self._unopened.pop(name, None)
+            saved = self._history.sessions.get(name)
             self.sessions[id(holder)] = LiveSession(self, name, holder, leave_out, saved)
         return self.sessions[id(holder)]
-
-    def leave_history(self, why: str) -> None:
-        """Only a session's last state is saved, so one that is halfway there cannot go on (E4)."""
-        if any(session.halfway for session in self.sessions.values()):
-            self.diverge(why)
-        self.changes.extend(Moved(name, None) for name in self._unopened)
-        self._unopened.clear()
 
     def diverge(self, why: str) -> NoReturn:
         self.diverged = self.diverged or why
@@ -100,58 +92,55 @@ class LiveSession:
         self, run: Run, name: str, holder: object, leave_out: Collection[str], saved: Session | None
     ) -> None:
         self._run, self.name, self._holder, self._leave_out = run, name, holder, leave_out
-        self._saved, self._left = saved, dict(saved.replies if saved else {})
-        self._kind, self._counts = type(holder).__qualname__, Counter[str]()
-        self._replies: dict[str, bytes] = {}
-        self._under_way: set[str] = set()
+        self._kind, self._saved = type(holder).__qualname__, saved or Session((), b"")
+        self.left = deque(self._saved.replies)
+        self._begun: list[str] = []  # since the state was last taken
+        self._replies: dict[int, bytes] = {}
         self._is_saved = True
         self._at_first: bytes | None = None
 
-    @property
-    def halfway(self) -> bool:
-        return self._saved is not None and 0 < len(self._left) < len(self._saved.replies)
-
-    def numbered(self, call: str) -> str:
-        return _numbered(self._counts, call)
-
-    def replayed(self, call: str) -> Outcome | None:
-        """None: the call is to be made, and then given to `record` or `cut_off`."""
-        if self._saved is not None and call in self._left:
-            outcome = self._run.outcome(self._left.pop(call), self._holder)
-            if not self._left:
+    def replayed(self, call: str, *, compared: bool) -> Outcome | None:
+        """None: the call is to be made. compared: `call` stands for all of its arguments; if not,
+        they are trusted until a new reply may have changed them."""
+        if not self.left:
+            return None
+        if self.left[0][0] == call and (compared or not self._run.is_live):
+            outcome = self._run.outcome(self.left.popleft()[1], self._holder)
+            if not self.left:
                 self._put_back(self._saved.state)
             return outcome
-        if self._left:
+        # Only the last state is saved, so a session that is halfway there cannot go on (E4).
+        if len(self.left) < len(self._saved.replies):
             method = call.partition(":")[0]
-            self._run.leave_history(f"{self._kind} gets a call of {method} with other arguments")
-            self._left.clear()
-            self._run.changes.append(Moved(self.name, None))
-        self._under_way.add(call)
+            self._run.diverge(f"{self._kind}.{method} is not called as in the saved rollout")
+        self.left.clear()
+        self._run.changes.append(Moved(self.name, None))
         return None
 
-    def record(self, call: str, outcome: Outcome) -> None:
-        """The state is taken between calls, never during one (E3)."""
-        self._under_way.discard(call)
+    def begin(self, call: str) -> int:
+        """Returns the number to give to `record`."""
+        self._begun.append(call)
+        return len(self._begun) - 1
+
+    def record(self, number: int, outcome: Outcome) -> None:
+        """The state is taken between calls, never during one (E3). A call that is cut off never
+        gets here, so no later state is taken: no reply would explain it."""
         if not self._is_saved:
             return
         try:
-            self._replies[call] = outcome.pickled(self._holder)
-            if not self._under_way:
+            self._replies[number] = outcome.pickled(self._holder)
+            if len(self._replies) == len(self._begun):
+                replies = tuple((call, self._replies[n]) for n, call in enumerate(self._begun))
                 state = pickles.export(self._holder, self._leave_out)
-                self._run.changes.append(Moved(self.name, Session(self._replies, state)))
-                self._replies = {}
+                self._run.changes.append(Moved(self.name, Session(replies, state)))
+                self._begun, self._replies = [], {}
         except Exception as error:  # noqa: BLE001  whatever its class raises
             _warn_once(
-                f"sessions of {self._kind} are not saved, so a restore makes "
-                "their calls again. Name what can be left out in `leave_out`, or define "
-                "__getstate__ and __setstate__",
+                f"sessions of {self._kind} are not saved, so a restore makes their calls again. "
+                "Name what can be left out in `leave_out`, or define __getstate__ and __setstate__",
                 error,
             )
-            self.cut_off()
-
-    def cut_off(self) -> None:
-        """No reply explains its state any more. What was saved before stays right."""
-        self._is_saved = False
+            self._is_saved = False
 
     def reset(self) -> None:
         """For a start over: the trainer may have made the holder outside of the loop."""
@@ -166,12 +155,6 @@ class LiveSession:
             pickles.put_back(self._holder, state, self._leave_out)
         except Exception as error:  # noqa: BLE001  whatever its class raises
             self._run.diverge(f"the saved state of {self._kind} cannot be loaded: {error!r}")
-
-
-def _numbered(counts: Counter[str], call: str) -> str:
-    """Equal calls are told apart by their order."""
-    counts[call] += 1
-    return f"{call}#{counts[call]}"
 
 
 _warned: set[str] = set()

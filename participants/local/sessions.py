@@ -5,7 +5,7 @@ from __future__ import annotations
 import inspect
 import json
 from collections.abc import Callable, Collection, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from functools import wraps
 from typing import Any, TypeVar
 
@@ -65,16 +65,14 @@ class _Call:
 
     @contextmanager
     def made(self) -> Iterator[None]:
+        number = self.session.begin(self.key)
         try:
             with current(None):
                 yield
         except Exception as error:  # noqa: BLE001  the loop gets it
             self.outcome = Outcome(error, raised=True)
-        except BaseException:
-            self.session.cut_off()
-            raise
         assert self.outcome is not None, "the block sets it"
-        self.session.record(self.key, self.outcome)
+        self.session.record(number, self.outcome)
         if not self.outcome.raised:  # saved with the next call, and so only if the loop survives it
             self.playing.tell_soon()
 
@@ -98,23 +96,27 @@ class _Method:
         playing.claim(holder)
         session = playing.run.session(holder, self.leave_out, BRANCH.get())
         given = self._arguments(args, kwargs, holder)
-        key = session.numbered(f"{self.name}:{digest(given, 'arguments')}")
+        key = f"{self.name}:{digest(given, 'arguments')}"
         if CURRENT.get(None):  # a thread's own context would carry it into other rollouts
-            BRANCH.set(digest([session.name, key], "call"))
-        return _Call(playing, session, key, session.replayed(key))
+            BRANCH.set(digest([BRANCH.get(), session.name, key], "call"))
+        saved = session.replayed(key, compared=None not in given.values())
+        return _Call(playing, session, key, saved)
 
-    def _arguments(self, args: tuple[Any, ...], kwargs: dict[str, Any], holder: object) -> Any:
-        """Those that are plain JSON. Other objects are seldom the same in two processes."""
-        plain = {}
-        for name, value in {**self.signature.bind(*args, **kwargs).arguments, **kwargs}.items():
-            is_rest = name not in kwargs and self.signature.parameters[name].kind is _KEYWORDS
-            if name not in self.leave_out and value is not holder and not is_rest:
-                with suppress(TypeError, ValueError):
-                    plain[name] = json.dumps(value)
-        return plain
+    def _arguments(self, args: Any, kwargs: Any, holder: object) -> dict[str, str | None]:
+        """As JSON. None for other objects, which are seldom the same in two processes."""
+        _, *by_position = self.signature.bind_partial(*args).arguments.items()
+        return {
+            name: _json(value)
+            for name, value in [*by_position, *kwargs.items()]
+            if name not in self.leave_out and value is not holder
+        }
 
 
-_KEYWORDS = inspect.Parameter.VAR_KEYWORD
+def _json(value: Any) -> str | None:
+    try:
+        return json.dumps(value)
+    except (TypeError, ValueError):
+        return None
 
 
 def _wrapped(function: Function, method: _Method) -> Function:

@@ -78,6 +78,17 @@ async def test_parallel_tasks_keep_their_own_replies_whichever_comes_first(store
     assert (second.asked, caplog.messages) == ([], [])
 
 
+@pytest.mark.parametrize("seconds", range(8))
+async def test_a_task_may_go_live_while_another_still_replays(store, caplog, seconds):
+    async def loop(living):
+        return await asyncio.gather(living.game(seconds=5), living.game(seconds=0.25))
+
+    await saved_at(store, seconds + 0.1, loop)
+    async with life(store) as second:
+        await second.play(lambda: loop(second))
+    assert caplog.messages == []
+
+
 async def test_tasks_of_the_run_that_started_over_leave_no_trace(store):
     async def loop(living, prompt):
         async def beside():
@@ -127,7 +138,7 @@ async def test_without_a_session_a_changed_loop_keeps_the_calls_that_agree(store
 
 @pytest.mark.parametrize(
     ("changed", "why"),
-    [({"prompt": "roll"}, "makes a call that the saved"), ({"turns": 1}, "ends earlier")],
+    [({"prompt": "roll"}, "Dice.step is not called as"), ({"turns": 1}, "it ends earlier")],
 )
 async def test_a_loop_that_leaves_its_session_halfway_starts_over(store, caplog, changed, why):
     async def forgiving(living):
@@ -141,7 +152,7 @@ async def test_a_loop_that_leaves_its_session_halfway_starts_over(store, caplog,
         after = await second.play(lambda: forgiving(second))
         await second.save()
     assert after[1] != before[1]
-    assert f"g/0 starts over: it {why}" in caplog.text
+    assert f"g/0 starts over: {why}" in caplog.text
     async with life(store) as third:
         assert await third.play(lambda: forgiving(third)) == after
 

@@ -2,11 +2,12 @@ import asyncio
 import random
 import threading
 import uuid
+from fractions import Fraction
 
 import attrs
 import pytest
 
-from quiesce.local import checkpointed, play
+from quiesce.local import checkpointed, play, recorded
 from tests.unit.participants.local.job import Dice, life
 
 
@@ -105,9 +106,30 @@ async def test_other_arguments_do_not_get_the_saved_reply(store, caplog):
 
     _, after = await twice(store, lambda: loop(1, 2), lambda: loop(1, 100))
     assert after[1] > 100
-    assert "starts over: Plain gets a call of add with other arguments" in caplog.text
+    assert "starts over: Plain.add is not called as in the saved rollout" in caplog.text
     _, after = await twice(store, lambda: loop(1, 2), lambda: loop(50))
     assert 50 < after[0] < 51
+
+
+async def test_calls_in_another_order_do_not_get_the_saved_replies(store):
+    async def loop(*amounts):
+        counter = Plain()
+        return [counter.add(amount) for amount in amounts]
+
+    _, after = await twice(store, lambda: loop(1, 10, 100), lambda: loop(1, 100, 10))
+    assert 101 < after[1] < 103
+
+
+async def test_arguments_that_cannot_be_compared_are_trusted_only_until_a_new_reply(store):
+    async def loop(prompt, amount):
+        counter = Plain()
+        counter.add(1)
+        return counter.add(await recorded(prompt, lambda: asyncio.sleep(0, Fraction(amount))))
+
+    before, after = await twice(store, lambda: loop("old", 10), lambda: loop("old", 100))
+    assert after == before
+    _, after = await twice(store, lambda: loop("old", 10), lambda: loop("new", 100))
+    assert after > 100
 
 
 async def test_a_start_over_resets_an_environment_that_was_made_outside(store):
