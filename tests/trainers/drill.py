@@ -22,7 +22,7 @@ from tests.trainers.probe import Probe
 from tests.trainers.stand_in import GROUPS, SIBLINGS, STEPS, write_tokenizer
 
 # Checkpoints are of steps 3, 6, 9 and 12.
-KILLS = [("generating", 5), ("training", 8), ("saving", 9), ("checkpointing", 12)]
+KILLS = [("generating", 5), ("checkpointing", 6), ("training", 8), ("saving", 9)]
 LIFE_TIMEOUT_S = 600.0
 
 
@@ -65,7 +65,7 @@ def redone(*lives):
     known = {tuple(told["turn"]) for told in of("turn", *before)}
     again = [told for told in of("turn", last) if tuple(told["turn"]) in known]
     new = [told["at"] for told in of("turn", last) if tuple(told["turn"]) not in known]
-    seconds = f"{new[0] - of('begins', last)[0]['at']:.1f}" if new else "no turn was left"
+    seconds = f"{new[0] - of('begins', last)[0]['at']:.1f}"
     return len(again), sum(told["tokens"] for told in again), seconds
 
 
@@ -85,13 +85,14 @@ def check(whole, lives):
 
 def drill(name, folder, *, short):
     module = importlib.import_module(f"tests.trainers.{name}")
-    kills = KILLS[:3] if short else KILLS
+    kills = [kill for kill in KILLS if not (short and kill[0] == "checkpointing")]
     # Nobody kills it, and it runs without quiesce: recording changes nothing either.
     (whole,) = run(module.live, folder / "whole", [], quiesce=False)
     runs = {"quiesce": run(module.live, folder / "quiesce", kills, quiesce=True)}
     check(whole, runs["quiesce"])
     said = (folder / "quiesce" / "log.txt").read_text(errors="replace")
-    assert not re.findall(".*(?:starts over|is given up|are not saved|never came back).*", said)
+    warnings = re.findall(".*(?:starts over|is given up|are not saved|never came back).*", said)
+    assert not warnings, warnings
     if not short:
         runs["alone"] = run(module.live, folder / "alone", kills, quiesce=False)
     for number, (doing, step) in enumerate(kills):

@@ -53,6 +53,7 @@ class Model:
         self.probe, self.snapshot, self.ahead = probe, snapshot, ahead
         self.trained = self.served = {"version": 0, "weights": ""}
         self.turns, self.half_done, self.changed = 0, set(), asyncio.Condition()
+        self.saving = asyncio.Lock()
 
     async def sample(self, group, member, turn, prompt_ids):
         """A card from 1 to 9, and its log probability. Report the reply with `probe.turn`."""
@@ -62,9 +63,10 @@ class Model:
                 self.half_done.add((group, member))
                 self.changed.notify_all()
             await self.changed.wait_for(lambda: self._is_due(step, turn))
-        self.turns += 1
-        if self.snapshot and self.turns % SNAPSHOT_EVERY_TURNS == 0:
-            await self.snapshot()
+        async with self.saving:  # a real turn takes longer than a snapshot
+            self.turns += 1
+            if self.snapshot and self.turns % SNAPSHOT_EVERY_TURNS == 0:
+                await self.snapshot()
         self.probe.reached("generating", step, turn)
         number = int(digest(self.served["weights"], group, member, list(prompt_ids)), 16)
         return number % 9 + 1, -(number % 1000 + 1) / 1024
@@ -91,11 +93,15 @@ class Model:
             self.served = self.trained
             self.changed.notify_all()
 
+    async def snapshot_now(self):
+        async with self.saving:
+            await self.snapshot()
+
     async def save(self, path):
         if self.ahead and self.snapshot:
             # No checkpoint has the weights that first halves were sampled from, so a run that lost
             # one of those turns could not be compared.
-            await self.snapshot()
+            await self.snapshot_now()
         path.parent.mkdir(parents=True, exist_ok=True)
         path.write_text(json.dumps(self.trained))
         self.probe.reached("checkpointing", self.trained["version"])
