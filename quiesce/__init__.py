@@ -5,7 +5,7 @@ The one import for people who embed the engine or write a participant:
 >>> from quiesce import Config, Engine, FolderStore, Participant
 
 Parts that need an extra are in `quiesce.gym`, `quiesce.transfer_queue`, `quiesce.object_store`,
-`quiesce.controller` and `quiesce.testing`.
+`quiesce.controller` and `quiesce.testing`. `quiesce.local` saves rollouts that need no servers.
 """
 
 from quiesce.blocking import BlockingEngine, BlockingPause

@@ -7,7 +7,16 @@ from tests.docs.walkthrough import ACTIVATED
 from tests.fresh import REPOSITORY, Fresh
 
 DOCS = REPOSITORY / "docs"
-PAGES = ("quickstart", "concepts", "configuration", "embed", "restore", "storage", "keys")
+PAGES = [
+    "quickstart",
+    "concepts",
+    "configuration",
+    "embed",
+    "local-rollouts",
+    "restore",
+    "storage",
+    "keys",
+]
 
 
 @pytest.mark.parametrize("page", [*PAGES, pytest.param("environments", marks=pytest.mark.slow)])

@@ -73,7 +73,9 @@ class Plugin:
         raise NotImplementedError
 
     async def is_held(self, one: Any) -> bool:
-        """Does it keep anybody from working?"""
+        """Does it keep anybody from working? Not needed with `no_hold`."""
+        if self.no_hold:
+            return False
         raise NotImplementedError
 
     async def crash_and_replace(self, one: Any) -> Any:

@@ -34,7 +34,7 @@ class Life:
     replies = count()
 
     def __init__(self, store, **options):
-        self.rollouts, self.asked = LocalRollouts(**options), []
+        self.rollouts, self.asked, self.tasks = LocalRollouts(**options), [], []
         self.engine = Engine(Config(), store, [self.rollouts])
 
     async def model(self, prompt, seconds=1):
@@ -55,7 +55,9 @@ class Life:
         return seen
 
     def play(self, loop=None, group="g", member=0, **options):
-        return asyncio.create_task(play(self.rollouts, group, member, loop or self.game, **options))
+        playing = play(self.rollouts, group, member, loop or self.game, **options)
+        self.tasks.append(asyncio.create_task(playing))
+        return self.tasks[-1]
 
     async def save(self):
         assert isinstance(await self.engine.save(), Saved)

@@ -46,7 +46,7 @@ async def test_a_rollout_survives_one_kill_after_another(store):
 async def test_a_save_holds_no_rollout(store):
     async with life(store) as living:
         await living.engine.save(then="stay_paused")
-        assert len(await living.play()) == 2 + 2 * TURNS
+        assert len(await asyncio.wait_for(living.play(), 60)) == 2 + 2 * TURNS
 
 
 async def test_siblings_and_equal_calls_keep_their_own_replies(store):

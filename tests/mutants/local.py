@@ -1,0 +1,49 @@
+"""Safeguards of local rollouts (specs/local.md)."""
+
+from __future__ import annotations
+
+from tests.mutants.safeguard import Safeguard
+
+PLAYING, RUN = "participants/local/playing.py", "participants/local/run.py"
+KEEPER, CATCH_UP = "participants/local/keeper.py", "participants/local/catch_up.py"
+OF_PLAYING = "tests/unit/participants/local/test_playing.py"
+OF_SESSIONS = "tests/unit/participants/local/test_sessions.py"
+OF_CATCH_UP = "tests/unit/participants/local/test_catch_up.py"
+
+# fmt: off
+ROWS = (
+    Safeguard(PLAYING, "BRANCH.set(key)", "pass",
+              "E1: parallel tasks keep their own replies",
+              f"{OF_PLAYING}::test_parallel_tasks_keep_their_own_replies_whichever_comes_first"),
+    Safeguard(RUN, "self._counts[call] += 1", "pass",
+              "E1: equal calls keep their own replies",
+              f"{OF_PLAYING}::test_siblings_and_equal_calls_keep_their_own_replies"),
+    Safeguard("participants/local/participant.py", "if isinstance(attempt, Pause):", "if True:",
+              "E2: a save holds no rollout",
+              f"{OF_PLAYING}::test_a_save_holds_no_rollout"),
+    Safeguard(RUN, "if len(self._replies) == len(self._begun):", "if True:",
+              "E3: no state is taken during a call",
+              f"{OF_SESSIONS}::test_a_shared_tool_saves_the_state_that_it_is_given_between_calls"),
+    Safeguard(RUN, "self.left[0][0] == call and ", "",
+              "E4: a session answers only its saved calls, in their order",
+              f"{OF_SESSIONS}::test_calls_in_another_order_do_not_get_the_saved_replies"),
+    Safeguard(PLAYING, "if run.diverged or run.saw_failure:", "if run.diverged:",
+              "E4: a saved failure does not end every later life",
+              f"{OF_PLAYING}::test_a_saved_failure_does_not_end_every_later_life"),
+    Safeguard(KEEPER, "await self._catch_up.until_due(name)", "pass",
+              "E5: repeated steps get their own rollouts",
+              f"{OF_CATCH_UP}::test_rollouts_come_back_step_by_step_and_then_in_their_old_order"),
+    Safeguard(CATCH_UP, "return name in self.unfinished", "return False",
+              "E6: no rollout goes on with older weights",
+              f"{OF_CATCH_UP}::test_rollouts_come_back_step_by_step_and_then_in_their_old_order"),
+    Safeguard(CATCH_UP, "if not known and self.consumed:", "if False:",
+              "E7: a trainer that takes another path is not held up",
+              f"{OF_CATCH_UP}::test_a_rollout_that_the_snapshot_lacks_ends_the_catch_up"),
+    Safeguard(KEEPER, "self._failed.add(group_of(name))", "pass",
+              "E7: nobody waits for a group with a failure",
+              f"{OF_CATCH_UP}::test_nobody_waits_for_a_group_that_had_a_failure"),
+    Safeguard(KEEPER, "in consumed.items() if at <= step", "in consumed.items()",
+              "E8: a history stays until a checkpoint contains its step",
+              f"{OF_CATCH_UP}::test_histories_stay_until_a_checkpoint_contains_their_step"),
+)
+# fmt: on

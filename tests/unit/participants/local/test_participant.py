@@ -1,0 +1,109 @@
+import asyncio
+import json
+from pathlib import Path
+
+import pytest
+
+from quiesce import (
+    Config,
+    Engine,
+    FolderStore,
+    MemoryStore,
+    Participant,
+    RestoreFailed,
+    SnapshotRejected,
+)
+from quiesce.inspection import show
+from quiesce.local import LocalRollouts, play, recorded
+from quiesce.testing import IN_PROCESS, Conformance
+from tests.unit.participants.local.job import TURNS, life
+
+
+class TestLocalRollouts(Conformance):
+    no_lease = no_fence = IN_PROCESS
+    no_hold = "a history only grows, so any instant is a cut"
+
+    async def make(self):
+        return LocalRollouts()
+
+    async def work(self, part, number):
+        await play(part, str(number), 0, lambda: recorded(0, lambda: asyncio.sleep(0, number)))
+
+    async def observe(self, part):
+        return dict(part._histories)
+
+
+@pytest.mark.parametrize(("generations", "waited_s"), [("finish", 10), ("freeze", 0.5)])
+async def test_a_pause_holds_model_calls(store, generations, waited_s):
+    async with life(store) as living:
+        clock = asyncio.get_running_loop().time
+        began, playing = clock(), living.play(lambda: living.game(seconds=10))
+        await asyncio.sleep(0.5)
+        async with living.engine.paused("new weights", generations=generations):
+            assert clock() - began == pytest.approx(waited_s, abs=0.1)
+            await asyncio.sleep(60)
+            assert len(living.asked) == 1
+        await playing
+    assert len(living.asked) == TURNS
+
+
+async def test_no_restore_replaces_a_rollout_that_is_being_played(store):
+    async with life(store) as living:
+        playing = living.play()
+        await living.save()
+        with pytest.raises(RestoreFailed, match="restore before the first play"):
+            await living.engine.restore()
+        assert len(await playing) == 2 + 2 * TURNS
+
+
+class Stored(Participant):
+    """Writes the part as a release did."""
+
+    name = "local_rollouts"
+
+    def __init__(self, history):
+        self.history = history
+
+    async def commit(self, attempt):
+        schedule = {"consumed": {"g": 2}, "finished": ["g/0"], "unfinished": [], "step": 2}
+        async with attempt.part() as part:
+            part.records("histories")(self.history)
+            part.document("schedule", schedule | {"saved_step": 1})
+
+
+async def stored(history):
+    engine = Engine(Config(), store := MemoryStore(), [Stored(history)])
+    await engine.save()
+    await engine.close()
+    return store
+
+
+async def test_what_the_first_release_stored_is_replayed(caplog):
+    first = json.loads(Path(__file__).with_name("format_1.json").read_text())
+    async with life(await stored(first["history"])) as living:
+        assert await living.play(lambda: living.game(turns=1)) == first["seen"]
+    assert (living.asked, caplog.messages) == ([], [])
+
+
+async def test_a_damaged_history_is_refused():
+    with pytest.raises(SnapshotRejected, match=r"local_rollouts: .*\$.member"):
+        async with life(await stored({"group": "g", "member": "0", "task": ""})):
+            pass
+
+
+def test_show_tells_what_is_saved(tmp_path):
+    async def job():
+        async with life(FolderStore(tmp_path)) as living:
+            for group in "ab":
+                await living.play(lambda: living.model("x", 0), group)
+            living.rollouts.consumed(4, ["a"])
+            return await living.engine.save()
+
+    last = asyncio.run(job())
+    assert show(tmp_path / last.snapshot)["parts"]["local_rollouts"] == {
+        "rollouts": 2,
+        "finished": 2,
+        "replies": 2,
+        "sessions": 0,
+        "steps_to_repeat": [4],
+    }
