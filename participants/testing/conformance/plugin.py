@@ -72,7 +72,7 @@ class Plugin:
         """All that a snapshot must give back, as a value to compare. Also while it is held."""
         raise NotImplementedError
 
-    async def is_held(self, one: Any) -> bool:
+    async def is_held(self, one: Any) -> bool:  # noqa: ARG002
         """Does it keep anybody from working? Not needed with `no_hold`."""
         if self.no_hold:
             return False
