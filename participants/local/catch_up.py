@@ -16,6 +16,8 @@ from attrs import field, frozen
 from quiesce.fsm.ports.logs import logger
 
 log = logger("quiesce.local")
+# While a rollout is due nothing is being trained, so giving up late would leave the GPUs idle.
+ROLLOUT_TIMEOUT_S = 300.0
 
 
 @frozen
@@ -103,17 +105,17 @@ class CatchUp:
         if self._timer is not None:
             self._timer.cancel()
         if not self.over.is_set():
-            self._timer = asyncio.get_running_loop().call_later(self._timeout_s, self._timed_out)
-
-    def _timed_out(self) -> None:
-        awaited = f"rollout {self._due()}" if self._due() else f"consumed({self._step}, ...)"
-        self._give_up(f"waited {self._timeout_s:g} s for {awaited}")
+            limit_s, awaited = self._timeout_s, f"consumed({self._step}, ...)"
+            if due := self._due():
+                limit_s, awaited = min(limit_s, ROLLOUT_TIMEOUT_S), f"rollout {due}"
+            why = f"waited {limit_s:g} s for {awaited}"
+            self._timer = asyncio.get_running_loop().call_later(limit_s, self._give_up, why)
 
     def _give_up(self, why: str) -> None:
         log.warning(
             "the catch-up is given up: %s. Saved turns are still used, but repeated steps may get "
             "other batches. Check that the trainer resumed from the snapshot's checkpoint, with "
-            "the same data and batch size",
+            "the same data, batch size and number of workers",
             why,
         )
         self.consumed.clear()

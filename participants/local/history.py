@@ -11,8 +11,8 @@ from attrs import field, frozen
 
 @frozen
 class Session:
-    """One environment. replies: each call and its pickled reply, in the order in which they
-    began. state: after all of them, pickled."""
+    """One environment. replies: each call and its pickled reply as a delta, in the order in which
+    they began. state: after all of them, pickled."""
 
     replies: tuple[tuple[str, bytes], ...]
     state: bytes

@@ -74,15 +74,15 @@ class Keeper:
             raise ValueError(
                 f"the trainer is at its checkpoint of step {step}, but these rollouts belong to "
                 f"that of step {self._saved_step}: resume from that one, or go back with "
-                f"restore(anchor=lambda anchor: anchor.step == {step})"
+                f"restore(anchor=lambda anchor: anchor.step == {step}) or an empty root"
             )
         self._saved_step = step
         consumed = self._catch_up.consumed | self._consumed
         self.forget(group for group, at in consumed.items() if at <= step)
         self._catch_up.reached(step)
         if self._played and step > self._catch_up.last_step and self._unclaimed:
-            log.warning(
-                "the trainer never came back to %d restored rollouts, such as %s; they are dropped",
+            log.info(
+                "dropping %d restored rollouts that the trainer has not played again, such as %s",
                 len(self._unclaimed),
                 min(self._unclaimed),
             )
@@ -134,7 +134,7 @@ class Keeper:
     async def ask(self, name: str, changes: Sequence[Change]) -> bool:
         """May a call go out now? If not, wait with `until_open` and ask again."""
         await self.add(name, changes)
-        if not self._open.is_set() or self._catch_up.holds(name):
+        if not self._open.is_set():
             return False
         self._count(name, 1)
         return True

@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
+from functools import partial
 from hashlib import sha256
 from typing import Any, TypeVar
 
@@ -13,7 +14,7 @@ import msgspec
 
 from quiesce.participants.gym.protocol.values import as_json
 from quiesce.participants.local.history import History
-from quiesce.participants.local.run import Outcome, Run, StartOver, log
+from quiesce.participants.local.run import Outcome, Run, StartOver, log, warn_once
 
 T = TypeVar("T")
 
@@ -121,6 +122,7 @@ async def play(
     empty = History(group, member, digest(task, "task"))
     playing = Playing(rollouts, await _call(rollouts, "begin", empty))
     try:
+        await playing.call("until_open")  # not inside the loop, whose time limits would run
         with suppress(StartOver):
             return await playing.play(loop)
         log.warning("%s starts over: %s", playing.name, playing.run.diverged)
@@ -145,8 +147,14 @@ async def _follow(run: Run, loop: Callable[[], Awaitable[T]]) -> T:
         raise
     if run.diverged:
         raise StartOver
-    if any(session.left for session in run.sessions.values()):
+    if any(session.halfway for session in run.sessions.values()):
         run.diverge("it ends earlier than the saved rollout")
+    if run.unused:
+        warn_once(
+            "saved replies are not used, because their requests have changed. If you changed "
+            "neither code nor settings, leave out of `request` what differs after a restart",
+            f"{len(run.unused)} of one rollout",
+        )
     return result
 
 
@@ -188,5 +196,9 @@ async def _made(playing: Playing, key: str, call: Callable[[], Awaitable[Any]]) 
 
 
 def digest(value: Any, what: str) -> str:
-    data = msgspec.json.encode(value, enc_hook=lambda other: as_json(other, what))
+    encode = partial(msgspec.json.encode, value, enc_hook=lambda other: as_json(other, what))
+    try:
+        data = encode(order="sorted")
+    except TypeError:  # only texts are sorted, and a key may be a token id
+        data = encode()
     return sha256(data).hexdigest()[:32]

@@ -11,6 +11,7 @@ from typing import Any, TypeVar
 
 from attrs import define, frozen
 
+from quiesce.participants.local.pickles import Holder
 from quiesce.participants.local.playing import (
     BRANCH,
     CURRENT,
@@ -29,7 +30,8 @@ def checkpointed(
     *methods: str, leave_out: Collection[str] = (), session: Function | None = None
 ) -> Callable[[C], C]:
     """Class decorator. Inside `play`, each call of these methods is saved with the state that it
-    leaves, and is not made again after a restore. The class is changed in place.
+    leaves, and is not made again after a restore. The class is changed in place, and so are its
+    subclasses.
 
     leave_out: attributes that are not saved, such as a tokenizer, and arguments that are not
     compared, such as a random id. session: for an instance that rollouts share; it takes the
@@ -38,17 +40,34 @@ def checkpointed(
     if not methods or not all(isinstance(name, str) for name in methods):
         raise ValueError('name the methods that change the session: @checkpointed("reset", "step")')
     left_out = frozenset([leave_out] if isinstance(leave_out, str) else leave_out)
+    wrappers: list[Function] = []
 
-    def decorate(kind: C) -> C:
+    def wrap(kind: Any, *, inherited_init: bool = False) -> None:
+        """An override that ran in a replay would see a state that is not restored yet."""
+        names = {**dict.fromkeys(methods, _saving), **({} if session else {"__init__": _claiming})}
+        for name, wrapper in names.items():
+            function = getattr(kind, name)
+            is_wanted = name != "__init__" or inherited_init or name in vars(kind)
+            if is_wanted and function not in wrappers:
+                method = _Method(name, inspect.signature(function), left_out, session)
+                wrappers.append(wrapper(function, method))
+                setattr(kind, name, wrappers[-1])
+        for subclass in kind.__subclasses__():
+            wrap(subclass)
+
+    def decorate(kind: Any) -> Any:
         for name in methods:
             if not inspect.isfunction(inspect.getattr_static(kind, name, None)):
                 raise ValueError(f"{kind.__qualname__} has no plain method {name!r} to checkpoint")
-        for name in methods:
-            function = getattr(kind, name)
-            method = _Method(name, inspect.signature(function), left_out, session)
-            setattr(kind, name, _wrapped(function, method))
-        if session is None:
-            kind.__init__ = _claiming(kind.__init__)  # type: ignore[misc]
+        own = vars(kind).get("__init_subclass__")
+
+        def on_subclass(subclass: Any, /, **options: Any) -> None:
+            hook = own.__get__(None, subclass) if own else super(kind, subclass).__init_subclass__
+            hook(**options)
+            wrap(subclass)
+
+        kind.__init_subclass__ = classmethod(on_subclass)
+        wrap(kind, inherited_init=True)
         return kind
 
     return decorate
@@ -93,16 +112,20 @@ class _Method:
         if (playing := playing_here(args[0])) is None:
             return None
         holder = args[0] if self.session is None else self.session(*args, **kwargs)
-        playing.claim(holder)
-        session = playing.run.session(holder, self.leave_out, BRANCH.get())
-        given = self._arguments(args, kwargs, holder)
+        session = self.open(playing, holder, {})
+        given = self.arguments(args, kwargs, holder)
         key = f"{self.name}:{digest(given, 'arguments')}"
         if CURRENT.get(None):  # a thread's own context would carry it into other rollouts
             BRANCH.set(digest([BRANCH.get(), session.name, key], "call"))
         saved = session.replayed(key, compared=None not in given.values())
         return _Call(playing, session, key, saved)
 
-    def _arguments(self, args: Any, kwargs: Any, holder: object) -> dict[str, str | None]:
+    def open(self, playing: Playing, holder: object, made_of: Any) -> LiveSession:
+        playing.claim(holder)
+        origin = digest([BRANCH.get(), made_of], "arguments")
+        return playing.run.session(Holder(holder, self.leave_out), origin)
+
+    def arguments(self, args: Any, kwargs: Any, holder: object) -> dict[str, str | None]:
         """As JSON. None for other objects, which are seldom the same in two processes."""
         _, *by_position = self.signature.bind_partial(*args).arguments.items()
         return {
@@ -114,12 +137,12 @@ class _Method:
 
 def _json(value: Any) -> str | None:
     try:
-        return json.dumps(value)
+        return json.dumps(value, sort_keys=True)
     except (TypeError, ValueError):
         return None
 
 
-def _wrapped(function: Function, method: _Method) -> Function:
+def _saving(function: Function, method: _Method) -> Function:
     @wraps(function)
     async def asynchronous(*args: Any, **kwargs: Any) -> Any:
         if (call := method.call(args, kwargs)) is None:
@@ -141,13 +164,17 @@ def _wrapped(function: Function, method: _Method) -> Function:
     return asynchronous if inspect.iscoroutinefunction(function) else blocking
 
 
-def _claiming(init: Function) -> Function:
+def _claiming(init: Function, method: _Method) -> Function:
+    """A session is known by what it was made of, so no other task or sibling gets it (E4)."""
+
     @wraps(init)
-    def __init__(self: object, *args: Any, **kwargs: Any) -> None:  # noqa: N807
-        playing = playing_here()
+    def __init__(*args: Any, **kwargs: Any) -> None:  # noqa: N807
+        if (playing := playing_here()) is None:
+            return init(*args, **kwargs)  # type: ignore[no-any-return]
+        made_of = method.arguments(args, kwargs, args[0])
         with current(None):  # what it calls of itself has to run in every life
-            init(self, *args, **kwargs)
-        if playing is not None:
-            playing.claim(self)
+            init(*args, **kwargs)
+        method.open(playing, args[0], made_of)
+        return None
 
     return __init__

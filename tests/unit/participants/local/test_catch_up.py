@@ -137,6 +137,25 @@ async def test_nobody_waits_for_ever(store, caplog, groups, awaited):
     assert caplog.messages == []
 
 
+async def test_with_fewer_workers_the_gpus_do_not_idle_for_the_whole_timeout(store, caplog):
+    await two_steps_and_one_unfinished(store)
+    async with life(store) as second:
+        await asyncio.wait_for(second.play(group="a"), 301)
+    assert "waited 300 s for rollout b/0" in caplog.text
+
+
+async def test_the_wait_does_not_count_against_the_time_limits_of_a_loop(store):
+    await two_steps_and_one_unfinished(store)
+    async with life(store) as second:
+        begun(second, "abcd")
+        held = second.play(lambda: asyncio.wait_for(second.game(), 10), "e")
+        for step, group in enumerate("ba", start=1):
+            await asyncio.sleep(60)
+            second.rollouts.consumed(step, [group])
+        await held
+    assert len(second.asked) == 2
+
+
 async def test_nobody_waits_for_a_group_that_had_a_failure(store, caplog):
     async def fails():
         raise ConnectionError
@@ -179,11 +198,10 @@ async def test_histories_stay_until_a_checkpoint_contains_their_step(store):
     assert set(first.rollouts._histories) == {"b/0", "c/0"}
 
 
-async def test_rollouts_that_the_trainer_never_comes_back_to_are_dropped(store, caplog):
+async def test_rollouts_that_the_trainer_never_comes_back_to_are_dropped(store):
     await two_steps_and_one_unfinished(store)
     async with life(store) as second:
         await second.play(group="z")
         second.rollouts.consumed(3, ["z"])
         second.rollouts.saved(3)
-    assert "never came back to 5 restored rollouts, such as a/0" in caplog.text
     assert second.rollouts._histories == {}

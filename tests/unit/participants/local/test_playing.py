@@ -126,7 +126,7 @@ async def test_a_call_that_was_under_way_is_made_again_beside_a_saved_session(st
     assert (second.asked, caplog.messages) == (["slow"], [])
 
 
-async def test_without_a_session_a_changed_loop_keeps_the_calls_that_agree(store):
+async def test_without_a_session_a_changed_loop_keeps_the_calls_that_agree(store, caplog):
     async def talks(living, second):
         return [await living.model("first"), await living.model(second)]
 
@@ -134,6 +134,16 @@ async def test_without_a_session_a_changed_loop_keeps_the_calls_that_agree(store
     async with life(store) as second:
         after = await second.play(lambda: talks(second, "new"))
     assert (after[0], second.asked) == (before[0], ["new"])
+    assert "saved replies are not used" in caplog.text
+
+
+async def test_the_order_of_keys_is_no_change(store):
+    def asks(living, request):
+        return asyncio.gather(living.model(request), living.model({"bias": {7: 1.0}}))
+
+    before = await saved_at(store, 9, lambda living: asks(living, {"a": 1, "b": 2}))
+    async with life(store) as second:
+        assert await second.play(lambda: asks(second, {"b": 2, "a": 1})) == before
 
 
 @pytest.mark.parametrize(
@@ -164,6 +174,12 @@ async def test_another_task_drops_the_history(store, caplog):
     assert "another task" in caplog.text
 
 
+class Away(Exception):
+    def __init__(self, *, status):
+        super().__init__("away")
+        self.status = status
+
+
 class Flaky:
     def __init__(self, failures):
         self.failures = failures
@@ -172,20 +188,20 @@ class Flaky:
         await asyncio.sleep(1)
         self.failures -= 1
         if self.failures >= 0:
-            raise ConnectionError("away")
+            raise Away(status=503)
         return "card"
 
     async def retries(self):
         try:
             return await recorded("x", self.generate)
-        except ConnectionError as error:
-            return str(error), await recorded("x", self.generate)
+        except Away as error:
+            return f"{error} {error.status}", await recorded("x", self.generate)
 
 
 async def test_a_failure_that_the_loop_survived_is_raised_again(store):
     await saved_at(store, 9, lambda _: Flaky(1).retries())
     async with life(store) as second:
-        assert await second.play(Flaky(9).retries) == ("away", "card")
+        assert await second.play(Flaky(9).retries) == ("away 503", "card")
 
 
 async def test_a_failure_that_ended_the_loop_costs_no_saved_turn(store):
@@ -193,7 +209,7 @@ async def test_a_failure_that_ended_the_loop_costs_no_saved_turn(store):
         return await living.model("first"), await recorded("x", Flaky(failures).generate)
 
     async with life(store) as first:
-        with pytest.raises(ConnectionError):
+        with pytest.raises(Away):
             await first.play(lambda: loop(first, 1))
         await first.save()
     async with life(store) as second:

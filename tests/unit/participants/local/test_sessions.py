@@ -6,8 +6,11 @@ from fractions import Fraction
 
 import attrs
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 
 from quiesce.local import checkpointed, play, recorded
+from quiesce.participants.local import deltas
 from tests.unit.participants.local.job import Dice, life
 
 
@@ -58,6 +61,33 @@ class Nested(Plain):
         return super().add(amount)
 
 
+@checkpointed("add", leave_out="lock")
+class LockedToo(Plain):
+    def __init__(self):
+        super().__init__()
+        self.lock = threading.Lock()
+
+
+class Doubling(Plain):
+    def add(self, amount):
+        return super().add(amount), 2 * self.total
+
+
+class Replacing(Locked):
+    def __setstate__(self, state):
+        self.__dict__ = state
+
+
+class Wrapping(Locked):
+    """As pydantic does."""
+
+    def __getstate__(self):
+        return {"__dict__": vars(self)}
+
+    def __setstate__(self, state):
+        self.__dict__ = state["__dict__"]
+
+
 async def twice(store, loop, changed=None):
     """What it gives before a save, and after the restore."""
     async with life(store) as first:
@@ -67,7 +97,7 @@ async def twice(store, loop, changed=None):
         return before, await second.play(changed or loop)
 
 
-@pytest.mark.parametrize("kind", [Plain, Slotted, Locked, WithCodec, Nested])
+@pytest.mark.parametrize("kind", [Plain, Slotted, Locked, WithCodec, Nested, Doubling])
 async def test_a_session_comes_back_with_its_replies(store, kind, caplog):
     async def loop():
         counter = kind()
@@ -77,14 +107,82 @@ async def test_a_session_comes_back_with_its_replies(store, kind, caplog):
     assert (after, caplog.messages) == (before, [])
 
 
-async def test_a_session_refers_to_itself_and_keeps_what_was_left_out(store):
+@pytest.mark.parametrize("kind", [Locked, LockedToo, Replacing, Wrapping])
+async def test_a_session_refers_to_itself_and_keeps_what_was_left_out(store, kind, caplog):
     async def loop():
-        counter = Locked()
+        counter = kind()
         lock = counter.lock
         counter.add(1)
         return counter.again.__self__ is counter, counter.lock is lock
 
     assert await twice(store, loop) == ((True, True), (True, True))
+    assert caplog.messages == []
+
+
+@checkpointed("ask")
+class Quiz:
+    def __init__(self, question, board=None):
+        self.question, self.bonus, self.board = question, 1, board or []
+
+    def ask(self):
+        vars(self).pop("bonus", None)
+        self.board.append(self.question)
+        return self.question, len(self.board)
+
+
+async def test_a_session_belongs_to_what_it_was_made_of(store):
+    async def asks(quiz, seconds):
+        await asyncio.sleep(seconds)
+        return quiz.ask()[0], hasattr(quiz, "bonus")
+
+    def loop(questions, *waits_s):
+        return lambda: asyncio.gather(*map(asks, map(Quiz, questions), waits_s))
+
+    _, after = await twice(store, loop("ab", 1, 2), loop("ab", 2, 1))
+    assert after == [("a", False), ("b", False)]
+    _, after = await twice(store, loop("ab", 1, 2), loop("xy", 1, 2))
+    assert after == [("x", False), ("y", False)]
+
+
+async def test_sessions_that_share_an_object_are_played_again(store, caplog):
+    async def loop(turns):
+        board = ["begin"]
+        players = Quiz("a", board), Quiz("b", board)
+        return [player.ask()[1] for _ in range(turns) for player in players]
+
+    _, after = await twice(store, lambda: loop(1), lambda: loop(2))
+    assert after == [2, 3, 4, 5]
+    assert "'board' is shared with another session" in caplog.text
+
+
+async def test_replies_that_repeat_the_conversation_do_not_grow_with_its_square(store):
+    @checkpointed("step")
+    class Chat:
+        def __init__(self):
+            self.tokens = []
+
+        def step(self):
+            self.tokens += random.choices(range(100_000), k=500)
+            return random.random(), self.tokens, random.random()
+
+    async def loop():
+        chat = Chat()
+        return [hash(str(chat.step())) for _ in range(60)]
+
+    async with life(store) as first:
+        before = await first.play(loop)
+        await first.save()
+    (session,) = first.rollouts._histories["g/0"].sessions.values()
+    assert sum(len(reply) for _, reply in session.replies) < 2 * len(session.state)
+    async with life(store) as second:
+        assert await second.play(loop) == before
+
+
+@given(st.lists(st.binary(max_size=200), max_size=8), st.data())
+def test_a_delta_gives_back_its_bytes(pieces, data):
+    old = b"".join(pieces)
+    new = b"".join(data.draw(st.lists(st.sampled_from([*pieces, b"new"]))))
+    assert deltas.decode(deltas.encode(new, old), old) == new
 
 
 async def test_a_thread_without_the_context_finds_its_rollout(store):
@@ -144,11 +242,11 @@ async def test_a_start_over_resets_an_environment_that_was_made_outside(store):
 
 @checkpointed("execute", leave_out=["instance_id"], session=lambda *_, state, **__: state)
 class SharedTool:
-    async def execute(self, instance_id, seconds, **given):
-        given["state"]["begun"] = given["state"].get("begun", 0) + 1
+    async def execute(self, instance_id, seconds, **named):
+        named["state"]["begun"] = named["state"].get("begun", 0) + 1
         await asyncio.sleep(seconds)
-        given["state"].setdefault("throws", []).append(random.random())
-        return given["state"]["throws"][-1]
+        named["state"].setdefault("throws", []).append(random.random())
+        return named["state"]["throws"][-1]
 
 
 async def test_a_shared_tool_saves_the_state_that_it_is_given_between_calls(store, caplog):
