@@ -1,7 +1,79 @@
 """Rollouts that a trainer plays in its own processes: its loop and environments need no servers."""
 
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Callable, Iterable
+from contextlib import asynccontextmanager
+from os import PathLike
+
+from quiesce.engine import Engine
+from quiesce.fsm.ports.config import Duration, EngineConfig
+from quiesce.fsm.ports.logs import logger
+from quiesce.fsm.ports.outcome import Anchor
+from quiesce.fsm.ports.store import Store
 from quiesce.participants.local.participant import LocalRollouts
 from quiesce.participants.local.playing import play, recorded
 from quiesce.participants.local.sessions import checkpointed
+from quiesce.storage.folder.store import FolderStore
 
-__all__ = ["LocalRollouts", "checkpointed", "play", "recorded"]
+__all__ = ["LocalJob", "LocalRollouts", "checkpointed", "play", "recorded"]
+log = logger("quiesce.local")
+
+
+class LocalJob(LocalRollouts):
+    """Local rollouts with an `engine` of their own, for a job that has no other participant.
+
+    store: a store, or the path of a folder. checkpoints: returns the steps of the trainer's
+    complete checkpoints. config: by default, a snapshot every ten minutes.
+    """
+
+    def __init__(
+        self,
+        store: Store | str | PathLike[str],
+        checkpoints: Callable[[], Iterable[int]],
+        config: EngineConfig | None = None,
+        *,
+        catch_up_timeout_s: Duration = "30m",
+    ) -> None:
+        super().__init__(catch_up_timeout_s=catch_up_timeout_s)
+        self._checkpoints = lambda: [0, *checkpoints()]
+        self.engine = Engine(
+            config or EngineConfig(snapshot_attempt_interval_s="10m"),
+            FolderStore(store) if isinstance(store, str | PathLike) else store,
+            [self],
+            anchor=self.anchor,
+            kept_anchors=self._checkpoints,
+        )
+
+    def anchor(self) -> Anchor:
+        return Anchor(self._saved_step, f"step {self._saved_step}")
+
+    @asynccontextmanager
+    async def running(self, step: int | None = None) -> AsyncIterator[int]:
+        """Restore, save on the timer during the block, and close the engine.
+
+        step: of the checkpoint that the trainer resumes from, if it has chosen one; 0 for none.
+        Otherwise resume from the step that this yields: the newest snapshot's checkpoint, or the
+        newest checkpoint if that one is gone. Raises SnapshotRejected if every snapshot belongs to
+        a later checkpoint.
+        """
+        try:
+            anchor = (await self.engine.restore(if_none="start")).anchor
+            if step is None:
+                kept = self._checkpoints()
+                step = anchor.step if anchor and anchor.step in kept else max(kept)
+                if step < max(kept):
+                    log.warning("checkpoint %d has no snapshot: resuming from %d", max(kept), step)
+            if anchor and anchor.step > step:
+                await self.engine.restore(anchor=lambda older: older.step <= step)
+            self.saved(step)
+            async with self.engine.running():
+                yield step
+        finally:
+            await self.engine.close()
+
+    async def after_checkpoint(self, step: int, groups: Iterable[str] = ()) -> None:
+        """`saved`, and the snapshot that belongs to that checkpoint. groups: more to forget."""
+        async with self.engine.exclusive("trainer_save"):
+            self.forget(groups)
+            self.saved(step)

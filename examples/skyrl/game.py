@@ -24,11 +24,8 @@ RULES = f"We take turns to play a card from 1 to 9. After six each, the sum shou
 class Game(BaseTextEnv):
     def __init__(self, env_config: Any, extras: dict[str, Any]) -> None:
         super().__init__()
-        self.max_turns, self.deck, self.total = (
-            extras["max_turns"],
-            random.Random(extras["seed"]),
-            0,
-        )
+        self.max_turns, self.total = extras["max_turns"], 0
+        self.deck = random.Random(extras["seed"])
 
     def draw(self) -> int:
         return self.deck.randint(1, 9)

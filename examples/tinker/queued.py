@@ -9,6 +9,8 @@ from typing import Any
 from rollouts import Group, Rollouts
 from tinker_cookbook.rl import train
 
+from quiesce import Config
+
 
 class QueuedGroup(Group):
     def __init__(self, builder: Any, name: str, job: "QueuedRollouts") -> None:
@@ -27,10 +29,10 @@ class QueuedGroup(Group):
 class QueuedRollouts(Rollouts):
     """Before each optimizer step, notes which groups a checkpoint of that step would still owe."""
 
-    def __init__(self, config: train.Config, every: str | None = "10m") -> None:
+    def __init__(self, config: train.Config, settings: Config | None = None) -> None:
         if config.remove_constant_reward_groups:
             raise ValueError("no hook tells which groups remove_constant_reward_groups removes")
-        super().__init__(config, every)
+        super().__init__(config, settings)
         self.size = (config.stream_minibatch_config or config.async_config).groups_per_batch
         self.notes = Path(config.log_path) / "queue"
         self.owed: dict[str, None] = {}  # in the order in which they were handed out
@@ -38,7 +40,7 @@ class QueuedRollouts(Rollouts):
         self.asked = self.drawn = 0  # batches of the data set, counted through all epochs
 
     def get_batch(self, index: int) -> list[Group]:
-        groups = [] if self.asked else self.resume()
+        groups = [] if self.asked else self.still_owed()
         self.asked += 1
         while self.drawn < self.asked:
             self.drawn += 1
@@ -46,7 +48,7 @@ class QueuedRollouts(Rollouts):
         self.owed |= dict.fromkeys(group.name for group in groups)
         return groups
 
-    def resume(self) -> list[Group]:
+    def still_owed(self) -> list[Group]:
         self.notes.mkdir(exist_ok=True)
         self.asked = self.drawn = self.step
         if not (path := self.notes / f"{self.step}.json").exists():
@@ -58,7 +60,8 @@ class QueuedRollouts(Rollouts):
 
     def groups(self, batch: int) -> list[Group]:
         builders = self.dataset.get_batch((batch - 1) % len(self))
-        return [QueuedGroup(builder, f"{batch}.{n}", self) for n, builder in enumerate(builders)]
+        groups = [QueuedGroup(builder, f"{batch}.{n}", self) for n, builder in enumerate(builders)]
+        return [group for group in groups if not (self.notes / f"{group.name}.dropped").exists()]
 
     def take(self, name: str) -> None:
         if name in self.owed:
@@ -68,7 +71,8 @@ class QueuedRollouts(Rollouts):
             self.step += 1
             note = {"drawn": self.drawn, "owed": list(self.owed)}
             (self.notes / f"{self.step}.json").write_text(json.dumps(note))
-            self.rollouts.consumed(self.step, self.taken)
+            # Before the weights change: a group keeps the weights that it began with.
+            self.consumed(self.step, self.taken)
             self.taken = []
 
     async def execute(self, group: Any, policy: Any) -> Any:
@@ -79,8 +83,9 @@ class QueuedRollouts(Rollouts):
     def dropped_on_failure(self, name: str) -> Iterator[None]:
         try:
             yield
-        except Exception:
+        except BaseException:  # a grader's timeout arrives as a cancellation
             if self.catches_group_errors and name in self.owed:
                 del self.owed[name]
-                self.rollouts.forget([name])
+                (self.notes / f"{name}.dropped").touch()
+                self.forget([name])
             raise

@@ -61,9 +61,9 @@ class Keeper:
 
     def consumed(self, step: int, groups: Iterable[str]) -> None:
         """This step has trained on these groups or discarded them, and the model serves its
-        weights."""
+        weights. A group keeps the first step that named it, so a running total will do."""
         self._reach(step)
-        self._consumed |= dict.fromkeys(_checked(groups), step)
+        self._consumed = dict.fromkeys(_checked(groups), step) | self._consumed
         self._catch_up.reached(step)
 
     def saved(self, step: int) -> None:

@@ -7,14 +7,13 @@ import inspect
 import io
 import pickle
 from collections.abc import Collection, Mapping
-from enum import Enum
-from types import ModuleType
+from logging import Logger
+from types import NoneType
 from typing import Any
 
 from attrs import frozen
 
 Named = Mapping[str, object]
-_CONSTANT = (str, bytes, int, float, tuple, frozenset, type, Enum, ModuleType, type(None))
 
 
 def dumps(value: Any, outside: Named) -> bytes:
@@ -97,7 +96,7 @@ class Holder:
         return {
             id(part): name
             for name, part in ({} if has_codec else self._state()).items()
-            if not isinstance(part, _CONSTANT) and not inspect.isroutine(part)
+            if not _is_constant(part)
         }
 
     def _left_out(self) -> dict[str, Any]:
@@ -115,6 +114,12 @@ class Holder:
         if type(state) is not dict:
             return state
         return {name: part for name, part in state.items() if name not in self.leave_out}
+
+
+def _is_constant(value: Any) -> bool:
+    """What is hashed by its value does not change, and the rest of these is pickled by name."""
+    by_value = type(value).__hash__ not in (None, object.__hash__)
+    return by_value or isinstance(value, NoneType | type | Logger) or inspect.isroutine(value)
 
 
 def _pickles(value: Any, outside: Named) -> bool:

@@ -153,7 +153,7 @@ class WithQuiesce(OnCpu, train.Experiment):
     def get_trainer(self, **parts):
         self.probe.watch_saves()
         trainer = super().get_trainer(**parts)
-        return self.with_workers(trainer, lambda: trainer.engine.save())
+        return self.with_workers(trainer, lambda: trainer.job.engine.save())
 
 
 class Alone(OnCpu):

@@ -28,7 +28,7 @@ PUBLIC = {
         "ResourceServer RunReply RunRequest SessionCodec StepFailed checkpointed receiving serve "
         "start_actor step PauseRoutes Outage"
     ),
-    "quiesce.local": "LocalRollouts checkpointed play recorded",
+    "quiesce.local": "LocalJob LocalRollouts checkpointed play recorded",
     "quiesce.object_store": "BucketStore",
     "quiesce.sandbox": (
         "Contents ExecSandbox Exit Launch NemoGymProvider OverlaySandbox Program Provider Sandbox "
