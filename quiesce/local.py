@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable, Iterable
 from contextlib import asynccontextmanager
-from os import PathLike
+from pathlib import Path
 
 from quiesce.engine import Engine
 from quiesce.fsm.ports.config import Duration, EngineConfig
@@ -29,17 +29,17 @@ class LocalJob(LocalRollouts):
 
     def __init__(
         self,
-        store: Store | str | PathLike[str],
+        store: Store | str | Path,
         checkpoints: Callable[[], Iterable[int]],
         config: EngineConfig | None = None,
         *,
         catch_up_timeout_s: Duration = "30m",
     ) -> None:
         super().__init__(catch_up_timeout_s=catch_up_timeout_s)
-        self._checkpoints = lambda: [0, *checkpoints()]
+        self._checkpoints: Callable[[], list[int]] = lambda: [0, *checkpoints()]
         self.engine = Engine(
             config or EngineConfig(snapshot_attempt_interval_s="10m"),
-            FolderStore(store) if isinstance(store, str | PathLike) else store,
+            FolderStore(store) if isinstance(store, str | Path) else store,
             [self],
             anchor=self.anchor,
             kept_anchors=self._checkpoints,

@@ -118,7 +118,8 @@ class Holder:
 
 def _is_constant(value: Any) -> bool:
     """What is hashed by its value does not change, and the rest of these is pickled by name."""
-    by_value = type(value).__hash__ not in (None, object.__hash__)
+    kind: Any = type(value)
+    by_value = kind.__hash__ not in (None, object.__hash__)
     return by_value or isinstance(value, NoneType | type | Logger) or inspect.isroutine(value)
 
 

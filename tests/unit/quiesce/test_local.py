@@ -18,8 +18,8 @@ async def drawn(tmp_path):
     """By step. Each checkpoint, of steps 2 and 4, has a snapshot with the next step's rollout."""
     checkpoints, drawn = [], {}
     job = LocalJob(tmp_path, lambda: checkpoints)
-    async with job.running() as step:
-        assert step == 0
+    async with job.running() as resumed:
+        assert resumed == 0
         for step in range(1, 6):
             drawn[step] = await draw(job, str(step))
             job.consumed(step, map(str, range(1, step + 1)))
@@ -39,7 +39,7 @@ async def drawn(tmp_path):
     ],
 )
 async def test_a_job_resumes_with_the_rollouts_of_its_checkpoint(
-    tmp_path, drawn, caplog, checkpoints, chosen, resumed, warning
+    tmp_path, drawn, caplog, *, checkpoints, chosen, resumed, warning
 ):
     job = LocalJob(tmp_path, lambda: checkpoints)
     async with job.running(chosen) as step:
