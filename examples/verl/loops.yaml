@@ -1,0 +1,2 @@
+- name: saved_tool_agent
+  _target_: rollouts.Loop

@@ -1,0 +1,64 @@
+"""Asynchronous GRPO with verl, on rollouts of several turns that survive the trainer's death.
+
+    python train.py FOLDER MODEL [OVERRIDE ...]
+
+This is verl's own `main_ppo` with the settings below, on one GPU for training and one for rollouts.
+Kill it at any instant and run it again.
+"""
+
+import json
+import sys
+from pathlib import Path
+
+from game import TURNS, game
+from hydra import compose, initialize_config_module
+from verl.trainer import main_ppo
+
+HERE = Path(__file__).resolve().parent
+GAMES = 12
+QUIESCE = [
+    "+actor_rollout_ref.rollout.agent.agent_loop_manager_class=rollouts.Manager",
+    f"actor_rollout_ref.rollout.agent.agent_loop_config_path={HERE}/loops.yaml",
+    "actor_rollout_ref.rollout.agent.default_agent_loop=saved_tool_agent",
+    "+quiesce.snapshot_attempt_interval_s=10",  # ten minutes, where a rollout takes hours
+]
+JOB = [
+    "algorithm.adv_estimator=grpo",
+    "data.train_batch_size=2",
+    "data.max_response_length=2048",
+    "actor_rollout_ref.actor.ppo_mini_batch_size=2",
+    "actor_rollout_ref.actor.use_dynamic_bsz=true",
+    "actor_rollout_ref.rollout.name=vllm",
+    "actor_rollout_ref.rollout.n=4",
+    "actor_rollout_ref.rollout.nnodes=1",
+    "actor_rollout_ref.rollout.n_gpus_per_node=1",
+    "actor_rollout_ref.rollout.tensor_model_parallel_size=1",
+    "actor_rollout_ref.rollout.checkpoint_engine.backend=nccl",
+    "actor_rollout_ref.rollout.agent.num_workers=2",
+    f"actor_rollout_ref.rollout.multi_turn.tool_config_path={HERE}/tools.yaml",
+    f"actor_rollout_ref.rollout.multi_turn.max_assistant_turns={TURNS}",
+    f"reward.custom_reward_function.path={HERE}/game.py",
+    "trainer.v1.trainer_mode=separate_async",
+    "trainer.v1.separate_async.parameter_sync_step=1",
+    "trainer.n_gpus_per_node=1",
+    "trainer.total_epochs=2",
+    "trainer.save_freq=3",
+    "trainer.test_freq=4",
+    "trainer.logger=[console]",
+]
+
+
+def main(folder: Path, model: str, *overrides: str) -> None:
+    folder.mkdir(parents=True, exist_ok=True)
+    settings = [f"trainer.default_local_dir={folder}", f"actor_rollout_ref.model.path={model}"]
+    for split, indexes in {"train": range(GAMES), "val": range(GAMES, GAMES + 2)}.items():
+        path = folder / f"{split}.jsonl"
+        path.write_text("".join(json.dumps(game(index)) + "\n" for index in indexes))
+        settings.append(f"data.{split}_files={path}")
+    with initialize_config_module("verl.trainer.config", version_base=None):
+        config = compose("ppo_trainer", [*JOB, *QUIESCE, *settings, *overrides])
+    main_ppo.main(config)
+
+
+if __name__ == "__main__":
+    main(Path(sys.argv[1]).resolve(), *sys.argv[2:])
