@@ -10,8 +10,8 @@ import transfer_queue as tq
 from verl.experimental.agent_loop.tool_agent_loop import ToolAgentLoop
 from verl.trainer.ppo.v1 import AgentLoopManagerTQ
 
-from quiesce import Anchor, Config, Engine, FolderStore
-from quiesce.local import LocalRollouts, play, recorded
+from quiesce import Config
+from quiesce.local import LocalJob, play, recorded
 
 
 class Loop(ToolAgentLoop):
@@ -27,32 +27,33 @@ class Loop(ToolAgentLoop):
         return await recorded(request, partial(self.client.generate, **call))
 
 
-class Rollouts(LocalRollouts):
-    async def start(self, verl: Any, step: int, done: set[int]) -> None:
-        self.folder, self.at = Path(verl.trainer.default_local_dir), Anchor(step, "verl")
-        config, store = Config(**verl.quiesce), FolderStore(self.folder / "snapshots")
-        self.engine = Engine(config, store, [self], anchor=lambda: self.at, kept_anchors=self.kept)
-        wanted = (lambda at: at.step <= step) if any(self.folder.glob("snapshots/snap*")) else None
-        await self.engine.restore(anchor=wanted, if_none="start")  # never ahead of verl's resume
-        self.forget(map(str, done))
+class Job(LocalJob):  # an actor in which all rollouts may wait at once
+    def __init__(self, verl: Any) -> None:
+        self.folder, self.restored = Path(verl.trainer.default_local_dir), asyncio.Event()
+        super().__init__(self.folder / "snapshots", self.checkpoints, Config(**verl.quiesce))
 
-    def kept(self) -> list[int]:
+    def checkpoints(self) -> list[int]:
         return [int(path.parent.name.split("_")[-1]) for path in self.folder.glob("global_*/actor")]
 
-    async def timer(self) -> None:
-        async with self.engine.running():
+    async def run(self, step: int, done: set[int]) -> None:
+        async with self.running(step):
+            self.forget(map(str, done))
+            self.restored.set()
             await asyncio.Future()
+
+    async def until_restored(self) -> None:
+        await self.restored.wait()
 
     async def trained(self, step: int, groups: list[int]) -> None:
         self.consumed(step, map(str, groups))
-        if step in self.kept():
-            async with self.engine.exclusive("trainer_save"):
-                self.saved(step)
-                self.at = Anchor(step, "verl")
+        if step in self.checkpoints():
+            await self.after_checkpoint(step)
 
 
 class Manager(AgentLoopManagerTQ):
     def generate_sequences(self, prompts: Any) -> None:
+        if self.config.trainer.v1.trainer_mode == "sync":
+            raise ValueError("choose an async trainer_mode: sync does not checkpoint TransferQueue")
         if "validate" in prompts:
             return super().generate_sequences(prompts)
         step, uids, queue = prompts["global_steps"] - 1, prompts["uid"], tq.kv_list()
@@ -61,12 +62,12 @@ class Manager(AgentLoopManagerTQ):
         first = max(groups.values(), default=-1) + 1
         prompts["group"] = sent = [groups.setdefault(uid, n) for n, uid in enumerate(uids, first)]
         if not hasattr(self, "actor"):  # after a resume, verl first sends all unfinished groups
-            kind = ray.remote(max_concurrency=10**6)(Rollouts)  # all rollouts may wait in it
-            self.actor = kind.options(name="quiesce").remote()
-            ray.get(self.actor.start.remote(self.config, step, {*range(first)} - {*sent}))
-            self.timer = self.actor.timer.remote()
+            self.actor = ray.remote(name="quiesce", max_concurrency=10**6)(Job).remote(self.config)
+            self.running = self.actor.run.remote(step, {*range(first)} - {*sent})
+            ray.wait([self.running, self.actor.until_restored.remote()])
         elif step > last:  # groups leave the queue when they are trained on or filtered out
             gone = [groups.pop(uid) for uid in groups.keys() - queue["train"].keys()]
-            ray.get([self.actor.trained.remote(step, gone), *ray.wait([self.timer], timeout=0)[0]])
+            ray.get(self.actor.trained.remote(step, gone))
+        ray.get(ray.wait([self.running], timeout=0)[0])  # it ends only with an error
         tq.kv_put("groups", "quiesce", tag={"at": (step, groups)})
         return super().generate_sequences(prompts)

@@ -2,7 +2,7 @@
 
     python -m tests.trainers.drill NAME [--short] [--keep FOLDER]
 
-The module NAME of this package has `live(probe)`: one life of the example, on the stand-in model.
+The module in_NAME of this package has `live(probe)`: one life of the example, on the stand-in model.
 Every batch of the killed run must equal that of a run that nobody killed.
 """
 
@@ -83,8 +83,19 @@ def check(whole, lives):
     assert of("move", whole), "no move was observed"
 
 
+def imported(name):
+    """Without its warnings about missing GPUs, which would land in the table."""
+    errors = os.dup(2)
+    with Path(os.devnull).open("wb") as nowhere:
+        os.dup2(nowhere.fileno(), 2)
+    try:
+        return importlib.import_module(f"tests.trainers.in_{name}")
+    finally:
+        os.dup2(errors, 2)
+
+
 def drill(name, folder, *, short):
-    module = importlib.import_module(f"tests.trainers.{name}")
+    module = imported(name)
     kills = [kill for kill in KILLS if not (short and kill[0] == "checkpointing")]
     # Nobody kills it, and it runs without quiesce: recording changes nothing either.
     (whole,) = run(module.live, folder / "whole", [], quiesce=False)

@@ -69,7 +69,7 @@ class Gpus(Model):
         return text, logprob, self.served["version"]
 
 
-class Ticking(rollouts.Rollouts):
+class Ticking(rollouts.Job):
     async def tick(self):
         most = (CHECKPOINT_EVERY + 1) * GROUPS * SIBLINGS
         assert len(self._histories) <= most, "rollouts that a checkpoint includes are still kept"
@@ -188,7 +188,7 @@ def watch(probe):
         fit(trainer, manager)
 
     ToolAgentLoop.run, game.Table.move, PPOTrainer.fit = seeded, told, begun
-    rollouts.Rollouts, rollouts.Loop.run = Ticking, strict
+    rollouts.Job, rollouts.Loop.run = Ticking, strict
     probe.watch_saves()
 
 
