@@ -16,7 +16,7 @@ from attrs import field, frozen
 from quiesce.fsm.ports.logs import logger
 
 log = logger("quiesce.local")
-# While a rollout is due nothing is being trained, so giving up late would leave the GPUs idle.
+# For a rollout that is due. If it never comes, the GPUs are idle for all of this time.
 ROLLOUT_TIMEOUT_S = 300.0
 
 
@@ -49,6 +49,7 @@ class CatchUp:
         self._timeout_s = timeout_s
         self._timer: asyncio.TimerHandle | None = None
         self._step = min(self.consumed.values(), default=inf)  # the next one to be repeated
+        self._left = len(self.finished), self._step
         self._advance()
 
     def holds(self, name: str) -> bool:
@@ -98,7 +99,8 @@ class CatchUp:
         if not self.finished and not self.consumed:
             self.unfinished.clear()
             self.over.set()
-        if self._timer is not None:
+        before, self._left = self._left, (len(self.finished), self._step)
+        if self._timer is not None and self._left != before:
             self._wait_anew()
 
     def _wait_anew(self) -> None:

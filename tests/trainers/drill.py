@@ -2,7 +2,7 @@
 
     python -m tests.trainers.drill NAME [--short] [--keep FOLDER]
 
-The module in_NAME of this package has `live(probe)`: one life of the example, on the stand-in model.
+The module in_NAME here has `live(probe)`: one life of the example, on the stand-in model.
 Every batch of the killed run must equal that of a run that nobody killed.
 """
 

@@ -127,7 +127,8 @@ async def test_nobody_waits_for_ever(store, caplog, groups, awaited):
         ended = begun(second, groups)
         await asyncio.sleep(59)
         assert "a" not in ended
-        await asyncio.sleep(59)
+        second.rollouts.saved(0)  # no progress, so the wait is not prolonged
+        await asyncio.sleep(30)
         assert sorted(ended) == list(groups)
         await second.save()
     assert f"waited 60 s for {awaited}" in caplog.text
