@@ -34,8 +34,8 @@ PYTHONS = $(or $(strip $(foreach v,3.11 3.12 3.13,$(shell \
 ON_LOOPBACK = unshare --map-root-user --net sh -c \
 	'PATH=$$PATH:/usr/sbin:/sbin ip link set lo up && exec "$$@"' -
 
-.PHONY: demo look test test-all test-agents test-nemo-gym survey-nemo-gym test-trl test-vllm test-trainers \
-	test-model-servers test-http-faults test-faults test-stores test-security test-install \
+.PHONY: demo look test test-all test-agents test-nemo-gym survey-nemo-gym test-trl test-vllm \
+	test-trainers test-model-servers test-http-faults test-faults test-stores test-security test-install \
 	mutants check types slow soak bench bench-full clean
 
 # The flags rule out a fallback if a package is missing. ARGS can override them.

@@ -79,12 +79,12 @@ class _Call:
 
     playing: Playing
     session: LiveSession
-    key: str
+    name: str
     outcome: Outcome | None
 
     @contextmanager
     def made(self) -> Iterator[None]:
-        number = self.session.begin(self.key)
+        number = self.session.begin(self.name)
         try:
             with current(None):
                 yield
