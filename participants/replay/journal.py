@@ -17,11 +17,14 @@ from attrs import evolve, field, frozen
 from quiesce.participants.gym.protocol.credentials import without_credentials
 from quiesce.participants.gym.protocol.growing import kept_of
 from quiesce.participants.gym.protocol.reply import Reply, call_id, call_number
+from quiesce.participants.replay.texts import Patch
 from quiesce.participants.replay.untracked import untrack
 
 STEP = "step"  # the server of entries that are steps: work inside the agent's process
 REPLY, TIMER, JOB_EVENT, WAKE_UP = "reply", "timer", "job", "wake_up"  # kinds of events
 SEED_BYTES = 32
+SHARED = "shared-"  # in the key of a row that a fork copied from its parent: `child/shared-3`
+GIVEN = "x-quiesce-given", "yes"  # the header of a reply that was given in place of the model's
 _VERSIONS = itertools.count()
 T = TypeVar("T")
 
@@ -45,7 +48,8 @@ class Entry:
     call: its id among model calls, None for other servers. attempt_index: the run that got the
     outcome. row, revision: what the reply named. abandoned: the loop stopped waiting for it, and is
     never told. no_turn: the policy server answered with a good status, and named no row (W35).
-    asked: of a program's model call, what is new in its request."""
+    asked: of a program's model call, what is new in its request. request: of a loop's call, its
+    body for people; empty if it was not recorded."""
 
     number: int
     server: str
@@ -60,12 +64,23 @@ class Entry:
     abandoned: bool = False
     no_turn: bool = False
     asked: str = ""
+    request: Patch = ()
 
     @property
     def committed(self) -> bool:
         """A finished model call that generated something: a turn."""
         answered = self.call is not None and self.outcome is not None and self.outcome.good
         return answered and not self.no_turn
+
+    @property
+    def shared(self) -> bool:
+        """A turn of a fork's parent: no policy server knows it under the fork's name."""
+        return f"/{SHARED}" in (self.row or "")
+
+    @property
+    def given(self) -> bool:
+        """The action that a fork was given. It has no tokens, so it is not `committed`."""
+        return self.no_turn and isinstance(self.outcome, Reply) and GIVEN in self.outcome.headers
 
     def is_kind(self, *kind: str) -> bool:
         return kind == (self.server, self.method, self.route, self.digest)
@@ -178,14 +193,32 @@ class Address(NamedTuple):
     digest: str
 
 
+class Fork(NamedTuple):
+    """Where a history left that of the rollout `parent`: after so many turns. When it hears event
+    number `event` (from 1; 0: when it begins), its randomness goes on from `seed`."""
+
+    parent: str
+    turns: int
+    event: int
+    seed: str
+
+
 @frozen
 class Record(History[Entry]):
-    """Of a journal."""
+    """Of a journal. task: as JSON; empty if it was not recorded, and in every part but the first.
+    forks: the oldest first."""
 
     addresses: tuple[Address, ...] = ()
+    task: str = ""
+    forks: tuple[Fork, ...] = ()
+
+    def since(self, before: Self) -> Self | None:
+        part = super().since(before)
+        return None if part is None else evolve(part, task="" if before.task else self.task)
 
     def then(self, part: Self) -> Self:
-        return evolve(super().then(part), addresses=part.addresses)
+        whole, task = super().then(part), self.task or part.task
+        return evolve(whole, addresses=part.addresses, task=task, forks=part.forks)
 
 
 class Journal:
@@ -199,7 +232,7 @@ class Journal:
         self.beginning, self.reads = record.beginning, dict(record.reads)
         self._entries, self._events = list(record.entries), list(record.events)
         untrack(*record.entries, *[entry.outcome for entry in record.entries], *record.events)
-        self.addresses = record.addresses
+        self.addresses, self.task, self.forks = record.addresses, record.task, record.forks
         self._heard = 0  # events that this run has heard again
         # Entries before the first model call under way, and which of them are finished model calls:
         # a turn must not look at all those before it.
@@ -219,7 +252,9 @@ class Journal:
         """Calls that this run has made."""
         return len(self._entries) - self.left
 
-    def issue(self, server: str, method: str, route: str, digest: str, *, model: bool) -> Entry:
+    def issue(
+        self, server: str, method: str, route: str, digest: str, *, model: bool, request: Patch = ()
+    ) -> Entry:
         """The loop makes a call. While entries are left, it was made before.
 
         Raises ReplayMismatch: then it has to be the next one of them.
@@ -236,7 +271,7 @@ class Journal:
         self._calls += model
         number = len(self._entries) + 1
         call = call_id(self._calls) if model else None
-        entry = Entry(number, server, method, route, digest, call)
+        entry = Entry(number, server, method, route, digest, call, request=request)
         self._entries.append(entry)
         self.version = next(_VERSIONS)
         return entry
@@ -311,7 +346,10 @@ class Journal:
     def record(self) -> Record:
         """A copy; entries never change (H4)."""
         entries, events = tuple(self._entries), tuple(self._events)
-        return Record(self.beginning, entries, events, dict(self.reads), addresses=self.addresses)
+        return Record(
+            self.beginning, entries, events, dict(self.reads),
+            addresses=self.addresses, task=self.task, forks=self.forks,
+        )  # fmt: skip
 
     def committed(self) -> list[Entry]:
         """Finished model calls, in their order, which is that of the entries."""

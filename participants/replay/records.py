@@ -16,6 +16,7 @@ from quiesce.participants.replay.journal import (
     Entry,
     Event,
     Failure,
+    Fork,
     Reads,
     Record,
 )
@@ -37,6 +38,8 @@ def record_of(record: Record) -> dict[str, Any]:
         "events": [(e.kind, e.number, e.issued, e.at_us, e.wall_us) for e in record.events],
         "reads": {name: (reads.looks, reads.ticks) for name, reads in record.reads.items()},
         "addresses": [tuple(address) for address in record.addresses],
+        **({"task": record.task} if record.task else {}),
+        **({"forks": [tuple(fork) for fork in record.forks]} if record.forks else {}),
     }
 
 
@@ -54,6 +57,7 @@ def _entry_record(entry: Entry) -> dict[str, Any]:
         "outcome": _outcome_record(entry.outcome),
         **({"no_turn": True} if entry.no_turn else {}),
         **({"asked": entry.asked} if entry.asked else {}),
+        **({"request": entry.request} if entry.request else {}),
     }
 
 
@@ -85,6 +89,8 @@ def journal_of(data: Any, kept: tuple[int, int] = (0, 0)) -> Record:
             {name: Reads(*reads) for name, reads in saved.reads.items()},
             kept,
             saved.addresses,
+            saved.task,
+            saved.forks,
         )
     except (msgspec.ValidationError, ValueError) as problem:
         raise ValueError(f"a journal: {problem}") from None
@@ -128,6 +134,7 @@ class _Entry(Struct, gc=False):
     outcome: _Outcome | None
     no_turn: bool = False
     asked: str = ""
+    request: tuple[int | str, ...] = ()
 
     def made(self, number: int) -> Entry:
         fields = structs.asdict(self)
@@ -144,3 +151,5 @@ class _Journal(Struct, gc=False):
     events: list[tuple[str, int, int, int, int]]
     reads: dict[str, tuple[int, tuple[tuple[int, int, int], ...]]]
     addresses: tuple[Address, ...] = ()
+    task: str = ""
+    forks: tuple[Fork, ...] = ()

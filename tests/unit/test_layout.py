@@ -34,10 +34,6 @@ MAY_IMPORT = {
     "participants/gym/client": (
         *("fsm/ports", "fsm/tables/hold", "storage/format", "participants/gym/protocol"),
     ),
-    "participants/controller": (
-        *("fsm/ports", "fsm/tables", "participants/trouble"),
-        *("participants/data_plane", "participants/gym/protocol"),
-    ),
     "participants/local": ("fsm/ports", "participants/gym/protocol/values"),
     "participants/replay": (
         *("fsm/ports/logs", "fsm/tables/run", "fsm/running/machine", "fsm/running/heap"),
@@ -73,6 +69,15 @@ MAY_IMPORT = {
     f"{SERVERS}/resource": (
         *("fsm/ports", "participants/replay", "participants/gym/protocol"),
         *(f"{SERVERS}/http", f"{SERVERS}/hold"),
+    ),
+    "participants/histories": (
+        *("fsm/ports", "storage/disk", "storage/format", "participants/trouble"),
+        *("participants/data_plane", "participants/replay", "participants/gym/protocol"),
+        *(f"{SERVERS}/http", f"{SERVERS}/policy/formats", f"{SERVERS}/program"),
+    ),
+    "participants/controller": (
+        *("fsm/ports", "fsm/tables", "participants/trouble", "participants/histories"),
+        *("participants/data_plane", "participants/gym/protocol"),
     ),
     f"{SERVERS}/nemo": (
         *("fsm/ports", "participants/data_plane", "participants/replay", "participants/gym"),

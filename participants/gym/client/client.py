@@ -122,7 +122,7 @@ class GymClient:
 
     async def run(self, server: GymServer, request: wire.RunRequest) -> wire.RunReply:
         """One rollout, however long it takes. Not repeated here: the sender decides (R7)."""
-        body, ours = _encoded(strict.write(request)), {wire.ROLLOUT: request.rollout_id}
+        body, ours = _encoded(wire.record_of(request)), {wire.ROLLOUT: request.rollout_id}
         if self.unanswered.get(request.rollout_id) == request.run:
             ours[recovery.REPEAT] = "yes"  # a new process must not take it for a fresh run
         try:

@@ -21,6 +21,8 @@ _IN_HEADERS = re.compile(
     re.IGNORECASE,
 )
 _ARGUMENT = re.compile("(?<![^?&])([^?&=/]+)=([^&]*)")
+# From the end of a JSON member's name: a pattern that begins with a literal is many times faster.
+_MEMBER = re.compile(r'''":(?<=(?i:key|ken|ret)":)\s*"[^"\\]*(?:\\.[^"\\]*)*"''')
 
 
 def bearer(token: str | None, argument: str = "token") -> bytes | None:
@@ -54,6 +56,23 @@ def without_credentials(route: str) -> str:
     if "=" not in route:
         return route
     return _ARGUMENT.sub(lambda of: f"{of[1]}=" if _CREDENTIAL.search(of[1]) else of[0], route)
+
+
+def recorded_body(body: bytes) -> str:
+    """A request's body, for people: members of JSON and form fields such as api_key have no value,
+    and of binary data only the size is said."""
+    try:
+        text = body.decode()
+    except UnicodeDecodeError:
+        return f"({len(body)} bytes of binary data)"
+    if text.lstrip()[:1] not in ("{", "["):
+        return without_credentials(text)
+    return _MEMBER.sub(_without_secret, text)
+
+
+def _without_secret(member: re.Match[str]) -> str:
+    text, end = member.string, member.start()
+    return '":""' if _CREDENTIAL.search(text[text.rfind('"', 0, end) : end]) else member[0]
 
 
 def with_credentials(query: str, present: str) -> str:

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, Literal
 
-from attrs import field, frozen
+from attrs import asdict, field, frozen
 
 from quiesce.fsm.ports.store import Fence, FileEntry
 from quiesce.fsm.tables import hold
@@ -62,7 +62,7 @@ NO_ROUTE, TOO_LARGE, UNREACHABLE = "no_route", "too_large", "upstream_unreachabl
 FOREIGN, NOT_JSON = "foreign", "not_json"  # 403: a web page calls; 415: another content type
 # How `RunReply.error` begins where the loop ended well, with a result that cannot be sent (W39).
 UNSENDABLE = "the loop's result is not JSON"
-
+_OPTIONAL = frozenset({"with_journal", "past", "go_back", "journal"})  # keys of /run
 
 # Why a rollout starts over (`Restart.reason`), for people who know neither the source nor the
 # protocol. Agent and resource servers decide in their `start_over_reason`.
@@ -312,7 +312,11 @@ class RunRequest:
     """POST /run. expect: what the sender believes the agent server has of this rollout (R7);
     `recovery`: whatever it can find (L6). expect_call: with `continuation`, the last finished model
     call. lineage: attempt_index of the run in which this history began (equal to attempt_index for
-    `fresh`). task: the loop's input."""
+    `fresh`). task: the loop's input.
+
+    These are sent only if they are set. with_journal: the reply is to have the run's journal. past:
+    with `fresh`, the journal of a fork. go_back: a replay that diverges goes on from the last call
+    that agrees."""
 
     rollout_id: str
     attempt_index: int
@@ -321,6 +325,9 @@ class RunRequest:
     expect: Literal["fresh", "continuation", "finished", "recovery"]
     expect_call: str | None = None
     task: dict[str, Any] = field(factory=dict, converter=_task)
+    with_journal: bool = False
+    past: dict[str, Any] | None = field(default=None, repr=False)
+    go_back: bool = False
 
     @property
     def run(self) -> RunId:
@@ -330,7 +337,8 @@ class RunRequest:
 @frozen(kw_only=True)
 class RunReply:
     """Answer to /run. rows: keys of the token-capture rows of this history, in order of the
-    calls. turns: model calls in it; replayed: how many of them came from the journal."""
+    calls. turns: model calls in it; replayed: how many of them came from the journal. journal:
+    sent only if it was asked for."""
 
     rollout_id: str
     attempt_index: int
@@ -340,6 +348,7 @@ class RunReply:
     turns: int
     replayed: int
     error: str | None = None
+    journal: dict[str, Any] | None = field(default=None, repr=False)
 
     @property
     def end(self) -> End:
@@ -369,3 +378,11 @@ class Retire:
 
     incarnation: int
     rollouts: tuple[str, ...]
+
+
+def record_of(message: RunRequest | RunReply) -> dict[str, Any]:
+    """As `strict.write`, for values of any depth that JSON can have, and without optional keys that
+    are not set: a reader that does not know a key refuses it."""
+    said = asdict(message, recurse=False).items()
+    plain = {key: list(value) if key == "rows" else value for key, value in said}
+    return {key: value for key, value in plain.items() if value or key not in _OPTIONAL}

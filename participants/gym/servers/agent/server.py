@@ -52,6 +52,8 @@ class AgentServer(Rollouts):
     app: of an agent that is a server itself. Requests without our headers go to it, and so do the
     loop's own to the server `name`, as part of its run. write_ahead: keep journals below the root,
     at most one turn behind, so that a replica can go on from there when this server is lost.
+    record_requests: journals have the task and the bodies of requests, so that people can read,
+    replay and fork them; a restore needs only their digests.
     """
 
     def __init__(
@@ -70,6 +72,7 @@ class AgentServer(Rollouts):
         inner: httpx.AsyncBaseTransport | Mapping[str, httpx.AsyncBaseTransport] | None = None,
         app: App | None = None,
         write_ahead: bool = False,
+        record_requests: bool = True,
     ) -> None:
         check_choice("mode", mode, Mode)
         check_choice("isolation", isolation, wire.Isolation)
@@ -77,6 +80,7 @@ class AgentServer(Rollouts):
         neighbours = Neighbours(servers, inner, policy, itself)
         super().__init__(mode, name, neighbours, root, token, run_token)
         self.isolation, self._loop, self._sources, self._app = isolation, loop, sources, app
+        self._records_requests = record_requests
         if write_ahead and mode == "export":
             self._ahead = WriteAhead(self.gate.root)
         thread_pools.install()
@@ -133,6 +137,7 @@ class AgentServer(Rollouts):
     async def _call_loop(self, run: LoopRun) -> tuple[Any, str | None]:
         """The loop's result, or what it raised. A loop that cancels itself has failed too."""
         transport = self._transport_of(run, self._neighbours)
+        transport.records_requests = self._records_requests
         run.scheduler.transport = transport
         run.scheduler.adopt_this_task()
         GUARD.set(control_messages)

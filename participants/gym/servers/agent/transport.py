@@ -15,6 +15,7 @@ import httpx
 
 from quiesce.fsm.ports.outcome import Refused
 from quiesce.participants.gym.protocol import wire
+from quiesce.participants.gym.protocol.credentials import recorded_body
 from quiesce.participants.gym.protocol.reply import Reply, body_digest
 from quiesce.participants.gym.servers.agent import control_messages
 from quiesce.participants.gym.servers.agent.addresses import Addresses
@@ -26,14 +27,18 @@ from quiesce.participants.gym.servers.runs.neighbours import Neighbours
 from quiesce.participants.replay.context import CURRENT, JOB
 from quiesce.participants.replay.journal import STEP, Entry, Failure, ReplayMismatch
 from quiesce.participants.replay.steps import outside
+from quiesce.participants.replay.texts import Patch, Patcher
 
 
 class JournalTransport(httpx.AsyncBaseTransport):
     """One per run."""
 
+    records_requests = True
+
     def __init__(self, run: LoopRun, gate: Gate, neighbours: Neighbours) -> None:
         self._run, self._neighbours = run, neighbours
         self._addresses = Addresses(run, neighbours)
+        self._bodies = Patcher()
         self.calls = OutgoingCalls(run, gate, neighbours)
 
     def knows(self, url: httpx.URL) -> bool:
@@ -84,13 +89,24 @@ class JournalTransport(httpx.AsyncBaseTransport):
             )
         self._run.scheduler.pass_over_jobs()
         model, path = server == self._neighbours.policy, route.decode("ascii")
+        patch = self._patch_of(body)
         try:
             return self._run.journal.issue(
-                server, request.method, path, body_digest(body), model=model
+                server, request.method, path, body_digest(body), model=model, request=patch
             )
         except ReplayMismatch as mismatch:
             refusal = self._run.cancel(wire.REPLAY_MISMATCH, str(mismatch))
             raise httpx.TransportError(str(refusal), request=request) from None
+
+    def _patch_of(self, body: bytes) -> Patch:
+        """A replayed call has its patch, on which later ones build."""
+        journal = self._run.journal
+        number = journal.issued + 1
+        if not journal.left:
+            return self._bodies.patch(number, recorded_body(body)) if self.records_requests else ()
+        if patch := journal.entry(number).request:
+            self._bodies.text(number, patch)
+        return patch
 
     # -- steps ---------------------------------------------------------------------------------
 

@@ -9,12 +9,13 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from attrs import asdict, define, field, frozen
+from attrs import define, field, frozen
 
 from quiesce.fsm.ports.outcome import BadValue, Refused
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.protocol.values import as_json
 from quiesce.participants.replay.journal import Journal, Record
+from quiesce.participants.replay.records import record_of
 from quiesce.participants.replay.rewinding import rewound
 from quiesce.storage.format.jsontext import canonical
 
@@ -35,7 +36,7 @@ class Run:
         self.journal, self._stir = journal, partial(stir, request.rollout_id)
         self.under_way: dict[int, str] = {}  # number of a call under way: where it is
         self.refusal: Refused | None = None  # why it was cancelled, if it was
-        self.recovering = request.expect == "recovery"
+        self.recovering, self.with_journal = request.expect == "recovery", request.with_journal
         self.kept: SavedRun | None = None  # from where it can be recovered, once it is suspended
         self.work: asyncio.Task[Any] | None = None  # plays it
         self.reply: asyncio.Future[wire.RunReply] = asyncio.get_running_loop().create_future()
@@ -172,12 +173,8 @@ def result_of(run: Run, result: Any, error: str | None) -> wire.RunReply:
         turns=len(run.journal.committed()),
         replayed=run.journal.replayed_turns,
         error=error,
+        journal=record_of(run.record()) if run.with_journal else None,
     )
-
-
-def reply_record(reply: wire.RunReply) -> dict[str, Any]:
-    """As `strict.write`, for a result of any depth that JSON can have."""
-    return asdict(reply, recurse=False) | {"rows": list(reply.rows)}
 
 
 def continuation_of(known: Run | SavedRun) -> wire.Continuation:

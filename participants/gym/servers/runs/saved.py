@@ -29,7 +29,6 @@ from quiesce.participants.gym.servers.runs.known import (
     Run,
     SavedRun,
     continuation_of,
-    reply_record,
 )
 from quiesce.participants.replay.journal import Journal, Record
 from quiesce.participants.replay.records import OLDER_FORM, journal_of, record_of
@@ -154,7 +153,7 @@ def journal_line(run: Run | SavedRun, journal: Record, number: int) -> bytes:
 
 
 def _result_line(reply: wire.RunReply) -> bytes:
-    return jsontext.line(reply_record(reply), "finished.jsonl")
+    return jsontext.line(wire.record_of(reply), "finished.jsonl")
 
 
 def checked(read: Read) -> tuple[dict[str, SavedRun | KeptResult], wire.Report]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 from abc import abstractmethod
 from collections import OrderedDict
 from collections.abc import Coroutine, Iterator, Sequence
@@ -38,7 +39,6 @@ from quiesce.participants.gym.servers.runs.known import (
     Run,
     SavedRun,
     digest_of,
-    reply_record,
     result_of,
 )
 from quiesce.participants.gym.servers.runs.neighbours import Neighbours
@@ -64,6 +64,7 @@ class RunServer(Part[SavedRun | KeptResult], Generic[R]):
     isolation: wire.Isolation = "per_session"
     _part: AgentPart
     _ahead: WriteAhead | None = None
+    _records_requests = True
 
     def __init__(
         self,
@@ -127,7 +128,7 @@ class RunServer(Part[SavedRun | KeptResult], Generic[R]):
             self._check_not_stale(asked)
             raise Refused(wire.SERVER_LOST, f"{asked.rollout_id}: no run {asked.run} here")
         reply = await self.run(asked)
-        return json_answer(reply_record(reply))
+        return json_answer(wire.record_of(reply))
 
     async def run(self, request: wire.RunRequest) -> wire.RunReply:
         """One rollout, to its end. The run goes on if the caller goes away; a repeat joins it.
@@ -178,6 +179,8 @@ class RunServer(Part[SavedRun | KeptResult], Generic[R]):
         if older is not None:
             older.cancel(wire.STALE_ATTEMPT, f"run {request.run} was started")
         run = self._new_run(request, saved)
+        if self._records_requests and not run.journal.task:
+            run.journal.task = json.dumps(request.task)  # before its loop can change it
         self._known.put(request.rollout_id, run)
         self._detach(self._execute(run, older))
         self.gate.touch()
