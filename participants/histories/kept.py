@@ -1,0 +1,126 @@
+"""Keeps finished rollouts in JSONL files, so that a training run leaves its trajectories behind.
+
+They are for people and notebooks, and no restore reads them. So nothing is fsynced, and a disk that
+fails or hangs costs lines of these files, never a rollout.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import re
+import secrets
+import time
+from pathlib import Path
+
+from quiesce.fsm.ports.daemons import DAEMONS
+from quiesce.fsm.ports.logs import logger
+from quiesce.participants.histories.history import History
+from quiesce.participants.histories.kept_lines import line_of
+from quiesce.participants.trouble import Trouble
+from quiesce.storage.disk import durable
+from quiesce.storage.disk.paths import given_path
+
+log = logger("quiesce.rollouts")
+
+FOLDER = "rollouts"  # below a root: where the commands look
+# Incarnation, when the writer began, the writer, its segment. Names sort by age.
+SEGMENT = re.compile(r"rollouts_\d+_\d{8}T\d{6}Z_[0-9a-f]+_\d+\.jsonl")
+SEGMENT_BYTES = 64 << 20
+LIMIT_S = 10.0
+
+
+class KeptRollouts:
+    """Appends to files of its own in `folder`, so several processes may share one.
+
+    segment_bytes: a file of this size is followed by a new one. limit_s: the longest that `keep`
+    waits for the disk. Raises ValueError for a folder that is an obvious mistake.
+    """
+
+    def __init__(
+        self, folder: Path | str, *, segment_bytes: int = SEGMENT_BYTES, limit_s: float = LIMIT_S
+    ) -> None:
+        self.folder, self._limit_s = given_path(folder), limit_s
+        self._segments = _Segments(self.folder, segment_bytes)
+        self._turn = asyncio.Lock()  # held for as long as a thread writes
+        self._overdue = False
+        self._trouble = Trouble(log)
+
+    async def keep(self, history: History, incarnation: int) -> None:
+        """Its line is in the file when this returns, or else the log has a warning. While a write
+        hangs, further calls return at once. Sessions are not kept."""
+        try:
+            await self._write(history, incarnation)
+        except (OSError, TypeError, ValueError, RecursionError) as error:
+            self._trouble.met(f"finished rollouts are not being kept in {self.folder}", error)
+        else:
+            if lost := self._trouble.count:
+                log.warning(
+                    "%s works again; up to %d rollouts are missing there", self.folder, lost
+                )
+            self._trouble.over()
+
+    async def _write(self, history: History, incarnation: int) -> None:
+        too_slow = TimeoutError(f"the disk took more than {self._limit_s:g} s")
+        if self._overdue:
+            raise too_slow
+        try:
+            async with asyncio.timeout(self._limit_s):
+                await self._turn.acquire()
+                await asyncio.shield(self._begin(history, incarnation))
+        except TimeoutError:
+            self._overdue = self._turn.locked()
+            raise too_slow from None
+
+    def _begin(self, history: History, incarnation: int) -> asyncio.Future[None]:
+        """The turn ends with the thread, even if nobody waits for it any more."""
+        loop = asyncio.get_running_loop()
+        try:
+            writing = loop.run_in_executor(DAEMONS, self._segments.append, history, incarnation)
+        except OSError:
+            self._end_turn()
+            raise
+        writing.add_done_callback(self._end_turn)
+        return writing
+
+    def _end_turn(self, writing: asyncio.Future[None] | None = None) -> None:
+        if writing is not None and not writing.cancelled():
+            writing.exception()  # or asyncio logs that of an overdue write
+        self._overdue = False
+        self._turn.release()
+
+
+class _Segments:
+    """Blocks. The file is opened for each line: it may be deleted at any time, and on a shared file
+    system other hosts see a line once it is closed."""
+
+    def __init__(self, folder: Path, segment_bytes: int) -> None:
+        self._folder, self._segment_bytes = folder, segment_bytes
+        self._writer = f"{time.strftime('%Y%m%dT%H%M%SZ', time.gmtime())}_{secrets.token_hex(4)}"
+        self._incarnation, self._number = -1, 0
+        self._whole_bytes = 0  # of the present file, up to the end of its last whole line
+
+    def append(self, history: History, incarnation: int) -> None:
+        line = line_of(history, incarnation)
+        if incarnation != self._incarnation or self._whole_bytes >= self._segment_bytes:
+            self._incarnation, self._number, self._whole_bytes = incarnation, self._number + 1, 0
+        name = f"rollouts_{incarnation:06d}_{self._writer}_{self._number:06d}.jsonl"
+        with open(self._open(name), "ab", buffering=0) as file:  # NFS fails a write at its close
+            size_bytes = os.fstat(file.fileno()).st_size
+            if size_bytes > self._whole_bytes:  # a failed write has left a part of its line
+                file.truncate(self._whole_bytes)
+            durable.write_all(file.fileno(), line, name)
+        self._whole_bytes = min(size_bytes, self._whole_bytes) + len(line)
+
+    def _open(self, name: str) -> int:
+        """What is made here is for whom the folder above is, as in a store (F7). That one is not
+        made: it may be a volume that is not mounted."""
+        if not durable.exists(self._folder):
+            with contextlib.suppress(FileExistsError):
+                durable.make_directory(self._folder, durable.mode_in(self._folder.parent))
+        with durable.opened(durable.open_below(self._folder, ())) as folder:
+            try:
+                return durable.append_to(name, folder)
+            except FileNotFoundError:
+                return durable.create_file(name, folder)
