@@ -1,0 +1,51 @@
+"""The arguments that say where rollouts are, for the commands that read them."""
+
+from __future__ import annotations
+
+import argparse
+from collections.abc import Iterator
+from functools import partial
+from typing import TYPE_CHECKING
+
+from quiesce.cli.command import Failed, say
+from quiesce.fsm.ports.secrets import redacted_url
+from quiesce.participants.histories.found import Found
+
+if TYPE_CHECKING:
+    from quiesce.finding.search import Search
+
+__all__ = ["Found", "add_source", "found", "one", "search"]
+
+
+def add_source(parser: argparse.ArgumentParser) -> None:
+    """The command must be `signed`."""
+    parser.add_argument(
+        "root", help="a root (or its URL), a snapshot, or a folder or file of kept rollouts"
+    )
+    parser.add_argument(
+        "--snapshot",
+        metavar="ID",
+        help="only this snapshot, such as 2-5 (default: the one that restore() takes, and the "
+        "kept rollouts)",
+    )
+
+
+def search(given: argparse.Namespace) -> Search:
+    """Its `saved` has the snapshot's rollouts as they were, even if they have ended since."""
+    from quiesce.finding.search import Search  # with every participant: other commands need none
+
+    return Search(given.root, given.snapshot, given.key, partial(say, given.command.name))
+
+
+def found(given: argparse.Namespace) -> Iterator[Found]:
+    """The newest run of each rollout."""
+    return search(given).newest()
+
+
+def one(given: argparse.Namespace, rollout_id: str) -> Found:
+    """rollout_id: `p7_g2` for its newest run, or `p7_g2@1`. Raises `Failed`."""
+    if (its := search(given).one(rollout_id)) is not None:
+        return its
+    root = redacted_url(given.root) if "://" in given.root else given.root
+    where = root if given.snapshot is None else f"{root} --snapshot {given.snapshot}"
+    raise Failed(f"no rollout {rollout_id!r} is there: see quiesce rollouts {where} --all")

@@ -1,0 +1,70 @@
+"""Reads the files of `KeptRollouts`, while a trainer appends to them and people delete old ones."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import NamedTuple
+
+from quiesce.participants.histories.found import Found
+from quiesce.participants.histories.kept import SEGMENT
+from quiesce.participants.histories.kept_lines import Head, head_of, history_of
+
+Warn = Callable[[str], None]
+BUFFER_BYTES = 1 << 20
+
+
+class KeptLine(NamedTuple):
+    """Where a run is. number: of the line, from 1."""
+
+    head: Head
+    file: Path
+    number: int
+    offset: int
+
+
+def files_in(folder: Path) -> list[Path]:
+    """The oldest first; none where there is no such folder."""
+    with contextlib.suppress(FileNotFoundError, NotADirectoryError):
+        files = [folder / name for name in sorted(os.listdir(folder)) if SEGMENT.fullmatch(name)]
+        return [file for file in files if file.is_file()]
+    return []
+
+
+def lines_in(file: Path, warn: Warn) -> Iterator[KeptLine]:
+    """Only the beginning of each line is parsed. A last line without its end is still being
+    written, or its writer died."""
+    offset, problems = 0, 0
+    with contextlib.suppress(FileNotFoundError), file.open("rb", BUFFER_BYTES) as lines:
+        for number, line in enumerate(lines, start=1):
+            if not line.endswith(b"\n"):
+                break
+            try:
+                yield KeptLine(head_of(line), file, number, offset)
+            except (ValueError, RecursionError) as error:
+                problems += 1
+                if problems == 1:
+                    warn(f"skipping {file}:{number}: {error}")
+            offset += len(line)
+    if problems > 1:
+        warn(f"skipped {problems:,} lines of {file}")
+
+
+def load(line: KeptLine, warn: Warn, *, with_rows: bool) -> Found | None:
+    """None if the line is damaged, or its file has been deleted."""
+    try:
+        with line.file.open("rb") as file:
+            file.seek(line.offset)
+            history = history_of(file.readline(), with_rows=with_rows)
+    except FileNotFoundError:
+        return None
+    except (ValueError, RecursionError) as error:
+        warn(f"skipping {line.file}:{line.number}: {error}")
+        return None
+    is_program = any(entry.asked for entry in history.journal.entries)
+    return Found(
+        history=history, state="finished", source=str(line.file),
+        incarnation=line.head.incarnation, kind="program" if is_program else "loop",
+    )  # fmt: skip

@@ -1,0 +1,180 @@
+"""The rollouts of one snapshot, joined from its parts. Digests are checked as files are read."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from attrs import evolve
+
+from quiesce import inspection
+from quiesce.finding import rows
+from quiesce.finding.kept_files import Warn
+from quiesce.finding.servers import servers_with, sessions_of
+from quiesce.fsm.ports import strict
+from quiesce.fsm.ports.outcome import SnapshotRejected
+from quiesce.fsm.ports.store import SavedPart
+from quiesce.participants.controller.rollout import Rollout
+from quiesce.participants.gym.protocol import placement, wire
+from quiesce.participants.gym.servers.program.saved import SAVE_POINTS
+from quiesce.participants.gym.servers.runs import saved as agents
+from quiesce.participants.gym.servers.runs.known import KeptResult
+from quiesce.participants.histories.found import Found, Kind
+from quiesce.participants.histories.history import History, turns_of
+from quiesce.participants.local.catch_up import Schedule, group_of
+from quiesce.participants.local.history import from_record
+from quiesce.participants.local.participant import HISTORIES, SCHEDULE
+from quiesce.rehearsal import rehearse
+from quiesce.storage.folder.reader import opened, read_manifest
+from quiesce.storage.format.fit import check_formats
+from quiesce.storage.format.manifest import Manifest
+
+
+def rollouts_in(snapshot: Path, key: bytes | None, warn: Warn, *, forkable: bool) -> list[Found]:
+    """forkable: with rows and sessions. Raises SnapshotRejected, OSError."""
+    manifest = read_manifest(snapshot, key)
+    try:
+        return _Snapshot(manifest, snapshot.parent, forkable).rollouts(warn)
+    except SnapshotRejected as error:
+        raise error.of(manifest.id) from error
+    except ValueError as error:
+        raise SnapshotRejected(manifest.id, "its rollouts", str(error)) from error
+
+
+class _Snapshot:
+    """Each step adds what one part knows."""
+
+    def __init__(self, manifest: Manifest, root: Path, forkable: bool) -> None:
+        self._manifest, self._forkable = manifest, forkable
+        self._parts = _our_parts(manifest, root)
+        self._new = partial(Found, source=manifest.id, incarnation=manifest.fence.incarnation)
+        self._found: dict[str, Found] = {}
+        self._row_keys: dict[str, tuple[str, ...]] = {}  # by rollout, of capture rows
+        self._programs = set[str]()  # agent servers that run programs
+
+    def rollouts(self, warn: Warn) -> list[Found]:
+        parts = self._parts
+        told = {name: _inspected(name, part) for name, part in parts.items()}
+        if "gym" in parts:
+            self._add_agents(parts["gym"])
+        books = told.get("controller", {}).get("_books")
+        for entry in () if books is None else books.ledger.entries():
+            self._add_entry(entry)
+        self._add_start_overs(told, warn)
+        if "data_plane" in parts:
+            self._add_rows(parts["data_plane"])
+        if "gym" in parts and self._forkable:
+            self._add_sessions(parts["gym"])
+        played = self._local(parts["local_rollouts"]) if "local_rollouts" in parts else ()
+        return [*self._found.values(), *played]
+
+    def _add_agents(self, gym: SavedPart) -> None:
+        self._programs = {server.name for server in servers_with(gym, "agent", SAVE_POINTS)}
+        for server in servers_with(gym, "agent", "journals"):
+            new = partial(self._new, kind=self._kind(server.name))
+            known, _ = agents.checked(server.read)
+            for name, saved in known.items():
+                if isinstance(saved, KeptResult):
+                    history = History.of_reply(saved.reply)
+                    turns = None if saved.reply.journal else saved.reply.turns
+                    self._found[name] = new(history=history, state="finished", turns=turns)
+                    self._row_keys[name] = saved.reply.rows
+                else:
+                    journal = saved.record()
+                    history = History(rollout_id=name, run=saved.run.attempt_index, journal=journal)
+                    self._found[name] = new(history=history, state="running")
+                    self._row_keys[name] = tuple(e.row for e in turns_of(journal) if e.row)
+
+    def _kind(self, server: str) -> Kind:
+        return "program" if server in self._programs else "loop"
+
+    def _add_entry(self, entry: Rollout) -> None:
+        found = self._found.get(entry.rollout_id)
+        if found is None or found.history.run < entry.lineage:  # that history was thrown away
+            self._row_keys.pop(entry.rollout_id, None)
+            finished = entry.held or entry.state == "trained"
+            history = History(
+                rollout_id=entry.rollout_id, run=entry.attempt_index, finished=finished
+            )
+            found = self._new(
+                history=history, kind=self._kind(entry.server),
+                state="running" if entry.state == "dispatched" else "reserved",
+            )  # fmt: skip
+        if entry.state not in ("reserved", "dispatched"):
+            found = evolve(found, state=entry.state)
+        if entry.reason and (entry.begins_anew or entry.state == "dropped"):
+            found = evolve(found, reason=wire.explained(entry.reason))
+        self._found[entry.rollout_id] = found
+        self._change(entry.rollout_id, prompt=entry.prompt)
+
+    def _add_start_overs(self, told: Mapping[str, Mapping[str, Any]], warn: Warn) -> None:
+        try:
+            reasons = rehearse(self._manifest, told)
+        except SnapshotRejected as error:
+            warn(f"a restore refuses {self._manifest.id}: {error.reason}")
+            return
+        for name, reason in reasons.items():
+            found = self._found.get(name) or self._new(
+                history=History(rollout_id=name), state="running"
+            )
+            self._found[name] = evolve(found, state="starts_over", reason=wire.explained(reason))
+
+    def _add_rows(self, plane: SavedPart) -> None:
+        for name, row in rows.training_rows(plane):
+            if name in self._found:
+                self._found[name] = rows.with_training_row(self._found[name], row)
+        wanted = {
+            name: keys
+            for name, keys in self._row_keys.items()
+            if self._forkable or self._found[name].state == "finished"
+        }
+        captured = rows.capture_rows(plane, {key for keys in wanted.values() for key in keys})
+        for name, keys in wanted.items():
+            its = {key: captured[key] for key in keys if key in captured}
+            if its and self._found[name].history.finished:
+                self._found[name] = evolve(self._found[name], tokens=rows.generated(*its.values()))
+            if self._forkable:
+                self._change(name, rows=its)
+
+    def _add_sessions(self, gym: SavedPart) -> None:
+        for server in servers_with(gym, "resource", "sessions"):
+            for line in sessions_of(server):
+                if found := self._found.get(line["rollout_id"]):
+                    sessions = {**found.history.sessions, placement.service_of(server.name): line}
+                    self._change(line["rollout_id"], sessions=sessions)
+
+    def _change(self, name: str, **of_history: Any) -> None:
+        found = self._found[name]
+        self._found[name] = evolve(found, history=evolve(found.history, **of_history))
+
+    def _local(self, part: SavedPart) -> Iterator[Found]:
+        """Their replies are pickles, so they can only be counted."""
+        schedule = strict.read(Schedule, part.document(SCHEDULE), f"{SCHEDULE}.json")
+        ended = set(schedule.finished)
+        for played in map(from_record, part.records(HISTORIES)):
+            finished, claimed = played.name in ended, group_of(played.name) in schedule.consumed
+            yield self._new(
+                history=History(rollout_id=played.name, finished=finished),
+                state="claimed" if claimed else "finished" if finished else "running",
+                kind="local", turns=len(played.calls),
+            )  # fmt: skip
+
+
+def _our_parts(manifest: Manifest, root: Path) -> dict[str, SavedPart]:
+    """Those that quiesce's own participants wrote: a plugin might unpickle its part."""
+    saved = opened(manifest, root)
+    parts = {name: saved.part(name) for name in inspection.OURS if name in manifest.formats}
+    ours = {
+        name: part
+        for name, part in parts.items()
+        if any(inspection.OUR_FILES[name].match(entry.path) for entry in part.files())
+    }
+    check_formats(manifest, {name: inspection.OURS[name].format_version for name in ours}, ours)
+    return ours
+
+
+def _inspected(name: str, part: SavedPart) -> Mapping[str, Any]:
+    inspect = inspection.inspector(name, {entry.path for entry in part.files()})
+    return {} if inspect is None else inspect(part)

@@ -1,0 +1,48 @@
+"""The folders of Gym servers in a snapshot."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+
+from attrs import frozen
+
+from quiesce.fsm.ports import strict
+from quiesce.fsm.ports.store import SavedPart
+from quiesce.participants.gym.protocol import placement
+from quiesce.participants.gym.servers.hold.growing import part_in, put_together
+from quiesce.participants.gym.servers.resource.request_log import NOTHING_ASKED, Asked, SavedLog
+from quiesce.storage.format import names
+
+
+@frozen
+class Server:
+    """What one server saved."""
+
+    gym: SavedPart
+    kind: str
+    name: str
+
+    def read(self, records: str) -> Iterator[Any]:
+        return self.gym.records(f"{self.kind}/{self.name}/{records}")
+
+
+def servers_with(gym: SavedPart, kind: str, records: str) -> list[Server]:
+    """Those of this kind that saved records of this name; others may be somebody else's."""
+    files = (placement.read_path(entry.path) for entry in gym.files())
+    found = {name for its, name, file in files if (its, names.records_in(file)) == (kind, records)}
+    return [Server(gym, kind, name) for name in sorted(found)]
+
+
+def sessions_of(server: Server) -> Iterator[dict[str, Any]]:
+    """Each session as one line of sessions.jsonl, its parts put together. Raises ValueError."""
+
+    def parts() -> Iterator[tuple[str, int, dict[str, Any], Asked]]:
+        for record in server.read("sessions"):
+            line, number, (asked, events) = part_in(record, 2)
+            log = line.get("requests")
+            log = NOTHING_ASKED if log is None else strict.read(SavedLog, log, "a session")
+            yield line["rollout_id"], number, line, Asked.of(log, (asked, events))
+
+    for line, asked in put_together(parts()):
+        yield line | {"requests": strict.write(asked.saved())}
