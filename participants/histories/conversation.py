@@ -1,0 +1,236 @@
+"""A history as people think of it: turn by turn, with what is new in each. All of it is JSON."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator, Sequence
+from datetime import UTC, datetime
+from typing import Any, TypedDict
+
+from quiesce.participants.gym.protocol.loose_json import mapping
+from quiesce.participants.gym.protocol.reply import Reply
+from quiesce.participants.gym.servers.policy.formats import format_of
+from quiesce.participants.gym.servers.program.requests import Request
+from quiesce.participants.gym.servers.program.talk import Talk
+from quiesce.participants.histories import replies
+from quiesce.participants.histories.calls import Call, Times, call_of
+from quiesce.participants.histories.history import History, requests_of, turns_of
+from quiesce.participants.histories.messages import Message, Repeat, message, text_of, value_of
+from quiesce.participants.histories.news import Conversations, News, Prompt
+from quiesce.participants.histories.replies import Tokens
+from quiesce.participants.replay.journal import Entry, Record
+
+SHORTEST_REPEAT = 80  # characters; less is read faster than a reference to it
+NO_JOURNAL = "No calls are on record: the rollout made none, or only its result was kept."
+NO_REQUESTS = (
+    "Only replies are on record: an older release saved this rollout, or its agent server has "
+    "record_requests=False."
+)
+
+
+class Turn(TypedDict):
+    """One reply of the model, and the calls that the loop made from then until the next.
+
+    turn: from 1. messages: what is new in the request; None if that was not recorded. continues:
+    the turn whose request it builds on; None for a new conversation. dropped: how many messages of
+    that request, or lines of a prompt that is one text, are gone or changed. tools: their names;
+    None if they are those of that turn. reply: a message for each choice. stop: why the model
+    stopped, in the API's word. given: the reply was given to a fork, not generated. shared: it is a
+    turn of a fork's parent.
+    """
+
+    turn: int
+    route: str
+    at_s: float | None
+    took_s: float | None
+    tokens: Tokens
+    messages: list[Message] | None
+    continues: int | None
+    dropped: int
+    tools: list[str] | None
+    reply: list[Message]
+    stop: str | None
+    given: bool
+    shared: bool
+    calls: list[Call]
+
+
+class Branch(TypedDict):
+    """The rollout left `parent` after so many turns."""
+
+    parent: str
+    turns: int
+
+
+class Conversation(TypedDict):
+    """As `History`, and: began: in UTC. took_s: until the last thing that it heard. notes: what is
+    missing, and why. forks: the oldest first. setup: the calls before the first turn."""
+
+    rollout_id: str
+    run: int
+    task: Any
+    end: str
+    result: Any
+    error: str | None
+    began: str | None
+    took_s: float | None
+    tokens: Tokens
+    notes: list[str]
+    forks: list[Branch]
+    setup: list[Call]
+    turns: list[Turn]
+
+
+def tokens(history: History) -> Tokens:
+    """Of all its turns, without reading their requests."""
+    return replies.total(map(_tokens, turns_of(history.journal)))
+
+
+def _tokens(entry: Entry) -> Tokens:
+    if entry.given:
+        return Tokens(prompt=0, generated=0)
+    return replies.tokens_in(_body(entry))
+
+
+def _body(entry: Entry) -> bytes:
+    return entry.outcome.body if isinstance(entry.outcome, Reply) else b""
+
+
+def conversation(history: History) -> Conversation:
+    """What cannot be understood is shown as its text, and `notes` say what cannot be read."""
+    journal, reader = history.journal, _Reader(history.journal)
+    reader.read()
+    return Conversation(
+        rollout_id=history.rollout_id, run=history.run,
+        task=value_of(journal.task) if journal.task else None,
+        end=history.end, result=history.result, error=history.error,
+        began=_began(journal), took_s=reader.times.last_s,
+        tokens=replies.total(turn["tokens"] for turn in reader.turns), notes=reader.notes,
+        forks=[Branch(parent=fork.parent, turns=fork.turns) for fork in journal.forks],
+        setup=reader.setup, turns=reader.turns,
+    )  # fmt: skip
+
+
+def _began(journal: Record) -> str | None:
+    with contextlib.suppress(ValueError, OverflowError, OSError):
+        if wall_us := journal.beginning.wall_us:
+            return datetime.fromtimestamp(wall_us / 1e6, UTC).isoformat(timespec="seconds")
+    return None
+
+
+class _Reader:
+    def __init__(self, journal: Record) -> None:
+        self._journal, self.times = journal, Times(journal)
+        self.notes, self.setup, self.turns = list[str](), list[Call](), list[Turn]()
+        self._conversations, self._tools = Conversations(), dict[int | None, list[str]]({None: []})
+        self._last = {entry.digest: entry.number for entry in journal.entries if entry.call}
+
+    def read(self) -> None:
+        entries = self._journal.entries
+        if not entries:
+            self.notes.append(NO_JOURNAL)
+        elif not self._journal.task and not any(entry.request or entry.asked for entry in entries):
+            self.notes.append(NO_REQUESTS)
+        for entry, body in zip(entries, self._bodies(), strict=True):
+            if entry.committed or entry.given:
+                self.turns.append(self._turn(entry, body))
+            else:
+                calls = self.turns[-1]["calls"] if self.turns else self.setup
+                calls.append(self._call(entry, body))
+
+    def _bodies(self) -> Iterator[Any]:
+        """Of each entry: a loop's text, a program's request, or None."""
+        journal, count = self._journal, 0
+        of_program = any(entry.asked for entry in journal.entries)
+        try:
+            for body in _asked(journal) if of_program else (b for _, b in requests_of(journal)):
+                yield body
+                count += 1
+        except (ValueError, TypeError) as error:
+            self.notes.append(f"The requests from call {count + 1} on cannot be read: {error}")
+            yield from [None] * (len(journal.entries) - count)
+
+    def _call(self, entry: Entry, body: Any) -> Call:
+        call = call_of(entry, body if isinstance(body, str) else None, self.times)
+        if entry.call is not None and (prompt := _prompt(entry, _request(body))) is not None:
+            call["request"] = None
+            if self._last[entry.digest] == entry.number:
+                call["messages"] = self._news(prompt).messages
+        return call
+
+    def _turn(self, entry: Entry, body: Any) -> Turn:
+        number, request, whole = len(self.turns) + 1, _request(body), replies.whole(_body(entry))
+        reply = replies.said_in(whole, _body(entry))
+        if (prompt := _prompt(entry, request)) is not None:
+            news = self._news(prompt)
+            self._conversations.add(number, prompt, news, reply, mapping(whole).get("id"))
+        else:
+            news = News([message("request", text_of(body))] if body else [])
+        tools = self._tools[number] = Request(entry.route, request, (), ()).tools
+        return Turn(
+            turn=number, route=entry.route,
+            at_s=self.times.at_s(entry), took_s=self.times.took_s(entry), tokens=_tokens(entry),
+            messages=None if body is None else news.messages,
+            continues=news.continues, dropped=news.dropped,
+            tools=None if tools == self._tools[news.continues] else tools,
+            reply=reply, stop=replies.stop_of(whole),
+            given=entry.given, shared=entry.shared, calls=[],
+        )  # fmt: skip
+
+    def _news(self, prompt: Prompt) -> News:
+        news = self._conversations.news(prompt)
+        since = [turn["calls"] for turn in self.turns[(news.continues or len(self.turns)) - 1 :]]
+        calls = [call for calls in since or [self.setup] for call in calls]
+        for one in news.messages:
+            one["repeats"] = _repeat(one["text"], calls)
+        return news
+
+
+def _asked(journal: Record) -> Iterator[dict[str, Any] | None]:
+    """The requests of a program, as far as it records them. Raises ValueError."""
+    talk = Talk(journal)
+    for entry in journal.entries:
+        if entry.call is None:
+            yield None
+            continue
+        name, items = format_of(_path(entry)).prompt, talk.items(entry.number)
+        asked = items if name in ("messages", "input") else text_of(items)
+        tools = [{"name": tool} for tool in talk.tools(entry.number)]
+        yield {**talk.head(entry.number), name: asked, "tools": tools}
+
+
+def _request(body: Any) -> dict[str, Any]:
+    return dict(mapping(value_of(body) if isinstance(body, str) else body))
+
+
+def _prompt(entry: Entry, request: dict[str, Any]) -> Prompt | None:
+    return Prompt.of(_path(entry), request)
+
+
+def _path(entry: Entry) -> str:
+    return entry.route.partition("?")[0]
+
+
+def _repeat(text: str, calls: Sequence[Call]) -> Repeat | None:
+    """The longest part of a message that is the result of a call, or a text in that result."""
+    if len(text) < SHORTEST_REPEAT:
+        return None
+    found, said = list[Repeat](), value_of(text)
+    for call in reversed(calls):
+        number, result = call["number"], call["result"] or ""
+        if (value := value_of(result)) == said:
+            return Repeat(call=number, start=0, end=len(text))
+        found += [
+            Repeat(call=number, start=at, end=at + len(part))
+            for part in map(str.strip, (result, *_texts(value)))
+            if len(part) >= SHORTEST_REPEAT and (at := text.find(part)) >= 0
+        ]
+    return max(found, key=lambda repeat: repeat["end"] - repeat["start"], default=None)
+
+
+def _texts(value: Any) -> Iterator[str]:
+    if isinstance(value, str):
+        yield value
+    elif isinstance(value, dict | list):
+        for member in value.values() if isinstance(value, dict) else value:
+            yield from _texts(member)

@@ -1,0 +1,186 @@
+"""What is new in a model request, given the requests and replies before it."""
+
+from __future__ import annotations
+
+import json
+from collections import Counter
+from collections.abc import Iterable, Mapping, Sequence
+from difflib import SequenceMatcher
+from itertools import takewhile
+from typing import Any
+
+from attrs import field, frozen
+
+from quiesce.participants.gym.servers.policy.formats import format_of
+from quiesce.participants.histories.messages import (
+    Message,
+    message,
+    messages_of,
+    text_of,
+    value_of,
+    without_base64,
+)
+from quiesce.participants.histories.replies import ASSISTANT, ids_text
+
+CONVERSATIONS = 64  # that a loop can interleave; one beyond them is shown again from its start
+MOST_COMPARED = 1_000_000  # pairs of messages, which takes about a tenth of a second
+
+
+@frozen
+class Prompt:
+    """What a request shows to the model: items, or else one text. after: the id of the reply whose
+    conversation the model server puts before them."""
+
+    items: Sequence[Any] = ()
+    text: str = ""
+    after: Any = None
+
+    @classmethod
+    def of(cls, path: str, body: Mapping[str, Any]) -> Prompt | None:
+        """None for a body without one."""
+        names = (format_of(path, body).prompt, "messages", "prompt", "input_ids")
+        name = next((name for name in names if body.get(name) is not None), None)
+        if name is None:
+            return None
+        asked = body[name]
+        if name not in ("messages", "input"):
+            are_ids = isinstance(asked, list) and all(type(one) is int for one in asked)
+            return cls(text=ids_text(asked) if are_ids else text_of(asked))
+        system = body.get("system") or body.get("instructions")
+        head = [{"role": "system", "content": system}] if system else []
+        items = asked if isinstance(asked, list) else [asked]
+        return cls([*head, *items], after=body.get("previous_response_id"))
+
+
+@frozen
+class _Turn:
+    """keys: one for each item, the same for items that say the same."""
+
+    number: int
+    prompt: Prompt
+    keys: Sequence[int]
+    reply: Sequence[Message]
+    reply_id: Any
+
+
+@frozen
+class News:
+    """continues: the turn whose request this one builds on. dropped: how many messages of that one,
+    or lines of its text, it does not have. answered: it has that turn's reply."""
+
+    messages: list[Message]
+    continues: int | None = None
+    dropped: int = 0
+    answered: bool = False
+    keys: Sequence[int] = field(default=(), repr=False)
+
+
+class Conversations:
+    """The last turn of each conversation in a rollout, which has several if it has sub-agents."""
+
+    def __init__(self) -> None:
+        self._turns: list[_Turn] = []  # the newest first, so that it wins a tie
+        self._keys: dict[str, int] = {}
+
+    def news(self, prompt: Prompt) -> News:
+        return self._in_items(prompt) if prompt.items else self._in_text(prompt.text)
+
+    def add(
+        self, number: int, prompt: Prompt, news: News, reply: Sequence[Message], reply_id: Any
+    ) -> None:
+        """A turn takes the place of the one whose reply it answers."""
+        others = [
+            turn for turn in self._turns if not news.answered or turn.number != news.continues
+        ]
+        if len(others) == CONVERSATIONS:
+            others.remove(min(reversed(others), key=lambda turn: len(turn.keys)))
+        self._turns = [_Turn(number, prompt, news.keys, reply, reply_id), *others]
+
+    def _in_items(self, prompt: Prompt) -> News:
+        keys = self._keys_of(prompt.items)
+        for turn in self._turns if prompt.after else ():
+            if turn.reply_id == prompt.after:
+                same = turn.keys[:1] == keys[:1] and _first(prompt.items[0])["role"] == "system"
+                return News(_messages(prompt.items[same:]), turn.number, 0, True, keys)
+        items, counts = prompt.items, Counter(keys)
+        places = reversed(range(len(items)))
+        last = next((at for at in places if _first(items[at])["role"] == ASSISTANT), -1)
+
+        def likeness(turn: _Turn) -> tuple[int, bool]:
+            answered = last >= 0 and _is_echo(_first(items[last]), turn.reply)
+            return (Counter(turn.keys) & counts).total(), answered
+
+        base = max(self._turns, key=likeness, default=None)
+        if base is None or not likeness(base)[0]:
+            return News(_messages(items), keys=keys)
+        kept, answered = _kept(base.keys, keys), likeness(base)[1]
+        # What the model has to answer is news, even if an older message says the same.
+        old = kept - {*range(last + 1 if answered else len(items) - 1, len(items))}
+        new = _messages(item for at, item in enumerate(items) if at not in old)
+        unheard = [one for one in new if not _is_echo(one, base.reply)]
+        return News(unheard, base.number, len(base.keys) - len(kept), answered, keys)
+
+    def _keys_of(self, items: Sequence[Any]) -> list[int]:
+        """Most are those of an earlier turn: reading each item again would take long."""
+        starts = [turn.keys[: _common(turn.prompt.items, items)] for turn in self._turns]
+        known = max(starts, key=len, default=())
+        said = (json.dumps(messages_of(item)) for item in items[len(known) :])
+        return [*known, *(self._keys.setdefault(text, len(self._keys)) for text in said)]
+
+    def _in_text(self, text: str) -> News:
+        def shared(turn: _Turn) -> tuple[int, int]:
+            """Characters of its prompt, and of its reply after that."""
+            old = turn.prompt.text
+            if not old or not text.startswith(old):
+                lines = old.splitlines(keepends=True)
+                return sum(map(len, lines[: _common(lines, text.splitlines(keepends=True))])), 0
+            echoes = (one["text"] for one in turn.reply if text.startswith(one["text"], len(old)))
+            return len(old), len(next(echoes, ""))
+
+        base = max(self._turns, key=shared, default=None)
+        kept, echoed = (0, 0) if base is None else shared(base)
+        rest = without_base64(text[kept + echoed :])
+        new = [message("prompt", rest)] if rest else []
+        if base is None or not kept:
+            return News(new)
+        return News(new, base.number, len(base.prompt.text[kept:].splitlines()), bool(echoed))
+
+
+def _messages(items: Iterable[Any]) -> list[Message]:
+    return [one for item in items for one in messages_of(item)]
+
+
+def _first(item: Any) -> Message:
+    return messages_of(item)[0]
+
+
+def _common(old: Sequence[Any], new: Sequence[Any]) -> int:
+    """How many are the same at their starts."""
+    return sum(takewhile(bool, (one == other for one, other in zip(old, new, strict=False))))
+
+
+def _kept(old: Sequence[int], new: Sequence[int]) -> set[int]:
+    """The places in `new` of what was in `old`."""
+    start = _common(old, new)
+    old, new = old[start:], new[start:]
+    matcher = SequenceMatcher(None, old, new, autojunk=len(old) * len(new) > MOST_COMPARED)
+    blocks = matcher.get_matching_blocks()
+    return {*range(start), *(start + at + n for _, at, size in blocks for n in range(size))}
+
+
+def _is_echo(one: Message, reply: Sequence[Message]) -> bool:
+    """Is it the reply, or a part of it as loops send it back: without the reasoning, or item by
+    item?"""
+    return one["role"] == ASSISTANT and any(
+        one["text"].strip() in ("", *_parts(said["text"]))
+        and all(call in _calls(said) for call in _calls(one))
+        for said in reply
+    )
+
+
+def _parts(text: str) -> list[str]:
+    return [part.strip() for part in (text, text.rpartition("</think>")[2])]
+
+
+def _calls(one: Message) -> list[tuple[str, Any]]:
+    return [(call["name"], value_of(call["arguments"] or "{}")) for call in one["tool_calls"]]

@@ -1,0 +1,208 @@
+"""What a model said in a reply, and how many tokens that took.
+
+A reply is known by its shape: several APIs share a path, and not every journal has the requests
+that would tell them apart.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any, TypedDict
+
+from quiesce.participants.gym.protocol.loose_json import json_of, mapping, mappings
+from quiesce.participants.gym.servers.http import sse
+from quiesce.participants.gym.servers.policy.formats import (
+    chat,
+    fields,
+    generate,
+    messages,
+    responses,
+    tgi,
+)
+from quiesce.participants.histories.messages import (
+    Message,
+    joined,
+    message,
+    messages_of,
+    text_of,
+    without_base64,
+)
+
+ASSISTANT = "assistant"
+USAGE, USAGE_BYTES = b'"usage":', 2000
+_PROMPT = (
+    *("prompt_tokens", "input_tokens"),
+    *("cache_read_input_tokens", "cache_creation_input_tokens"),  # Anthropic counts them apart
+)
+_GENERATED = ("completion_tokens", "output_tokens", "generated_tokens")
+# What a reply has, by which its API is known.
+_OUTPUTS = {
+    "choices": chat.outputs,
+    "output": responses.outputs,
+    "content": messages.outputs,
+    tgi.TEXT: tgi.outputs,
+}
+
+
+class Tokens(TypedDict):
+    """None: the replies do not say."""
+
+    prompt: int | None
+    generated: int | None
+
+
+def body_text(body: bytes) -> str:
+    try:
+        return without_base64(body.decode())
+    except UnicodeDecodeError:
+        return f"[{len(body):,} bytes of binary data]"
+
+
+def whole(body: bytes) -> Any:
+    """A reply's JSON; of a stream, the reply that would have come at once. None: it is neither."""
+    if (value := json_of(body)) is not None:
+        return value
+    events = mappings([sse.data_of(event) for event in sse.cut(body)])
+    with contextlib.suppress(TypeError, KeyError):  # the folds trust the types of some fields
+        return _folded(events)
+    return None
+
+
+def _folded(events: list[dict[str, Any]]) -> Any:
+    """The folds of the formats keep what training needs; tool calls and reasoning are added."""
+    kinds = {str(event.get("type")).partition(".")[0] for event in events}
+    names = {name for event in events for name in event}
+    if "choices" in names:
+        reply = chat.fold(events)
+        pieces = [piece for choices in fields.at(events, "choices") for piece in mappings(choices)]
+        for choice, own in zip(reply["choices"], fields.by_index(pieces), strict=True):
+            choice["message"] |= _of_deltas(fields.at(own, "delta"))
+        return reply
+    if "response" in kinds:
+        return responses.fold(events)
+    if kinds & {"message_start", "content_block_start"}:
+        begun = mapping(fields.last(events, "message"))
+        usage = {**mapping(begun.get("usage")), **mapping(fields.last(events, "usage"))}
+        blocks = fields.by_index(event for event in events if "index" in event)
+        stop = fields.last(fields.at(events, "delta"), "stop_reason")
+        more = {"content": list(map(_block, blocks)), "usage": usage, "stop_reason": stop}
+        return messages.fold(events) | more
+    if "token" in names:
+        return tgi.fold(events)
+    return generate.fold(events) if "text" in names else None
+
+
+def _of_deltas(deltas: Sequence[Any]) -> dict[str, Any]:
+    calls = []
+    for pieces in fields.by_index(mappings(fields.joined(deltas, "tool_calls"))):
+        functions = fields.at(pieces, "function")
+        name, arguments = fields.last(functions, "name"), fields.text(functions, "arguments")
+        calls.append({"id": fields.last(pieces, "id"), "name": name, "arguments": arguments})
+    texts = ("reasoning_content", "reasoning", "refusal")
+    return {"tool_calls": calls, **{name: fields.text(deltas, name) for name in texts}}
+
+
+def _block(events: Sequence[Any]) -> dict[str, Any]:
+    deltas, block = fields.at(events, "delta"), dict(mapping(fields.last(events, "content_block")))
+    for name, piece in (("text", "text"), ("thinking", "thinking"), ("input", "partial_json")):
+        if text := fields.text(deltas, piece):
+            block[name] = text
+    return block
+
+
+# -- words -------------------------------------------------------------------------------------
+
+
+def said_in(reply: Any, body: bytes) -> list[Message]:
+    """One message for each choice. reply: `whole(body)`."""
+    top = mapping(reply)
+    if choices := mappings(top.get("choices")):
+        return list(map(_of_choice, choices))
+    if "output" in top and (items := mappings(top["output"])):
+        return [joined(ASSISTANT, [one for item in items for one in messages_of(item)])]
+    if "content" in top:
+        return [joined(ASSISTANT, messages_of({"role": ASSISTANT, "content": top["content"]}))]
+    answers = _answers(reply)
+    if answers and all(answer.keys() & {"text", "output_ids", tgi.TEXT} for answer in answers):
+        return list(map(_of_choice, answers))
+    return [message(ASSISTANT, body_text(body))]
+
+
+def _of_choice(choice: Mapping[str, Any]) -> Message:
+    said = joined(ASSISTANT, messages_of({**mapping(choice.get("message")), "role": ASSISTANT}))
+    text = said["text"] or text_of(choice.get("text") or choice.get(tgi.TEXT))
+    if not (text or said["tool_calls"] or said["reasoning"]):
+        text = ids_text(choice.get("token_ids") or choice.get("output_ids"))
+    said["text"] = text
+    return said
+
+
+def ids_text(ids: Any) -> str:
+    """For APIs that speak in token ids: there is no tokenizer here."""
+    return "".join(f"{number} " for number in ids) if isinstance(ids, list) else ""
+
+
+def _answers(reply: Any) -> list[dict[str, Any]]:
+    return mappings(reply if isinstance(reply, list) else [reply])
+
+
+def stop_of(reply: Any) -> str | None:
+    """Why the model stopped, in the API's word."""
+    top = next(iter(_answers(reply)), {})
+    places = (*mappings(top.get("choices"))[:1], top.get("meta_info"), top.get("details"))
+    cut_short = mapping(top.get("incomplete_details")).get("reason")
+    reason = fields.last(places, "finish_reason") or top.get("stop_reason") or cut_short
+    reason = mapping(reason).get("type", reason)
+    return reason if isinstance(reason, str) else None
+
+
+# -- tokens ------------------------------------------------------------------------------------
+
+
+def tokens_in(body: bytes) -> Tokens:
+    """By the reply's usage, or else by its token ids. The usage is near the end, so most replies
+    are not parsed."""
+    at = body.rfind(USAGE)
+    if at >= 0 and b"message_start" not in body[:64]:  # whose stream tells it in two parts
+        rest = body[at + len(USAGE) : at + USAGE_BYTES].decode(errors="replace").lstrip()
+        with contextlib.suppress(ValueError, RecursionError):
+            counted = _counted(json.JSONDecoder().raw_decode(rest)[0])
+            if None not in counted.values():
+                return counted
+    return total(map(_of_answer, _answers(whole(body)) or [{}]))
+
+
+def _of_answer(answer: Mapping[str, Any]) -> Tokens:
+    counted = _counted(answer.get("usage") or answer.get("meta_info") or answer.get("details"))
+    read = next((read for name, read in _OUTPUTS.items() if name in answer), generate.outputs)
+    with contextlib.suppress(TypeError):
+        if outputs := read(answer):
+            if counted["generated"] is None:
+                counted["generated"] = _sum(None if o.ids is None else len(o.ids) for o in outputs)
+            if counted["prompt"] is None:
+                counted["prompt"] = len(outputs[0].prompt_ids or ()) or None
+    return counted
+
+
+def _counted(usage: Any) -> Tokens:
+    counts = {name: n for name, n in mapping(usage).items() if type(n) is int and 0 <= n < 1 << 40}
+    prompt = [counts[name] for name in _PROMPT if name in counts]
+    return Tokens(
+        prompt=counts.get("prompt_tokens", sum(prompt) if prompt else None),
+        generated=next((counts[name] for name in _GENERATED if name in counts), None),
+    )
+
+
+def total(counts: Iterable[Tokens]) -> Tokens:
+    """Unknown if any of them is: a part would pass for the whole."""
+    each = list(counts)
+    return Tokens(
+        prompt=_sum(one["prompt"] for one in each), generated=_sum(one["generated"] for one in each)
+    )
+
+
+def _sum(counts: Iterable[int | None]) -> int | None:
+    each = list(counts)
+    return None if None in each else sum(filter(None, each))
