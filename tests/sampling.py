@@ -7,6 +7,7 @@ run prints it: `SAMPLE=4f2a91c` repeats that run, `SAMPLE=all` tries all cases.
 from __future__ import annotations
 
 import itertools
+import math
 import os
 import random
 import subprocess
@@ -73,6 +74,37 @@ settings.register_profile(
 )
 settings.load_profile("quiesce")
 
+# --one-in leaves these whole: they rely on details of a dependency or of Python itself.
+NEAR_DEPENDENCIES = (
+    "tests/docs/test_monitoring.py",  # prometheus-client
+    "tests/integration/",  # uvicorn, starlette, httpx
+    "tests/released/",  # what other versions have written
+    "tests/security/test_bodies.py",  # starlette
+    "tests/security/test_heads.py",  # uvicorn, h11, httptools
+    "tests/security/test_requests.py",  # msgspec, cattrs
+    "tests/security/test_tls.py",  # uvicorn, httpx
+    "tests/unit/fsm/ports/",  # attrs, cattrs
+    "tests/unit/fsm/running/test_heap.py",  # Python's garbage collector
+    "tests/unit/participants/gym/client/test_http1.py",  # h11
+    "tests/unit/participants/gym/protocol/",  # msgspec, cattrs
+    "tests/unit/participants/replay/patches/",  # aiohttp, httpx, asyncio
+    "tests/unit/participants/replay/test_collector.py",  # Python's garbage collector
+    "tests/unit/quiesce/cli/test_tracing.py",  # OpenTelemetry
+    "tests/unit/storage/bucket/",  # obstore, botocore
+    "tests/unit/storage/format/",  # msgspec, cattrs
+)
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption(
+        "--one-in",
+        type=int,
+        choices=range(1, 11),
+        default=1,
+        metavar="N",
+        help="of each file's tests sample one in N, except those that are near a dependency",
+    )
+
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_configure(config: pytest.Config) -> None:
@@ -91,8 +123,17 @@ def pytest_terminal_summary(
 
 @pytest.hookimpl(trylast=True)
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """The cases of a test are its parameters, those of a class its tests. After -k and -m: what is
-    asked for by name is not left out."""
+    """After -k and -m: what is asked for by name is not left out."""
+    left_out = _beyond_their_count(items)
+    rest = [item for item in items if item not in left_out]
+    left_out |= _beyond_their_share(rest, config.getoption("--one-in"))
+    if left_out:
+        config.hook.pytest_deselected(items=[item for item in items if item in left_out])
+        items[:] = [item for item in items if item not in left_out]
+
+
+def _beyond_their_count(items: Sequence[pytest.Item]) -> set[pytest.Item]:
+    """The cases of a test are its parameters, those of a class its tests."""
     whole = defaultdict[tuple[str, int], list[pytest.Item]](list)
     for item in items:
         for node, mark in item.iter_markers_with_node("sampled"):
@@ -100,6 +141,16 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     left_out = set[pytest.Item]()
     for (of, count), cases in whole.items():
         left_out |= {*cases} - {*some(cases, count, of)}
-    if left_out:
-        config.hook.pytest_deselected(items=[item for item in items if item in left_out])
-        items[:] = [item for item in items if item not in left_out]
+    return left_out
+
+
+def _beyond_their_share(items: Sequence[pytest.Item], one_in: int) -> set[pytest.Item]:
+    """Shares are rounded up, so every file runs at least one test."""
+    files = defaultdict[str, list[pytest.Item]](list)
+    for item in items:
+        files[item.nodeid.partition("::")[0]].append(item)
+    left_out = set[pytest.Item]()
+    for file, tests in files.items():
+        if not file.startswith(NEAR_DEPENDENCIES):
+            left_out |= {*tests} - {*some(tests, math.ceil(len(tests) / one_in), file)}
+    return left_out

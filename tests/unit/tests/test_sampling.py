@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from functools import partial
 from itertools import islice
+from unittest.mock import Mock
 
 import pytest
 
 from tests import sampling
+from tests.fresh import REPOSITORY
 
 CASES = range(100)
 
@@ -49,3 +52,23 @@ def test_of_numbers_without_end_each_nth(sample_of) -> None:
 def test_the_marker_leaves_cases_out(case: int, request: pytest.FixtureRequest) -> None:
     chosen = [item for item in request.session.items if item.name.startswith("test_the_marker")]
     assert len(chosen) <= 2 or sampling.name() == sampling.ALL
+
+
+@pytest.mark.parametrize(
+    ("name", "one_in", "counts"),
+    [("4f2a91c", 4, [3, 1, 9]), ("4f2a91c", 1, [9, 1, 9]), (sampling.ALL, 4, [9, 1, 9])],
+)
+def test_one_in_n_leaves_every_file_a_share(sample_of, name: str, one_in: int, counts) -> None:
+    sample_of(name)
+    files = {"tests/test_many.py": 9, "tests/test_one.py": 1, "tests/released/test_roots.py": 9}
+    items = [
+        Mock(nodeid=f"{file}::test_{number}", iter_markers_with_node=lambda _: ())
+        for file, count in files.items()
+        for number in range(count)
+    ]
+    sampling.pytest_collection_modifyitems(Mock(getoption={"--one-in": one_in}.get), items)
+    assert [*Counter(item.nodeid.partition("::")[0] for item in items).values()] == counts
+
+
+def test_what_one_in_n_leaves_whole_exists() -> None:
+    assert [path for path in sampling.NEAR_DEPENDENCIES if not (REPOSITORY / path).exists()] == []
