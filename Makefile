@@ -91,6 +91,11 @@ test-nemo-gym: .venv/demo
 	then $(MAKE) --no-print-directory nemo-gym-tests; \
 	else echo "skipped: no Python $(GYM_PYTHON) found for NeMo Gym $(GYM); give its path as GYM_PYTHON"; fi
 
+# A target of its own, so that `make --jobs` can run it beside the default release.
+.PHONY: test-nemo-gym-newest
+test-nemo-gym-newest: .venv/demo
+	$(MAKE) --no-print-directory test-nemo-gym GYM=0.7 SHORT=1
+
 .PHONY: nemo-gym-tests
 nemo-gym-tests: $(GYM_VENV)/ready
 	$(GYM_BIN)/pytest -p no:asyncio -W ignore::DeprecationWarning \
