@@ -16,7 +16,7 @@ from quiesce.estimate import Estimate
 from quiesce.fsm.ports.config import Duration, EngineConfig
 from quiesce.fsm.ports.observer import Outcome
 from quiesce.fsm.ports.outcome import Cause, Paused, Restored, SaveOutcome
-from quiesce.fsm.ports.participant import Generations, Participant
+from quiesce.fsm.ports.participant import Generations, IfDiverged, Participant
 from quiesce.fsm.ports.store import Store
 from quiesce.fsm.ports.token import RestoreToken
 from quiesce.fsm.running.engine import KeptAnchors, Then, Until
@@ -135,6 +135,7 @@ class BlockingEngine:
         if_none: IfNone = ...,
         if_bad: IfBad = ...,
         if_foreign: IfForeign = ...,
+        if_diverged: IfDiverged = ...,
         until: Until,
     ) -> RestoreToken: ...
     @overload
@@ -147,6 +148,7 @@ class BlockingEngine:
         if_none: IfNone = ...,
         if_bad: IfBad = ...,
         if_foreign: IfForeign = ...,
+        if_diverged: IfDiverged = ...,
         until: None = ...,
     ) -> Restored: ...
     def restore(
@@ -158,6 +160,7 @@ class BlockingEngine:
         if_none: IfNone = "raise",
         if_bad: IfBad = "raise",
         if_foreign: IfForeign = "refuse",
+        if_diverged: IfDiverged = "start_over",
         until: Until | None = None,
     ) -> Restored | RestoreToken:
         """As `Engine.restore`."""
@@ -172,6 +175,7 @@ class BlockingEngine:
                 if_none=if_none,
                 if_bad=if_bad,
                 if_foreign=if_foreign,
+                if_diverged=if_diverged,
                 until=until,
             )
         )

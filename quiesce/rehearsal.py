@@ -77,5 +77,6 @@ def _controller(
     )
     # What a loader of the trainer's own has saved only that one can judge.
     if after.loader is not None and Place.is_one(after.loader):
-        restoring.balance(after.ledger, after.replay, Place.read(after.loader).drawn)
+        drawn = Place.read(after.loader).drawn
+        restoring.balance(after.ledger, after.replay, drawn, after.forks.made)
     return loaded.started_over

@@ -45,8 +45,9 @@ def text() -> str:
 
 
 def document() -> dict[str, Any]:
-    messages = {route.message for server in _servers() for route in server.app.routes.values()}
-    types = [*messages, wire.Capabilities, wire.Report, wire.RunRequest, wire.RunReply, Error]
+    routes = [route for server in _servers() for route in server.app.routes.values()]
+    messages = {message for route in routes for message in (route.message, route.answer)}
+    types = [*messages, wire.Capabilities, wire.RunRequest, wire.RunReply, Error]
     types.sort(key=lambda message: message.__name__)
     _, schemas = msgspec.json.schema_components(types, ref_template=REF)
     for schema in schemas.values():
@@ -87,7 +88,7 @@ def _paths() -> dict[str, Any]:
     found["/run"]["post"][KINDS] = ["agent"]
     for server in _servers():
         for path, route in server.app.routes.items():
-            made = {"post": _operation("control", route.message, wire.Report, route)}
+            made = {"post": _operation("control", route.message, route.answer, route)}
             found.setdefault(path, made)["post"].setdefault(KINDS, []).append(server.kind)
     return found
 

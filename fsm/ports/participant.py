@@ -153,19 +153,24 @@ class Pause(Attempt):
     policy_version: int | None = field(default=None, kw_only=True)
 
 
+IfDiverged = Literal["start_over", "go_back"]
+
+
 @frozen
 class Restore(Context):
     """One restore, as one participant sees it; its fence is not the snapshot's own (R3).
 
     allow_foreign: servers that live for another root's job may be fenced (H1). going_back: the
     snapshot was chosen on purpose; what lives is of a line that is left, and is put aside (R9).
-    root: the folder that holds the snapshots; None for a store that has none.
+    root: the folder that holds the snapshots; None for a store that has none. if_diverged: what
+    the caller wants for rollouts whose agents no longer do what was saved.
     """
 
     _snapshot: SavedSnapshot | None
     allow_foreign: bool = False
     going_back: bool = False
     root: Path | None = None
+    if_diverged: IfDiverged = "start_over"
 
     @property
     def snapshot(self) -> SavedSnapshot | None:

@@ -17,7 +17,7 @@ from quiesce.fsm.ports.outcome import (
     Skipped,
     SkipReason,
 )
-from quiesce.fsm.ports.participant import Participant
+from quiesce.fsm.ports.participant import IfDiverged, Participant
 from quiesce.fsm.ports.spelling import check_choice
 from quiesce.fsm.ports.store import Fence, Store
 from quiesce.fsm.ports.token import RestoreToken
@@ -133,6 +133,7 @@ class SnapshotEngine(Pauser):
         if_none: IfNone = ...,
         if_bad: IfBad = ...,
         if_foreign: IfForeign = ...,
+        if_diverged: IfDiverged = ...,
         until: Until,
     ) -> RestoreToken: ...
     @overload
@@ -145,6 +146,7 @@ class SnapshotEngine(Pauser):
         if_none: IfNone = ...,
         if_bad: IfBad = ...,
         if_foreign: IfForeign = ...,
+        if_diverged: IfDiverged = ...,
         until: None = ...,
     ) -> Restored: ...
     async def restore(
@@ -156,6 +158,7 @@ class SnapshotEngine(Pauser):
         if_none: IfNone = "raise",
         if_bad: IfBad = "raise",
         if_foreign: IfForeign = "refuse",
+        if_diverged: IfDiverged = "start_over",
         until: Until | None = None,
     ) -> Restored | RestoreToken:
         """Restore the newest snapshot of the line in force, or go back on purpose (R9).
@@ -167,6 +170,8 @@ class SnapshotEngine(Pauser):
         one does not verify, "older" quarantines it and takes the one before (R2).
         if_foreign: "take_over" also fences servers with live runs of another root's job, and closes
         those runs (H1).
+        if_diverged: what becomes of a rollout whose loop no longer does what its journal says.
+        "go_back" continues it from the last call that agrees (B2).
         until: "gym_restored" stops where everything is staged and returns the token with which
         another engine goes on; this one renews meanwhile (R8). token: go on with such a restore.
         Raises SnapshotRejected; RestoreFailed when servers must be started afresh;
@@ -174,12 +179,19 @@ class SnapshotEngine(Pauser):
         """
         if until not in (None, HANDED_OVER) or (token is not None and until is not None):
             raise ValueError(f"until must be {HANDED_OVER!r}, and not with a token: {until!r}")
-        choices = Choices(restore_steps.wanted(snapshot, anchor), if_none, if_bad, if_foreign)
+        wanted = restore_steps.wanted(snapshot, anchor)
+        choices = Choices(wanted, if_none, if_bad, if_foreign, if_diverged)
+        if until is not None and if_diverged != "start_over":
+            raise ValueError("pass if_diverged with the token, to the engine that goes on")
         restore_steps.check_token(token, choices)
         async with self._turn("restore"):
             await self._make_way()
             with heap.undisturbed():
-                restoring = self._restore(choices, until) if token is None else self._go_on(token)
+                restoring = (
+                    self._restore(choices, until)
+                    if token is None
+                    else self._go_on(token, if_diverged)
+                )
                 return await self._observed(restoring)
 
     # -- save ----------------------------------------------------------------------------------
@@ -298,12 +310,13 @@ class SnapshotEngine(Pauser):
         await self._opening.close()
         return token
 
-    async def _go_on(self, token: RestoreToken) -> Restored:
+    async def _go_on(self, token: RestoreToken, if_diverged: IfDiverged) -> Restored:
         token.check({each.name: each.format_version for each in self.participants})
         await self._opening.close()
         # Before anybody is told: a token that is used twice must not disturb its first user.
         snapshot = await self._opening.take_over(token.fence, token.snapshot)
-        restoring = Restoring(self._setting, self._operation("restore"))
+        choices = Choices(if_diverged=if_diverged)
+        restoring = Restoring(self._setting, self._operation("restore"), choices)
         restoring.go_on_from(token, snapshot)
         drive = Drive(RESTORE_TAKING_OVER, restoring, {"restore_timeout_s": token.left_s})
         await self._go(drive)

@@ -11,7 +11,7 @@ from attrs import frozen
 
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import Anchor, SnapshotRejected
-from quiesce.fsm.ports.participant import Participant, Restore
+from quiesce.fsm.ports.participant import IfDiverged, Participant, Restore
 from quiesce.fsm.ports.spelling import check_choice
 from quiesce.fsm.ports.store import NEWEST, SavedSnapshot, Wanted
 from quiesce.fsm.ports.token import RestoreToken
@@ -38,11 +38,13 @@ class Choices:
     if_none: IfNone = "raise"
     if_bad: IfBad = "raise"
     if_foreign: IfForeign = "refuse"
+    if_diverged: IfDiverged = "start_over"
 
     def __attrs_post_init__(self) -> None:
         check_choice("if_none", self.if_none, IfNone)
         check_choice("if_bad", self.if_bad, IfBad)
         check_choice("if_foreign", self.if_foreign, IfForeign)
+        check_choice("if_diverged", self.if_diverged, IfDiverged)
 
 
 def wanted(snapshot: SnapshotWanted, anchor: AnchorWanted | None) -> Wanted:
@@ -98,7 +100,10 @@ class Restoring(Performing, tables=RESTORES):
         foreign = self.choices.if_foreign == "take_over"
         going_back = self.choices.wanted.chosen
         root = getattr(self.setting.store, "root", None)
-        return Restore(participant.name, self.operation, self.snapshot, foreign, going_back, root)
+        return Restore(
+            participant.name, self.operation, self.snapshot, foreign, going_back, root,
+            self.choices.if_diverged,
+        )  # fmt: skip
 
     async def discover(self) -> None:
         topology, choices = await self.operation.topology(), self.choices

@@ -11,14 +11,15 @@ import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from itertools import chain
+from pathlib import Path
 from typing import Any
 
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import InvariantError, Refused, Unavailable
 from quiesce.participants.controller import restoring
 from quiesce.participants.controller.costs import UNUSED
+from quiesce.participants.controller.forking import Forking
 from quiesce.participants.controller.gym_calls import GymCalls, answer_of
-from quiesce.participants.controller.keeper import BookKeeper
 from quiesce.participants.controller.loader import Loader
 from quiesce.participants.controller.restoring import GAVE_UP
 from quiesce.participants.controller.results import Assemble, put_row
@@ -29,14 +30,14 @@ from quiesce.participants.controller.turns import live_turns, tokens_in
 from quiesce.participants.data_plane.participant import CAPTURE, TRAIN, Barrier, DataPlane
 from quiesce.participants.gym.protocol.merge import some
 from quiesce.participants.gym.protocol.placement import home
-from quiesce.participants.gym.protocol.wire import RunId, RunReply, RunRequest, explained
+from quiesce.participants.gym.protocol.wire import RunReply, RunRequest, explained
 
 _log = logger("quiesce.controller")
 RETIRE_TIMEOUT_S = 30.0
 POLL_S, CALM_POLLS = 0.1, 3  # between two tries of a run, a single poll may find nobody adrift
 
 
-class RlController(BookKeeper):
+class RlController(Forking):
     """The bookkeeping of one trainer. Dispatch is closed until the first `open_dispatch`.
 
     servers: agent servers, by default all that `gym` has; siblings are spread over them in turn.
@@ -46,6 +47,7 @@ class RlController(BookKeeper):
     the name of the agent that runs a task (`agent` for the replicas `agent/0` and `agent/1`).
     max_masked: how many members of a group may be masked after an outage; the others start over.
     max_outages: how many outages in a row cost a rollout none of its start-overs.
+    keep_rollouts: a folder that gets the history of every run that ends, such as ROOT/rollouts.
     """
 
     def __init__(
@@ -63,6 +65,7 @@ class RlController(BookKeeper):
         route: Route | None = None,
         max_masked: int = 0,
         max_outages: int = 64,
+        keep_rollouts: Path | str | None = None,
     ) -> None:
         if (servers is not None and not servers) or group_size < 1 or max_start_overs < 0:
             raise ValueError("RlController needs an agent server and a group_size of at least 1")
@@ -76,7 +79,7 @@ class RlController(BookKeeper):
         super().__init__(
             plane, barrier, gym, loader,
             servers=servers or (), group_size=group_size,
-            max_start_overs=max_start_overs, turns=turns,
+            max_start_overs=max_start_overs, turns=turns, keep_rollouts=keep_rollouts,
         )  # fmt: skip
         self._assemble, self._route = assemble, route
         self.adrift = set[str]()  # rollouts that no agent server may have just now
@@ -161,13 +164,6 @@ class RlController(BookKeeper):
         entry = self.ledger.get(rollout_id)
         return self._request(entry) if entry is not None and entry.state == "dispatched" else None
 
-    def in_flight(self, request: RunRequest) -> Rollout | None:
-        """The entry of this run; None when the run is closed: dropped, replaced, restored."""
-        entry = self.ledger.get(request.rollout_id)
-        if entry is None or entry.state != "dispatched":
-            return None
-        return entry if request.run == RunId(self.incarnation, entry.attempt_index) else None
-
     async def finish(self, request: RunRequest, reply: RunReply) -> bool:
         """Take a result in: row put, sealed, ACK owed, capture rows cleared. False: a stale run.
 
@@ -195,7 +191,8 @@ class RlController(BookKeeper):
             entry = self.in_flight(request)
             if entry is None:
                 return False
-            row = await put_row(self.plane, entry, reply, self._assemble)
+            more = self.forks.columns(entry, reply.rows)
+            row = await put_row(self.plane, entry, reply, self._assemble, more)
             if self.in_flight(request) is None:
                 await self.plane.clear(TRAIN, [entry.rollout_id])  # its group was dropped meanwhile
                 return False
@@ -206,6 +203,7 @@ class RlController(BookKeeper):
                 self.costs.count("rollouts_masked", reply.end)
             if all(sibling.state == "sealed" for sibling in self.ledger.group(entry.group)):
                 self.replay.add(entry.group)
+                self.forks.release(entry.group, self.ledger)
             await self._clear(slot)
             return True
 
@@ -225,7 +223,8 @@ class RlController(BookKeeper):
         async with self.mutation("start_over") as slot:
             name = entry.rollout_id
             rows = owned(await self.plane.keys(CAPTURE), [name])[name]
-            lost = set(rows).difference(entry.rows)  # earlier histories are counted already
+            # Earlier histories are counted already, and a fork begins with its shared turns again.
+            lost = set(rows).difference(entry.rows, self.forks.shared_rows([entry], rows))
             tokens = await tokens_in(self.plane, lost)
             if self.in_flight(request) is not None:
                 self.ledger.restart(slot, name, reason, rows, counted=counted)
@@ -257,20 +256,10 @@ class RlController(BookKeeper):
             self.costs.count("rollouts_dropped", reason, len(members))
             self.costs.ended_turns += live_turns(chain.from_iterable(rows.values()), members)
             self.replay.remove(group)
+            self.forks.release(group, self.ledger)
             if put_back:
                 self.loader.put_back(members[0].prompt)
             await self._clear(slot)
-
-    def _request(self, entry: Rollout) -> RunRequest:
-        return RunRequest(
-            rollout_id=entry.rollout_id,
-            attempt_index=entry.attempt_index,
-            incarnation=self.incarnation,
-            lineage=entry.lineage,
-            expect=entry.expect,
-            expect_call=entry.expect_call,
-            task={**self.loader.task(entry.prompt), "generation": entry.generation},
-        )
 
     # -- training ------------------------------------------------------------------------------
 

@@ -12,6 +12,7 @@ from quiesce.participants.controller import restoring
 from quiesce.participants.controller.acks import AckOutbox
 from quiesce.participants.controller.costs import Costs
 from quiesce.participants.controller.dispatch import Bell, DispatchGate
+from quiesce.participants.controller.forks import ForkedGroups
 from quiesce.participants.controller.gym_calls import GymCalls
 from quiesce.participants.controller.join import BEGAN_AFTER
 from quiesce.participants.controller.loader import Loader, starts_anew
@@ -45,7 +46,7 @@ class BookKeeper:
         self.plane, self.barrier, self.gym, self.loader = plane, barrier, gym, loader
         self._servers, self.max_start_overs, self._turns = tuple(servers), max_start_overs, turns
         self._first = loader.state_dict()  # where a start from nothing begins
-        self.ledger, self.replay = Ledger(), ReplayIndex()
+        self.ledger, self.replay, self.forks = Ledger(), ReplayIndex(), ForkedGroups()
         self.group_size, self.costs = group_size, Costs()
         self.incarnation = 0
         self._replaced: int | None = None  # the incarnation that a restore under way replaced
@@ -63,7 +64,7 @@ class BookKeeper:
     def open_groups(self) -> int:
         """Groups that are neither trained nor dropped."""
         totals = self.ledger.totals
-        return self.loader.drawn - totals.trained - sum(totals.dropped.values())
+        return self.loader.drawn + self.forks.made - totals.trained - sum(totals.dropped.values())
 
     @property
     def owes(self) -> bool:
@@ -91,7 +92,8 @@ class BookKeeper:
 
     def state(self) -> RlCut:
         counts = self.conservation()
-        books = Books(self.ledger, self.replay, self.loader.state_dict(), self.costs.saved())
+        place = self.loader.state_dict()
+        books = Books(self.ledger, self.replay, place, self.costs.saved(), self.forks)
         finished = [entry for entry in self.ledger.entries() if not entry.unfinished]
         return RlCut(
             books.records(),
@@ -182,7 +184,7 @@ class BookKeeper:
 
     def conservation(self) -> dict[str, int]:
         """Where every drawn prompt is. Raises InvariantError when one is nowhere, or twice."""
-        return balance(self.ledger, self.replay, self.loader.drawn)
+        return balance(self.ledger, self.replay, self.loader.drawn, self.forks.made)
 
     # -- helpers -------------------------------------------------------------------------------
 
@@ -198,11 +200,11 @@ class BookKeeper:
         try:
             if books.loader is not None:
                 self.loader.load_state_dict(books.loader)
-            balance(books.ledger, books.replay, self.loader.drawn)
+            balance(books.ledger, books.replay, self.loader.drawn, books.forks.made)
         except (ValueError, InvariantError) as error:
             self.loader.load_state_dict(before)
             raise ValueError(str(error)) from error
-        self.ledger, self.replay = books.ledger, books.replay
+        self.ledger, self.replay, self.forks = books.ledger, books.replay, books.forks
         self.costs.load(books.costs)
         self.bell.ring()
 

@@ -19,6 +19,7 @@ from quiesce.participants.controller.restoring import GAVE_UP
 from quiesce.participants.controller.results import ROWS_MISSING
 from quiesce.participants.controller.routing import NO_ANSWER
 from quiesce.participants.gym.protocol import wire
+from quiesce.participants.gym.protocol.branching import NOT_FORKABLE
 from quiesce.participants.trouble import Trouble, Troubles
 
 _log = logger("quiesce.pump")
@@ -304,6 +305,7 @@ class RolloutPump:
             reply = await answer_of(self.rl.gym.run_rollout(server, request))
             self._answered = True
             self._of_servers.answered(server, request.rollout_id)
+            await self.rl.keep(request, reply)
             if await self._outages.took(request, reply):
                 return None
             if reply.error is not None and reply.error.startswith(wire.UNSENDABLE):
@@ -317,6 +319,8 @@ class RolloutPump:
         except Refused as refusal:
             if refusal.code == wire.TOO_LARGE:
                 raise BadValue("the task is too large", str(refusal)) from refusal
+            if refusal.code == NOT_FORKABLE:
+                raise BadValue("the fork cannot be made", str(refusal)) from refusal
             if isinstance(refusal, Unavailable) or refusal.code in SURELY_LOST:
                 self.rl.adrift.add(request.rollout_id)
             if refusal.code not in LOST | {wire.PARKED}:

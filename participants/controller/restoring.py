@@ -10,6 +10,7 @@ from attrs import evolve, field, frozen
 from quiesce.fsm.ports import strict
 from quiesce.fsm.ports.outcome import InvariantError, Refused
 from quiesce.participants.controller.costs import Note
+from quiesce.participants.controller.forks import ForkedGroups
 from quiesce.participants.controller.join import (
     OTHER_PROMPTS,
     ROWS_MISSING,
@@ -37,6 +38,7 @@ class Books:
     replay: ReplayIndex = field(factory=ReplayIndex)
     loader: Mapping[str, Any] | None = None
     costs: Note = field(factory=Note)
+    forks: ForkedGroups = field(factory=ForkedGroups)
 
     @classmethod
     def read(cls, records: Records) -> Books:
@@ -49,7 +51,8 @@ class Books:
         ledger = Ledger.read(records["ledger"], records["totals"][0])
         replay = strict.read(ReplayIndex, records["replay"][0], "the replay index")
         costs = (records.get("costs") or [{}])[0]  # an older snapshot has none
-        return cls(ledger, replay, loader, strict.read(Note, costs, "the run's costs"))
+        forks = ForkedGroups.read(records.get("forks", ()))
+        return cls(ledger, replay, loader, strict.read(Note, costs, "the run's costs"), forks)
 
     def records(self) -> Records:
         return {
@@ -58,6 +61,7 @@ class Books:
             "loader": [self.loader],
             "replay": [strict.write(self.replay)],
             "costs": [strict.write(self.costs)],
+            **({"forks": self.forks.records()} if self.forks.made else {}),
         }
 
 
@@ -95,9 +99,13 @@ def resolve(
         totals = totals.after_drop(reason, len(given_up))
     for group in {entry.group for entry in after if entry.state != "sealed"}:
         books.replay.remove(group)
-    restored = Books(Ledger(after, totals), books.replay, books.loader, books.costs)
+    restored = evolve(books, ledger=Ledger(after, totals))
+    for group in list(books.forks.points):
+        books.forks.release(group, restored.ledger)
     kept = tuple(entry.rollout_id for entry in joined if not entry.unfinished)
-    return restored, _loaded(entries, after, gym, kept)
+    loaded = _loaded(entries, after, gym, kept)
+    rows = dict.fromkeys((*loaded.keep_capture, *books.forks.shared_rows(after, capture)))
+    return restored, evolve(loaded, keep_capture=tuple(rows))
 
 
 def too_late(step: int) -> Refused:
@@ -107,16 +115,16 @@ def too_late(step: int) -> Refused:
     )
 
 
-def balance(ledger: Ledger, replay: ReplayIndex, drawn: int) -> dict[str, int]:
-    """The conservation equation: drawn = trained + claimed + buffered + in flight + reserved +
-    dropped, and ledger and replay index agree. Raises InvariantError."""
+def balance(ledger: Ledger, replay: ReplayIndex, drawn: int, forked: int = 0) -> dict[str, int]:
+    """The conservation equation: drawn + forked = trained + claimed + buffered + in flight +
+    reserved + dropped, and ledger and replay index agree. Raises InvariantError."""
     places = ledger.places()
-    if (counted := sum(places.values())) != drawn:
+    if (counted := sum(places.values()) - forked) != drawn:
         raise InvariantError(f"{drawn} prompts were drawn, the ledger has {counted}: {places}")
     index = len(replay.buffered), sum(map(len, replay.claims.values()))
     if index != (places["buffered"], places["claimed"]):
         raise InvariantError(f"replay index (buffered, claimed) {index}, ledger {places}")
-    return {"drawn": drawn, **places}
+    return {"drawn": drawn, **({"forked": forked} if forked else {}), **places}
 
 
 def _at_anchor(books: Books, anchor_step: int | None) -> tuple[Totals, list[Rollout]]:

@@ -17,8 +17,11 @@ ROWS_MISSING = "rows_missing"
 Assemble = Callable[[Sequence[Row], RunReply], dict[str, Any]]
 
 
-async def put_row(plane: DataPlane, entry: Rollout, reply: RunReply, assemble: Assemble) -> str:
-    """Returns the row's digest. After an outage the row has no reward and no tokens (W51).
+async def put_row(
+    plane: DataPlane, entry: Rollout, reply: RunReply, assemble: Assemble, more: Row
+) -> str:
+    """Returns the row's digest. more: further columns. After an outage the row has no reward and no
+    tokens (W51).
 
     Raises Refused("rows_missing") when a capture row is not there, ValueError for a result of
     which the trainer's rows do not take something, whatever it is; OSError or TimeoutError of the
@@ -27,7 +30,7 @@ async def put_row(plane: DataPlane, entry: Rollout, reply: RunReply, assemble: A
     calls = [] if reply.is_outage else await _captured(plane, reply)
     try:
         row = {MASKED: reply.end} if reply.is_outage else to_builtins(assemble(calls, reply))
-        row |= {"rollout": entry.rollout_id, "group": entry.group, "prompt": entry.prompt}
+        row |= {"rollout": entry.rollout_id, "group": entry.group, "prompt": entry.prompt, **more}
         row_digest = digest_by_value(row, "row")
         tag = {"group": entry.group, "run": entry.attempt_index}
         await plane.put_rows(TRAIN, {entry.rollout_id: row}, tag)

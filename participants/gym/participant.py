@@ -289,6 +289,8 @@ class Gym(Participant):
 
     async def resume(self, attempt: Attempt | Restore) -> None:
         message = wire.Release(**_control(attempt), activate=isinstance(attempt, Restore))
+        if isinstance(attempt, Restore):
+            await self._each(lambda at: at.if_diverged(attempt.if_diverged), offers="if_diverged")
         await self._let_go(attempt, lambda actor: actor.resume_checkpoint(message))
         if isinstance(attempt, Restore):
             newest = Recall(incarnation=attempt.fence.incarnation)

@@ -23,9 +23,9 @@ class History:
     """What one rollout asked and heard.
 
     run: its attempt index. finished: its loop has ended, with `result` or `error`. prompt: its
-    number in the controller's loader, if that is known. rows: token-capture rows by key, as far as
-    they are at hand. sessions: by service, what a resource server saves of it (a line of
-    `sessions.jsonl`), as far as that is at hand.
+    number in the controller's loader, and agent: the service that ran it, if they are known. rows:
+    token-capture rows by key, and sessions: by service, what a resource server saves of it (a line
+    of `sessions.jsonl`), as far as they are at hand.
     """
 
     rollout_id: str
@@ -35,6 +35,7 @@ class History:
     result: Any = field(default=None, repr=False)
     error: str | None = None
     prompt: int | None = None
+    agent: str | None = None
     rows: Mapping[str, Row] = field(factory=dict, repr=False)
     sessions: Mapping[str, Mapping[str, Any]] = field(factory=dict, repr=False)
 

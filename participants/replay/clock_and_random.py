@@ -35,9 +35,15 @@ class ClockAndRandom:
         self._now, self._saved = now, reads
         self._looks, self._since = 0, 0  # in all, and since the clock was last set
         self._ticks: list[tuple[int, int, int]] = []
-        self._seed = f"{beginning.seed}:{name}"
-        self._numpy: Any = None
-        self._random: Random | None = None
+        self._name, self._seed = name, ""
+        self.seed(beginning.seed)
+
+    def seed(self, seed: str) -> None:
+        """Randomness goes on from this one, unless it does already."""
+        if (own := f"{seed}:{self._name}") != self._seed:
+            self._seed = own
+            self._numpy: Any = None
+            self._random: Random | None = None
 
     def reads(self) -> Reads:
         """To be saved: what was looked at up to now."""

@@ -233,7 +233,7 @@ class Journal:
         self._entries, self._events = list(record.entries), list(record.events)
         untrack(*record.entries, *[entry.outcome for entry in record.entries], *record.events)
         self.addresses, self.task, self.forks = record.addresses, record.task, record.forks
-        self._heard = 0  # events that this run has heard again
+        self.heard = 0  # events that this run has heard again
         # Entries before the first model call under way, and which of them are finished model calls:
         # a turn must not look at all those before it.
         self._looked_at, self._before = 0, list[Entry]()
@@ -328,17 +328,23 @@ class Journal:
 
     def next_event(self) -> Event | None:
         """What the loop heard next the last time; None when all of it was heard again."""
-        return self._events[self._heard] if self._heard < len(self._events) else None
+        return self._events[self.heard] if self.heard < len(self._events) else None
+
+    @property
+    def seed(self) -> str:
+        """Of the run's randomness, after what it has heard so far (B5)."""
+        passed = [fork.seed for fork in self.forks if fork.event <= self.heard]
+        return passed[-1] if passed else self.beginning.seed
 
     def hear_again(self) -> None:
-        self._heard += 1
+        self.heard += 1
         self.version = next(_VERSIONS)  # it looks at its clock again
 
     def hear(self, event: Event) -> None:
         """Something new."""
         untrack(event)
         self._events.append(event)
-        self._heard += 1
+        self.heard += 1
         self.version = next(_VERSIONS)
 
     # -- views ---------------------------------------------------------------------------------
@@ -360,14 +366,15 @@ class Journal:
         return tuple([entry.row for entry in self.committed() if entry.row is not None])
 
     def last_call(self) -> Entry | None:
+        """The last finished model call, if a policy server knows it."""
         before, later = self._finished()
-        return next(reversed(later or before), None)
+        return _last_known(later or before)
 
     def after(self) -> str | None:
         """The last finished model call before which no call is under way: the policy server may
         forget replies up to it, and must know it (lineage_lost)."""
-        before, _ = self._finished()
-        return before[-1].call if before else None
+        last = _last_known(self._finished()[0])
+        return None if last is None else last.call
 
     def row_of(self, call: str) -> str:
         """Of a finished model call that `after` has named."""
@@ -382,3 +389,7 @@ class Journal:
             if entry.committed:
                 self._before.append(entry)
         return self._before, [e for e in self._entries[self._looked_at :] if e.committed]
+
+
+def _last_known(turns: list[Entry]) -> Entry | None:
+    return turns[-1] if turns and not turns[-1].shared else None

@@ -122,6 +122,7 @@ class Scheduler(RunState):
     def clock_and_random_of(self, name: str) -> ClockAndRandom:
         reads = self.journal.reads.get(name, Reads())
         made = ClockAndRandom(self.journal.beginning, name, self.clock.now, reads)
+        made.seed(self.journal.seed)
         self._clocks_and_random[name] = made
         return made
 
@@ -242,6 +243,8 @@ class Scheduler(RunState):
     def _hand_over(self, arrival: Arrival, event: Event | None) -> None:
         if event is not None:
             self._main.set(event.at_us, event.wall_us)
+        for line in list(self._clocks_and_random.values()) if self.journal.forks else ():
+            line.seed(self.journal.seed)
         self.fire(STIR)
         self._on_stir()
         before = CURRENT.set(self)  # what this makes ready is the run's own doing

@@ -77,7 +77,7 @@ MAY_IMPORT = {
     ),
     "participants/controller": (
         *("fsm/ports", "fsm/tables", "participants/trouble", "participants/histories"),
-        *("participants/data_plane", "participants/gym/protocol"),
+        *("participants/data_plane", "participants/gym/protocol", f"{SERVERS}/policy/formats"),
     ),
     f"{SERVERS}/nemo": (
         *("fsm/ports", "participants/data_plane", "participants/replay", "participants/gym"),

@@ -112,13 +112,16 @@ class GymClient:
     async def tell(
         self, server: GymServer, route: str, message: Any, timeout_s: float
     ) -> wire.Report:
-        body = await offload_if_long(message, lambda: _encoded(strict.write(message)))
-        answer = await self._ask(server, "POST", route, body, timeout_s)
-        report = await offload_if_long(
-            answer.content, lambda: _read(wire.Report, answer, server, route)
-        )
+        report = await self.ask(server, route, message, wire.Report, timeout_s)
         self.heard(server.name, report.instance)
         return report
+
+    async def ask(
+        self, server: GymServer, route: str, message: Any, kind: type[T], timeout_s: float
+    ) -> T:
+        body = await offload_if_long(message, lambda: _encoded(strict.write(message)))
+        answer = await self._ask(server, "POST", route, body, timeout_s)
+        return await offload_if_long(answer.content, lambda: _read(kind, answer, server, route))
 
     async def run(self, server: GymServer, request: wire.RunRequest) -> wire.RunReply:
         """One rollout, however long it takes. Not repeated here: the sender decides (R7)."""

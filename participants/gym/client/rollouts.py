@@ -4,20 +4,27 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from attrs import evolve
+
 from quiesce.fsm.ports.outcome import Refused
+from quiesce.fsm.ports.participant import IfDiverged
 from quiesce.participants.gym.client.client import GymClient, GymServer, past_failures, together
+from quiesce.participants.gym.client.forks import ForkCalls
 from quiesce.participants.gym.client.presence import Presence
 from quiesce.participants.gym.client.recalling import Recalling
 from quiesce.participants.gym.client.retiring import Retiring
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.protocol.recovery import Outlook, Recall
 
+OFFER_TIMEOUT_S = 60.0
 
-class RolloutCalls:
+
+class RolloutCalls(ForkCalls):
     def __init__(self, client: GymClient, lost_after_s: float) -> None:
         self._client, self._presence = client, Presence(client, lost_after_s)
         self._retiring = Retiring(client, self._presence)
         self._recalling = Recalling(client, self._presence)
+        self._goes_back = False
 
     async def acknowledge(
         self, results: Sequence[wire.Finished], timeout_s: float, incarnation: int
@@ -58,8 +65,17 @@ class RolloutCalls:
         if server is None or server.kind != "agent":
             known = ", ".join(agent.name for agent in self._client.of("agent"))
             raise Refused("unknown_server", f"no agent server {server_name!r} (known: {known})")
+        if request.past is not None:
+            await self.offer(request, OFFER_TIMEOUT_S)
+            request = evolve(request, past={"journal": request.past.get("journal")})
+        if self._goes_back and request.expect in ("continuation", "recovery"):
+            request = evolve(request, go_back=True)
         async with self._recalling.watching(server_name):
             return await self._client.run(server, request)
+
+    async def if_diverged(self, choice: IfDiverged) -> None:
+        """Of the last restore. It is kept here, so that it holds for any controller."""
+        self._goes_back = choice == "go_back"
 
     async def unanswered(self) -> tuple[str, ...]:
         """Servers that have owed an answer for a while, and whom others wait for."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 import json
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextvars import ContextVar
 from typing import Any
 
@@ -14,12 +14,10 @@ import httpx
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.protocol.reply import call_number
 from quiesce.participants.gym.servers.http.asgi import App
-from quiesce.participants.gym.servers.http.sse import event_of
-from quiesce.participants.gym.servers.policy.formats import PATHS, UNKNOWN, format_of
-from quiesce.participants.gym.servers.policy.formats.reply_format import Generation, ToolCall
+from quiesce.participants.gym.servers.policy.formats.scripted import Action, response_to
 from quiesce.participants.testing.in_process import body_of
 
-Answer = str | ToolCall | Sequence[ToolCall] | Mapping[str, Any] | httpx.Response
+Answer = Action | httpx.Response
 Model = Sequence[Answer] | Callable[[dict[str, Any], int], Answer | Awaitable[Answer]]
 
 # Of the call that the policy server passes on: the same in each life, whenever it arrives.
@@ -84,18 +82,7 @@ def _reply(path: str, request: dict[str, Any], answer: Answer, number: int) -> h
     """Raises ValueError for a text where the API is none that this model speaks."""
     if isinstance(answer, httpx.Response):
         return answer
-    if isinstance(answer, Mapping):
-        return httpx.Response(200, json=dict(answer))
-    reply_format = format_of(path, request)
-    if reply_format is UNKNOWN:
-        raise ValueError(f"{path}: texts are for {PATHS}; give a whole reply, a dict, here")
-    calls = [answer] if isinstance(answer, ToolCall) else [] if isinstance(answer, str) else answer
-    text = answer if isinstance(answer, str) else ""
-    generation = Generation(number, str(request.get("model", "")), text, calls)
-    if reply_format.streams(request):
-        body = b"".join(map(event_of, reply_format.events(generation)))
-        return httpx.Response(200, headers={"content-type": "text/event-stream"}, content=body)
-    return httpx.Response(200, json=reply_format.reply(generation))
+    return response_to(path, request, answer, number)
 
 
 def _error(problem: str) -> httpx.Response:

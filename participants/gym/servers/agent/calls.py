@@ -19,12 +19,14 @@ from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import Refused
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.protocol.reply import UNCOMPRESSED, Reply
+from quiesce.participants.gym.servers.agent.branching import Branch
 from quiesce.participants.gym.servers.agent.rebuilding import (
     AnsweredOtherwise,
+    CannotAlign,
     Rebuilding,
     revision_of,
 )
-from quiesce.participants.gym.servers.agent.runs import LoopRun
+from quiesce.participants.gym.servers.agent.runs import ALIGNING, LoopRun
 from quiesce.participants.gym.servers.agent.streams import NO_SUBSCRIPTION
 from quiesce.participants.gym.servers.agent.waiting import in_own_time
 from quiesce.participants.gym.servers.hold.gate import Gate
@@ -50,6 +52,11 @@ class OutgoingCalls(Calls):
         self._sent: set[int] = set()  # calls to resource servers of which something was sent
         self._locks = defaultdict[str, asyncio.Lock](asyncio.Lock)  # by resource server
         self._rebuilding = Rebuilding(run, self._until_known) if run.recovering else None
+        self._live = run.scheduler.replayed  # calls are sent once this is set
+        if run.branch is not None:
+            self._live = asyncio.Event()
+            aligning = run.scheduler.loop.create_task(self._align(run.branch), context=Context())
+            self._tasks[ALIGNING] = aligning
 
     def remember(self, entry: Entry, url: httpx.URL, request: httpx.Request, body: bytes) -> None:
         """Every call, also one that is replayed: a recovered run may have to make it again."""
@@ -70,7 +77,7 @@ class OutgoingCalls(Calls):
 
     def _detach(self, entry: Entry, work: Callable[[], Awaitable[Told]], context: Context) -> None:
         scheduler = self._run.scheduler
-        to_its_end = self._to_its_end(entry, work, in_replay=not scheduler.replayed.is_set())
+        to_its_end = self._to_its_end(entry, work, in_replay=not self._live.is_set())
         task = scheduler.loop.create_task(to_its_end, context=context)
         self._tasks[entry.number] = task
         task.add_done_callback(lambda _: self._tasks.pop(entry.number), context=Context())
@@ -87,15 +94,41 @@ class OutgoingCalls(Calls):
         """The run is over."""
         for task in self._tasks.values():
             task.cancel()
+        if not self._run.aligned:
+            self._run.leave(ALIGNING)
+
+    async def _align(self, branch: Branch) -> None:
+        """B3: before anything new is sent, so that a snapshot finds its parts in agreement, and a
+        fork that cannot be made costs no generation."""
+        run = self._run
+        assert self._rebuilding is not None
+        await run.scheduler.replayed.wait()
+        try:
+            if run.scheduler.unrepeatable is not None:
+                raise CannotAlign(f"its loop {run.scheduler.unrepeatable}")
+            for server in sorted(branch.servers):
+                url = self._neighbours.url_for(server, run.rollout_id, b"/")
+                await self._rebuilding.align(server, url, branch.kind)
+        except CannotAlign as problem:
+            run.cancel(branch.code, str(problem))
+        except Exception as error:
+            if not isinstance(error, Refused):
+                log.exception("the sessions of %s", run.rollout_id)
+            run.cancel(wire.UNCERTAIN, repr(error))
+        else:
+            run.aligned = True
+            self._live.set()
+        run.leave(ALIGNING)
+        self._gate.stir()
 
     async def _to_its_end(
         self, entry: Entry, work: Callable[[], Awaitable[Told]], *, in_replay: bool
     ) -> None:
         run = self._run
         try:
-            if in_replay and run.scheduler.replayed.is_set():
+            if in_replay and self._live.is_set():
                 await asyncio.sleep(0)  # calls keep their order: those that waited go first
-            await run.scheduler.replayed.wait()  # it may turn out that the loop went another way
+            await self._live.wait()  # it may turn out that the loop went another way
             outcome = await work()
         except asyncio.CancelledError:
             if not run.scheduler.over:

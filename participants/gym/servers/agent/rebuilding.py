@@ -1,7 +1,7 @@
 """Makes a session again on a resource server that lacks it, or is ahead of its run (L5).
 
-A journal has only digests of what was asked. A recovered run has replayed its loop, and so has
-seen each request once more.
+A journal has no headers of what was asked. A recovered run or a branch has replayed its loop, and
+so has seen each request once more.
 """
 
 from __future__ import annotations
@@ -10,11 +10,12 @@ from collections.abc import Awaitable, Callable, Iterator, Mapping
 
 import httpx
 
-from quiesce.participants.gym.protocol import recovery, wire
+from quiesce.participants.gym.protocol import branching, recovery, wire
+from quiesce.participants.gym.protocol.loose_json import json_of, mapping
 from quiesce.participants.gym.protocol.reply import Reply, whole_number
-from quiesce.participants.gym.servers.agent.runs import LoopRun
+from quiesce.participants.gym.servers.agent.runs import ALIGNING, LoopRun
 from quiesce.participants.gym.servers.runs.calls import Outcome, chain_of, code_of, request_id
-from quiesce.participants.replay.journal import Entry
+from quiesce.participants.replay.journal import Entry, Failure
 
 # Sends a call, with these headers above its own, until its outcome is known.
 Send = Callable[[Entry, httpx.Request, Mapping[str, str]], Awaitable[Outcome]]
@@ -24,8 +25,13 @@ class AnsweredOtherwise(Exception):
     """A call that was made again got another answer than the loop has heard."""
 
     def __init__(self, entry: Entry) -> None:
-        super().__init__(f"{entry.method} {entry.server}{entry.route} is answered otherwise now")
+        path = entry.route.partition("?")[0]  # a query may hold a prompt (W29)
+        super().__init__(f"{entry.method} {entry.server}{path} is answered otherwise now")
         self.entry = entry
+
+
+class CannotAlign(Exception):
+    """Why a session cannot be put where the journal of a branch ends."""
 
 
 class Rebuilding:
@@ -59,6 +65,29 @@ class Rebuilding:
             limit = min(limit, revision) - 1  # that state was of another history
         return outcome
 
+    async def align(self, server: str, url: httpx.URL, kind: branching.Kind) -> None:
+        """B3: from the state that the server was offered, if that is on this history, or else from
+        nothing. Raises CannotAlign."""
+        carrier = Entry(ALIGNING, server, "POST", "/", "")
+        entries = [entry for entry, _, _ in self._mutations(server)]
+        chains = dict(enumerate((chain_of(entry.outcome) for entry in entries), start=1))
+        self._clock.stop()
+        try:
+            for limit in (len(entries), 0):
+                asked = {recovery.REWIND: str(limit), branching.BRANCH: kind}
+                outcome = await self._send(carrier, httpx.Request("POST", url), asked)
+                if (revision := revision_of(outcome)) is None:
+                    raise CannotAlign(f"{server}: {_why_not(outcome)}")
+                on_it = chains.get(revision, "") in ("", chain_of(outcome))
+                if on_it and await self._ask_again(carrier, revision):
+                    return
+            raise CannotAlign(f"{server} refuses the calls that made its session")
+        except AnsweredOtherwise as other:
+            why = "its server is no function of its requests, and no state of this turn is at hand"
+            raise CannotAlign(f"call {other.entry.number}, {other}: {why}") from None
+        finally:
+            self._clock.start()
+
     async def _ask_again(self, waiting: Entry, since: int) -> bool:
         """On behalf of the call that waits. False: the session is of another history."""
         for entry, revision, chain in self._mutations(waiting.server):
@@ -87,6 +116,15 @@ class Rebuilding:
 def revision_of(outcome: Outcome) -> int | None:
     headers = dict(outcome.headers) if isinstance(outcome, Reply) else {}
     return whole_number(headers.get(wire.REVISION, ""))
+
+
+def _why_not(outcome: Outcome) -> str:
+    if isinstance(outcome, Failure):
+        return f"{outcome.kind}: {outcome.message}"
+    error = mapping(mapping(json_of(outcome.body)).get("error"))
+    if error.get("code") == wire.REVISION_MISMATCH or "detail" not in error:
+        return "it cannot put a session back"
+    return str(error["detail"])
 
 
 def _is_as_heard(now: Outcome, then: Outcome | None) -> bool:

@@ -79,6 +79,11 @@ class Rollouts(RunServer[LoopRun]):
                 places = known.under_way.items()
                 self._left_out[known] = {n for n, at in places if at not in (GATE, MODEL)}
 
+    def _succeeds(self, run: LoopRun, successor: LoopRun) -> None:
+        """A snapshot that is without the one is without the other."""
+        if self._left_out.pop(run, None) is not None:
+            successor.left_out, self._left_out[successor] = True, frozenset()
+
     def _leave_out(self, run: LoopRun, *, left_out: bool) -> None:
         run.left_out = left_out
         self._known.stir(run.rollout_id)

@@ -5,24 +5,27 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from contextvars import Context
-from functools import partial
 
 import httpx
 
+from quiesce.fsm.ports.outcome import Refused
 from quiesce.fsm.tables.run import CANCEL, FINISH
 from quiesce.participants.gym.protocol import wire
+from quiesce.participants.gym.servers.agent.branching import Branch
 from quiesce.participants.gym.servers.hold.gate import Gate
-from quiesce.participants.gym.servers.runs.known import GATE, MODEL, STEP, Run
+from quiesce.participants.gym.servers.runs.known import GATE, MODEL, RESOURCE, STEP, Run
 from quiesce.participants.gym.servers.runs.write_ahead import WriteAhead
 from quiesce.participants.replay.event_loop import parking
 from quiesce.participants.replay.journal import Entry, Journal, Record
 from quiesce.participants.replay.scheduler import Scheduler
 
+ALIGNING = -1  # the number of no call: a branch is under way until its sessions match it
 REST_PAUSES_S = (0.0, *[0.01] * 100, *[1.0] * 30)
 
 
 class LoopRun(Run):
-    """record: of the saved run that it continues."""
+    """record: of the saved run that it continues. branch: where that was cut short. go_back: called
+    if its replay diverges, to put another run in its place."""
 
     def __init__(
         self,
@@ -33,19 +36,24 @@ class LoopRun(Run):
         *,
         sources: bool = True,
         ahead: WriteAhead | None = None,
+        branch: Branch | None = None,
     ) -> None:
         loop = parking(asyncio.get_running_loop())
         super().__init__(request, Journal(record or Record(loop.beginning())), stir)
         self._gate, self.ahead = gate, ahead
         self._since_s: dict[int, float] = {}  # when each call under way left the gate
         self.left_out = False  # a straggler: not in the present snapshot
+        self.branch, self.aligned = branch, branch is None
+        self.go_back: Callable[[LoopRun, str], object] | None = None
+        if branch is not None:
+            self.recovering, self.under_way[ALIGNING] = True, RESOURCE
         self.scheduler = Scheduler(
             self.journal,
             loop,
             gate,
             on_stir=self._stir,
             on_idle=self._came_to_rest,
-            on_mismatch=partial(self.cancel, wire.REPLAY_MISMATCH),
+            on_mismatch=self.diverge,
             sources=sources,
         )
         self._stir()
@@ -55,12 +63,17 @@ class LoopRun(Run):
         self.scheduler.end(FINISH)
         self.scheduler.release()
 
+    def diverge(self, detail: str) -> Refused:
+        if self.go_back is not None and not self.over:
+            self.go_back(self, detail)
+        return super().diverge(detail)
+
     def _stop(self) -> None:
         self.scheduler.end(CANCEL)
         super()._stop()
 
     def move(self, number: int, place: str) -> None:
-        if self.under_way.get(number, GATE) == GATE:
+        if self.under_way.get(number, GATE) == GATE and number != ALIGNING:
             self._since_s[number] = self.scheduler.loop.real_time()
         super().move(number, place)
 
@@ -70,6 +83,8 @@ class LoopRun(Run):
 
     async def _comes_to_rest(self) -> bool:
         """Only then is its journal whole. A step that is not waited for would be done twice."""
+        if not self.aligned:
+            return False
         for pause_s in REST_PAUSES_S:  # by the clock: threads stir nobody
             if self.over or (self.scheduler.at_rest and STEP not in self.under_way.values()):
                 break
@@ -120,7 +135,7 @@ class LoopRun(Run):
         self.scheduler.clock.start()
 
     def _came_to_rest(self) -> None:
-        if self.ahead is not None and not self.over and self.scheduler.at_rest:
+        if self.ahead is not None and self.aligned and not self.over and self.scheduler.at_rest:
             self.ahead.note(self)
         self.stand_still_if_parked()
         self._gate.stir()

@@ -4,17 +4,23 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping
+from contextvars import copy_context
+from copy import deepcopy
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import httpx
+from attrs import evolve
 from starlette.requests import Request
 
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import Refused
 from quiesce.fsm.ports.spelling import check_choice
-from quiesce.participants.gym.protocol import wire
+from quiesce.participants.gym.protocol import branching, wire
+from quiesce.participants.gym.protocol.loose_json import mapping
 from quiesce.participants.gym.servers.agent import control_messages
+from quiesce.participants.gym.servers.agent.branching import NO_BRANCH, Branch
 from quiesce.participants.gym.servers.agent.rollouts import Rollouts
 from quiesce.participants.gym.servers.agent.runs import LoopRun
 from quiesce.participants.gym.servers.agent.transport import JournalTransport
@@ -32,10 +38,14 @@ from quiesce.participants.gym.servers.runs.neighbours import Neighbours
 from quiesce.participants.gym.servers.runs.server import NO_RUN_TOKEN, Mode
 from quiesce.participants.gym.servers.runs.write_ahead import WriteAhead
 from quiesce.participants.replay.context import GUARD
+from quiesce.participants.replay.journal import Journal, Record
 from quiesce.participants.replay.patches import clocks, http_clients, sockets, thread_pools
+from quiesce.participants.replay.records import journal_of
+from quiesce.participants.replay.rewinding import cut
 
 log = logger("quiesce.gym.agent")
 
+MAX_GO_BACKS = 3  # a loop that does not even agree with itself starts over
 Loop = Callable[[dict[str, Any], httpx.AsyncClient], Awaitable[Any]]
 
 
@@ -121,13 +131,46 @@ class AgentServer(Rollouts):
         await app(request.scope, request.receive, send)
 
     def _new_run(self, request: wire.RunRequest, saved: SavedRun | None) -> LoopRun:
+        return self._run_of(request, None if saved is None else saved.record(), None)
+
+    def _new_fork(self, request: wire.RunRequest) -> LoopRun:
+        if self.mode == "restart_only":
+            why = f'{self.name} cannot replay its loops (mode="restart_only")'
+            raise Refused(branching.NOT_FORKABLE, f"{request.rollout_id}: {why}")
+        try:
+            record = journal_of(mapping(mapping(request.past).get("journal")))
+        except ValueError as problem:
+            raise Refused(wire.BAD_REQUEST, f"past: {problem}") from None
+        return self._run_of(request, record, Branch.of_fork(Journal(record)))
+
+    def _run_of(
+        self, request: wire.RunRequest, record: Record | None, branch: Branch | None
+    ) -> LoopRun:
         http_clients.install()  # again for each run: what is patched may be imported late
         if self._sources:
             clocks.install()
-        record = None if saved is None else saved.record()
-        return LoopRun(
-            request, record, self.gate, self._known.stir, sources=self._sources, ahead=self._ahead
-        )
+        run = LoopRun(
+            request, record, self.gate, self._known.stir,
+            sources=self._sources, ahead=self._ahead, branch=branch,
+        )  # fmt: skip
+        if request.go_back and record and (branch or NO_BRANCH).went_back < MAX_GO_BACKS:
+            # The next run has neither this one's context, nor what its loop does to the task.
+            again = evolve(request, task=deepcopy(request.task))
+            run.go_back = partial(copy_context().run, self._go_back, again)
+        return run
+
+    def _go_back(self, request: wire.RunRequest, run: LoopRun, detail: str) -> None:
+        """B2: at one instant, so that no snapshot misses the rollout. The diverged run has sent
+        nothing, so the next one takes its number, and answers its caller."""
+        whole = run.journal
+        agreed = cut(run.record(), whole.issued, whole.heard)
+        branch = (run.branch or NO_BRANCH).back(whole, Journal(agreed))
+        successor = self._run_of(request, agreed, branch)
+        successor.reply, run.reply = run.reply, successor.reply
+        self._succeeds(run, successor)
+        self._launch(successor, run)
+        turns = len(whole.committed()), len(successor.journal.committed())
+        log.info("%s goes back from turn %d to turn %d: %s", run.rollout_id, *turns, detail)
 
     async def _play(self, run: LoopRun) -> tuple[Any, str | None]:
         """An outage outweighs whatever the loop made of it (W50)."""

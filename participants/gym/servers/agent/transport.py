@@ -14,7 +14,6 @@ from collections.abc import Awaitable, Callable
 import httpx
 
 from quiesce.fsm.ports.outcome import Refused
-from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.protocol.credentials import recorded_body
 from quiesce.participants.gym.protocol.reply import Reply, body_digest
 from quiesce.participants.gym.servers.agent import control_messages
@@ -95,7 +94,7 @@ class JournalTransport(httpx.AsyncBaseTransport):
                 server, request.method, path, body_digest(body), model=model, request=patch
             )
         except ReplayMismatch as mismatch:
-            refusal = self._run.cancel(wire.REPLAY_MISMATCH, str(mismatch))
+            refusal = self._run.diverge(str(mismatch))
             raise httpx.TransportError(str(refusal), request=request) from None
 
     def _patch_of(self, body: bytes) -> Patch:
@@ -134,7 +133,7 @@ class JournalTransport(httpx.AsyncBaseTransport):
         try:
             return self._run.journal.issue(STEP, "DO", name, digest, model=False)
         except ReplayMismatch as mismatch:
-            raise self._run.cancel(wire.REPLAY_MISMATCH, str(mismatch)) from None
+            raise self._run.diverge(str(mismatch)) from None
 
     async def _outcome_of(self, entry: Entry, begin: Callable[[], None]) -> Reply | Failure:
         job = JOB.get()

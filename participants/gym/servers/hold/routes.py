@@ -42,11 +42,13 @@ NO_TOKEN = (
 
 @frozen
 class Route:
-    """One POST route: the message it takes, what it does, how long its body may be."""
+    """One POST route: the message it takes, what it does, how long its body may be, and what it
+    answers."""
 
     message: type
-    work: Callable[[Any], Awaitable[wire.Report]]
+    work: Callable[[Any], Awaitable[Any]]
     limit_bytes: int = limits.MESSAGE_BYTES
+    answer: type = wire.Report
 
 
 class ControlPlane:
@@ -100,7 +102,7 @@ class ControlPlane:
         return await offload_if_long(report, lambda: _said(report))
 
 
-def _said(report: wire.Report) -> Response:
+def _said(report: Any) -> Response:
     return Response(own_line(strict.write(report)), media_type="application/json")
 
 
@@ -139,6 +141,8 @@ def _check(message: Any) -> None:
     """What types alone do not say. Raises Refused(bad_request)."""
     if isinstance(message, wire.Control):
         _check_control(message)
+    if hasattr(message, "rollout_id"):
+        check_rollout_id(message.rollout_id)
     for rollout_id in getattr(message, "rollouts", ()):
         check_rollout_id(rollout_id)
 

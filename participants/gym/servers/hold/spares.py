@@ -66,10 +66,16 @@ class Spares(Generic[T]):
                 read_part, self._gate.root, stage, part.kind, part.name, part.check
             )
             read = {name: spare for name, spare in read.items() if self._useful(spare)}
-            found |= read
-            self._reads += 1
-            self._read_in |= dict.fromkeys(read, self._reads)
-            asyncio.get_running_loop().call_later(KEEP_S, self._expire, self._reads)
+            self._put(found, read)
+
+    def add(self, spares: dict[str, T]) -> None:
+        self._put(self.by_rollout, spares)
+
+    def _put(self, found: dict[str, T], spares: dict[str, T]) -> None:
+        found |= spares
+        self._reads += 1
+        self._read_in |= dict.fromkeys(spares, self._reads)
+        asyncio.get_running_loop().call_later(KEEP_S, self._expire, self._reads)
 
     def _expire(self, read: int) -> None:
         for name in [name for name, number in self._read_in.items() if number <= read]:

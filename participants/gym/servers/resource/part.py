@@ -9,7 +9,7 @@ from pathlib import Path
 from attrs import evolve
 
 from quiesce.fsm.ports.outcome import Refused
-from quiesce.participants.gym.protocol import recovery, wire
+from quiesce.participants.gym.protocol import branching, recovery, wire
 from quiesce.participants.gym.protocol.tracked import TrackedDict
 from quiesce.participants.gym.servers.hold.gate import Gate
 from quiesce.participants.gym.servers.hold.part import Export, Part, Read
@@ -27,7 +27,10 @@ class HeldSessions(Part[Session]):
     kind: wire.Kind = "resource"
     _lives = itertools.count()  # of sessions in this process: a restore leaves the others behind
 
-    def __init__(self, name: str, root: Path | str, states: States, mode: Mode) -> None:
+    def __init__(
+        self, name: str, root: Path | str, states: States, mode: Mode, *, forkable: bool
+    ) -> None:
+        self._forkable = forkable
         self.name, self.mode, self.isolation, self._states = name, mode, states.isolation, states
         self._sessions = TrackedDict[Session]()
         shared = self.isolation == "shared"
@@ -53,6 +56,42 @@ class HeldSessions(Part[Session]):
             session = self._sessions.entries.get(rollout_id)
             if session is not None and session.run.incarnation <= message.incarnation:
                 self._forget(rollout_id)
+        return self.gate.status()
+
+    def _check_forkable(self) -> None:
+        """B4: a fork sends what its parent sent. An app that finds sessions by anything in those
+        requests would apply the fork's calls to its parent."""
+        if self.mode == "restart_only":
+            why = "it has no state to copy: give it a codec"
+        elif self.isolation == "shared":
+            why = "its sessions share their state"
+        elif not self._forkable:
+            why = f"pass forkable=True if it finds sessions by the header {wire.ROLLOUT} alone"
+        else:
+            return
+        raise Refused(branching.NOT_FORKABLE, f"{self.name} cannot fork a session: {why}")
+
+    async def _lookup(self, message: branching.Lookup) -> branching.Copy:
+        rollout_id = message.rollout_id
+        async with self._calls.turn_of(rollout_id):
+            there = self._forkable and not self._shared and self._is_saved(rollout_id)
+            return branching.Copy(session=self._part.record(rollout_id) if there else None)
+
+    async def _offer(self, message: branching.Offer) -> wire.Report:
+        self._check_forkable()
+        if message.session is not None:
+            own = message.session | {"rollout_id": message.rollout_id, "lineage": message.lineage}
+            try:
+                spares, _ = saved.checked(lambda _: iter([own]))
+            except ValueError as problem:
+                raise Refused(wire.BAD_REQUEST, f"session: {problem}") from None
+            if self.mode == "export" and spares[message.rollout_id].log.behind:
+                why = "its clients know it by the id that its handshake gave them"
+                raise Refused(branching.NOT_FORKABLE, f"{self.name} cannot fork a session: {why}")
+            # What a recall has read is the fork's own, and later than its parent's.
+            known = self._spares.by_rollout.get(message.rollout_id)
+            if known is None or known.lineage != message.lineage:
+                self._spares.add(spares)
         return self.gate.status()
 
     def _heed(self, message: recovery.Recall) -> None:

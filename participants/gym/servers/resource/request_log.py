@@ -97,12 +97,15 @@ class Asked(History[LoggedRequest]):
 
 
 class RequestLog:
-    """Of one session. saved: of an earlier process, whose session the app does not have yet."""
+    """Of one session. saved: of an earlier process, whose session the app does not have yet.
+    seed: of another log, whose randomness a new one is to have."""
 
-    def __init__(self, saved: SavedLog | None = None) -> None:
+    def __init__(self, saved: SavedLog | None = None, *, seed: str = "") -> None:
         self._saved = saved if saved is not None and saved.asked else None
         begun = None if self._saved is None else self._saved.beginning
         self._beginning = begun or Beginning.now(_now_us(), _wall_us())
+        if seed:
+            self._beginning = evolve(self._beginning, seed=seed)
         self._asked: list[LoggedRequest] = []
         self._sources: ClockAndRandom | None = None
         # Of the session's clock, before this process's; None: it goes on when it is asked next.
@@ -116,6 +119,10 @@ class RequestLog:
     def name(self) -> str:
         """Of this history: another one of the same rollout has another name."""
         return self._beginning.seed[:8]
+
+    @property
+    def seed(self) -> str:
+        return self._beginning.seed
 
     @property
     def behind(self) -> bool:

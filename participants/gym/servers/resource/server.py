@@ -17,7 +17,7 @@ from starlette.responses import Response
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import Refused
 from quiesce.fsm.ports.spelling import check_choice
-from quiesce.participants.gym.protocol import recovery, wire
+from quiesce.participants.gym.protocol import branching, recovery, wire
 from quiesce.participants.gym.protocol.reply import Reply
 from quiesce.participants.gym.servers.hold.routes import ControlPlane, Route
 from quiesce.participants.gym.servers.http import limits
@@ -39,7 +39,7 @@ from quiesce.participants.gym.servers.resource.asking import (
 from quiesce.participants.gym.servers.resource.calls import Outlived
 from quiesce.participants.gym.servers.resource.mcp import is_handshake, refusing_questions
 from quiesce.participants.gym.servers.resource.part import HeldSessions
-from quiesce.participants.gym.servers.resource.request_log import AnsweredOtherwise
+from quiesce.participants.gym.servers.resource.request_log import AnsweredOtherwise, RequestLog
 from quiesce.participants.gym.servers.resource.rewinding import chained, rewind, with_chain
 from quiesce.participants.gym.servers.resource.sessions import Answer, Mode, Session, SessionCodec
 from quiesce.participants.gym.servers.resource.states import States
@@ -56,7 +56,8 @@ class ResourceServer(HeldSessions):
     asked and have no effects elsewhere. mode="stateless": nothing is kept between calls, so there
     is nothing to save. isolation: "shared" if sessions influence each other: then none can be left
     out of a snapshot, nor moved to another replica. reads: paths that change nothing. root: the
-    snapshot root.
+    snapshot root. forkable: the app finds a session by the header `x-quiesce-rollout` alone, and
+    not by an id or a cookie in the request; by default true if there is a codec.
     """
 
     def __init__(
@@ -71,6 +72,7 @@ class ResourceServer(HeldSessions):
         isolation: wire.Isolation = "per_session",
         format_version: int = 1,
         reads: Iterable[str] = (),
+        forkable: bool | None = None,
     ) -> None:
         self.mode = mode or ("restart_only" if codec is None else "export")
         check_choice("mode", self.mode, Mode)
@@ -79,12 +81,17 @@ class ResourceServer(HeldSessions):
             raise ValueError(f"{name}: mode 'export' goes with a codec, and only with one")
         if (self.mode, isolation) == ("replay", "shared"):
             raise ValueError(f"{name}: shared state is not made again session by session")
-        super().__init__(name, root, States(codec, isolation), self.mode)
+        forkable = codec is not None if forkable is None else forkable
+        super().__init__(name, root, States(codec, isolation), self.mode, forkable=forkable)
         self._reads = frozenset([reads] if isinstance(reads, str) else reads)
         self.inner, self._codec, self._format_version = app, codec, format_version
         self._tasks: set[asyncio.Task[Response]] = set()
-        retire = Route(wire.Retire, self._retire, limits.LISTS_BYTES)
-        extra = {wire.RETIRE: retire, recovery.RECALL: self._spares.route}
+        extra = {
+            wire.RETIRE: Route(wire.Retire, self._retire, limits.LISTS_BYTES),
+            recovery.RECALL: self._spares.route,
+            branching.LOOKUP: Route(branching.Lookup, self._lookup, answer=branching.Copy),
+            branching.OFFER: Route(branching.Offer, self._offer, limits.LISTS_BYTES),
+        }
         self.app = ControlPlane(self._serve, self.gate, self.capabilities, token, extra)
 
     @property
@@ -183,7 +190,9 @@ class ResourceServer(HeldSessions):
         session.run = caller.run
         if caller.recovering:
             if (limit := number_in(request.headers, recovery.REWIND)) is not None:
-                return self._rewind(rollout_id, session, limit)
+                return self._rewind(
+                    rollout_id, session, limit, request.headers.get(branching.BRANCH)
+                )
             if kept := self._kept.get(rollout_id, asking.request_id, str(asking)):  # L4
                 return answer_of(kept)
             session.must_be_at(asking.revision, asking.chain)
@@ -199,17 +208,27 @@ class ResourceServer(HeldSessions):
             return answer_of(reply)
         return answer_of(await self._mutate(rollout_id, session, asking, scope, body))
 
-    def _rewind(self, rollout_id: str, session: Session, limit: int) -> Response:
-        """L5: says where the session is then. Not before the trainer has named the snapshot."""
+    def _rewind(
+        self, rollout_id: str, session: Session, limit: int, branch: str | None
+    ) -> Response:
+        """L5, B3: says where the session is then. After a loss, not before the trainer has named
+        the snapshot."""
+        if branch == "fork":
+            self._check_forkable()
         if self.mode == "restart_only" or self.isolation == "shared":
             raise Refused(wire.RESTART_ONLY, f"{self.name} cannot put one session back")
         response = error_answer(Refused(wire.REVISION_MISMATCH, "ask again what came since"))
-        if self._spares.told:
+        if self._spares.told or branch:
             spare = self._spares.by_rollout.get(rollout_id)
+            # What the app drew is in its answers, which have to come out the same.
+            seed = (spare or session).log.seed if branch else ""
             if rewind(rollout_id, session, spare, limit, self._states):
                 self._kept.drop(rollout_id)
                 self.gate.touch()
+            if seed and not session.revision:
+                session.log = RequestLog(seed=seed)
             response.headers[wire.REVISION] = str(session.revision)
+            response.headers[recovery.CHAIN] = session.chain
         return response
 
     def _scope(self, rollout_id: str, session: Session, request: Request) -> Any:

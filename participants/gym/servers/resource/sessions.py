@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import base64
 import itertools
+import json
 from collections import OrderedDict
 from collections.abc import Iterable, Iterator, Sized
 from typing import Any, Literal, Protocol
@@ -187,6 +188,11 @@ class SessionsPart(LastSeen):
         records = {"sessions": Keyed(self._lines.versions, self._lines.line)}
         without = None if self._shared else self.without
         return Export(records, report, {"revisions": self._revisions}, without=without)
+
+    def record(self, rollout_id: str) -> dict[str, Any]:
+        """One session as a snapshot would have it."""
+        record: dict[str, Any] = json.loads(self._line(rollout_id, self._asked(rollout_id)[1], 0))
+        return record
 
     def _asked(self, rollout_id: str) -> tuple[Any, Asked]:
         session = self._sessions.entries[rollout_id]

@@ -59,6 +59,10 @@ class Run:
         self._stop()
         return refusal
 
+    def diverge(self, detail: str) -> Refused:
+        """Its loop does something else than the saved run did."""
+        return self.cancel(wire.REPLAY_MISMATCH, detail)
+
     async def suspend(self, code: str, detail: str, before: int | None = None) -> Refused:
         """As `cancel`, but a later run can go on from here (L6). before: from before it heard the
         answer to this call."""

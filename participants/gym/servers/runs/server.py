@@ -15,7 +15,7 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from quiesce.fsm.ports.outcome import Refused
-from quiesce.participants.gym.protocol import recovery, wire
+from quiesce.participants.gym.protocol import branching, recovery, wire
 from quiesce.participants.gym.protocol.tracked import TrackedDict
 from quiesce.participants.gym.servers.hold.gate import Gate
 from quiesce.participants.gym.servers.hold.part import Export, Part
@@ -44,6 +44,7 @@ from quiesce.participants.gym.servers.runs.known import (
 from quiesce.participants.gym.servers.runs.neighbours import Neighbours
 from quiesce.participants.gym.servers.runs.saved import AgentPart
 from quiesce.participants.gym.servers.runs.write_ahead import WriteAhead
+from quiesce.participants.replay.records import record_of
 
 R = TypeVar("R", bound=Run)
 Mode = Literal["export", "restart_only"]
@@ -85,6 +86,7 @@ class RunServer(Part[SavedRun | KeptResult], Generic[R]):
         self._spares = Spares[SavedRun | KeptResult](self.gate, self._heed)
         extra = {
             recovery.RECALL: self._spares.route,
+            branching.LOOKUP: Route(branching.Lookup, self._lookup, answer=branching.Copy),
             wire.ACKNOWLEDGE: Route(wire.Acknowledge, self._acknowledge, limits.LISTS_BYTES),
             wire.RETIRE: Route(wire.Retire, self._retire, limits.LISTS_BYTES),
         }
@@ -99,6 +101,10 @@ class RunServer(Part[SavedRun | KeptResult], Generic[R]):
 
     @abstractmethod
     def _new_run(self, request: wire.RunRequest, saved: SavedRun | None) -> R: ...
+
+    def _new_fork(self, request: wire.RunRequest) -> R:
+        why = f"{self.name} runs programs, whose sandboxes it cannot copy"
+        raise Refused(branching.NOT_FORKABLE, f"{request.rollout_id}: {why}")
 
     @abstractmethod
     async def _play(self, run: R) -> tuple[Any, str | None]:
@@ -178,10 +184,14 @@ class RunServer(Part[SavedRun | KeptResult], Generic[R]):
         older = known if isinstance(known, Run) else None
         if older is not None:
             older.cancel(wire.STALE_ATTEMPT, f"run {request.run} was started")
-        run = self._new_run(request, saved)
+        is_fork = saved is None and request.past is not None
+        run = self._new_fork(request) if is_fork else self._new_run(request, saved)
         if self._records_requests and not run.journal.task:
             run.journal.task = json.dumps(request.task)  # before its loop can change it
-        self._known.put(request.rollout_id, run)
+        return self._launch(run, older)
+
+    def _launch(self, run: R, older: Run | None) -> R:
+        self._known.put(run.rollout_id, run)
         self._detach(self._execute(run, older))
         self.gate.touch()
         return run
@@ -243,14 +253,21 @@ class RunServer(Part[SavedRun | KeptResult], Generic[R]):
             return
         if run.journal.left:
             detail = f"the loop ended, with {run.journal.left} calls of the saved run not made"
-            run.cancel(wire.REPLAY_MISMATCH, detail)
+            run.diverge(detail)
             return
         reply = result_of(run, *run.work.result())
         self._known.put(run.rollout_id, KeptResult(reply, run.run.incarnation))
         run.finish(reply)
         self.gate.touch()
 
-    # -- acknowledge, retire -------------------------------------------------------------------
+    # -- lookup, acknowledge, retire -----------------------------------------------------------
+
+    async def _lookup(self, message: branching.Lookup) -> branching.Copy:
+        known = self._known.entries.get(message.rollout_id)
+        if known is None or isinstance(known, KeptResult):
+            return branching.Copy(reply=known.reply if known else None)
+        journal = record_of(known.standing().record())
+        return branching.Copy(journal=journal, attempt_index=known.run.attempt_index)
 
     async def _acknowledge(self, message: wire.Acknowledge) -> wire.Report:
         """Says which of these rollouts are over here, also to one that asks again (W3)."""

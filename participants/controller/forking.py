@@ -1,0 +1,136 @@
+"""Makes a new group of forks in the books, and keeps the histories of runs that have ended."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any, cast
+
+from attrs import evolve
+
+from quiesce.fsm.ports.logs import logger
+from quiesce.fsm.ports.outcome import Refused
+from quiesce.participants.controller.keeper import BookKeeper
+from quiesce.participants.controller.restoring import RESTORED
+from quiesce.participants.controller.rollout import Rollout
+from quiesce.participants.data_plane.participant import CAPTURE
+from quiesce.participants.gym.protocol.branching import NOT_FORKABLE
+from quiesce.participants.gym.protocol.placement import service_of
+from quiesce.participants.gym.protocol.values import as_json
+from quiesce.participants.gym.protocol.wire import RunId, RunReply, RunRequest
+from quiesce.participants.gym.servers.policy.formats.scripted import Action
+from quiesce.participants.histories.forking import ForkPoint, actions_for
+from quiesce.participants.histories.history import History
+from quiesce.participants.histories.kept import KeptRollouts
+from quiesce.participants.histories.live import TIMEOUT_S, Forks, history_of, rows_at_hand
+
+_log = logger("quiesce.controller")
+
+
+class Forking(BookKeeper):
+    """The part of `RlController` that deals in histories."""
+
+    max_masked = 0
+
+    def __init__(self, *common: Any, keep_rollouts: Path | str | None, **options: Any) -> None:
+        super().__init__(*common, **options)
+        self._kept = None if keep_rollouts is None else KeptRollouts(keep_rollouts)
+        self._forking = asyncio.Lock()  # the next group's name is taken when its rows are there
+
+    def in_flight(self, request: RunRequest) -> Rollout | None:
+        """The entry of this run; None when the run is closed: dropped, replaced, restored."""
+        entry = self.ledger.get(request.rollout_id)
+        if entry is None or entry.state != "dispatched":
+            return None
+        return entry if request.run == RunId(self.incarnation, entry.attempt_index) else None
+
+    def _request(self, entry: Rollout) -> RunRequest:
+        point = self.forks.points.get(entry.group)
+        may_begin = point is not None and entry.expect in ("fresh", "recovery")
+        return RunRequest(
+            rollout_id=entry.rollout_id,
+            attempt_index=entry.attempt_index,
+            incarnation=self.incarnation,
+            lineage=entry.lineage,
+            expect=entry.expect,
+            expect_call=entry.expect_call,
+            task=point.task if point else self._task(entry.prompt, entry.generation),
+            past=point.past(entry.rollout_id, entry.generation) if point and may_begin else None,
+            with_journal=self._kept is not None,
+        )
+
+    def _task(self, prompt: int, generation: object) -> dict[str, Any]:
+        return {**self.loader.task(prompt), "generation": generation}
+
+    async def keep(self, request: RunRequest, reply: RunReply) -> None:
+        """With `keep_rollouts`, add a run that has ended to them; before `finish`, which clears its
+        capture rows. What goes wrong costs a warning, and no rollout."""
+        if self._kept is None or (entry := self.in_flight(request)) is None:
+            return
+        try:
+            rows = await rows_at_hand(self.plane, reply.rows)
+            history = History.of_reply(
+                reply, prompt=entry.prompt, agent=service_of(entry.server), rows=rows
+            )
+        except (OSError, TimeoutError, ValueError) as error:
+            _log.warning("%s is not kept: %s", reply.rollout_id, error)
+        else:
+            await self._kept.keep(history, request.incarnation)
+
+    async def history(self, rollout_id: str) -> History:
+        """Of a rollout that is under way. Raises Refused(unknown_rollout)."""
+        entry = self.ledger.get(rollout_id)
+        history = await history_of(cast("Forks", self.gym), self.plane, rollout_id)
+        return evolve(history, prompt=None if entry is None else entry.prompt)
+
+    async def fork(
+        self,
+        parent: History | str,
+        turn: int | None = None,
+        *,
+        n: int | None = None,
+        actions: Sequence[Action | None] | None = None,
+    ) -> str:
+        """Add a group whose rollouts share the parent's first `turn` turns, by default all that are
+        finished. It is run, saved and claimed like any other. Returns its name.
+
+        parent: a history, or the id of a rollout that is under way. n: how many rollouts, by
+        default `group_size` or one for each action. actions: what the model says next in each; None
+        asks the model. Raises ValueError for arguments that do not fit, and Refused(not_forkable).
+        """
+        actions = actions_for(self.group_size if n is None and actions is None else n, actions)
+        if len(actions) <= self.max_masked:
+            raise ValueError(f"a group needs more than max_masked={self.max_masked} forks")
+        incarnation, servers = self.incarnation, await self.agents()
+        history = await self.history(parent) if isinstance(parent, str) else parent
+        point = ForkPoint.of(history, turn, actions)
+        prompt = self._prompt_of(history, point)
+        async with self._forking:
+            group = f"p{prompt}f{self.forks.made}"
+            names = [f"{group}_g{index}" for index in range(len(actions))]
+            first = RunRequest(
+                rollout_id=names[0], attempt_index=0, incarnation=incarnation, lineage=0,
+                expect="fresh", past={"sessions": dict.fromkeys(point.sessions)},
+            )  # fmt: skip
+            await cast("Forks", self.gym).offer(first, TIMEOUT_S)  # a server may refuse: say so now
+            async with self.change("draw", incarnation) as slot:
+                if slot is None:
+                    raise Refused(RESTORED, f"{point.parent} is not forked: the job was restored")
+                for name in names if point.rows else ():
+                    await self.plane.put_rows(CAPTURE, point.copies(name, history.rows), {})
+                turns = range(self.forks.made, self.forks.made + len(names))
+                self.ledger.reserve(slot, group, prompt, [servers[n % len(servers)] for n in turns])
+                self.forks.add(group, point)
+        return group
+
+    def _prompt_of(self, parent: History, point: ForkPoint) -> int:
+        """Raises Refused(not_forkable) if its forks could not be trained on."""
+        prompt, generation = parent.prompt, point.task.get("generation")
+        if prompt is None or as_json(self._task(prompt, generation), "task") != point.task:
+            why = "its task is no prompt of this controller's loader; use a Runner"
+        elif not parent.rows.keys() >= set(point.rows):
+            why = "its token-capture rows are not at hand; read it with forkable=True"
+        else:
+            return prompt
+        raise Refused(NOT_FORKABLE, f"{point.parent}: {why}")

@@ -1,0 +1,38 @@
+"""A reply in any format, for what somebody has a model say."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import httpx
+
+from quiesce.participants.gym.servers.http.sse import event_of
+from quiesce.participants.gym.servers.policy.formats import PATHS, UNKNOWN, format_of
+from quiesce.participants.gym.servers.policy.formats.reply_format import Generation, ToolCall
+
+# A text, calls of tools, or a whole reply of whichever API.
+Action = str | ToolCall | Sequence[ToolCall] | Mapping[str, Any]
+
+
+def response_to(
+    path: str, request: Mapping[str, Any], action: Action, number: int, *, tokens: bool = True
+) -> httpx.Response:
+    """number: of the model call. tokens: with made-up token ids and logprobs. Raises ValueError for
+    an action that this API has no form for."""
+    if isinstance(action, Mapping):
+        return httpx.Response(200, json=dict(action))
+    reply_format = format_of(path, request)
+    if reply_format is UNKNOWN:
+        raise ValueError(f"{path}: texts are for {PATHS}; give a whole reply, a dict, here")
+    calls = [action] if isinstance(action, ToolCall) else [] if isinstance(action, str) else action
+    text = action if isinstance(action, str) else ""
+    generation = Generation(number, str(request.get("model", "")), text, calls)
+    streams = reply_format.streams(request)
+    said = list(reply_format.events(generation)) if streams else [reply_format.reply(generation)]
+    for piece in () if tokens else reversed(said):
+        reply_format.strip(piece, frozenset(reply_format.brought), said[0])
+    if not streams:
+        return httpx.Response(200, json=said[0])
+    body = b"".join(map(event_of, filter(None, said)))
+    return httpx.Response(200, headers={"content-type": "text/event-stream"}, content=body)

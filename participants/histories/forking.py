@@ -1,0 +1,168 @@
+"""From one history to the pasts of its forks (specs/branch.md). No I/O."""
+
+from __future__ import annotations
+
+import hashlib
+import os
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from attrs import evolve, field, frozen
+
+from quiesce.fsm.ports.outcome import Refused
+from quiesce.participants.data_plane.participant import Row
+from quiesce.participants.gym.protocol.branching import NOT_FORKABLE
+from quiesce.participants.gym.protocol.loose_json import json_of, mapping
+from quiesce.participants.gym.protocol.reply import Reply, call_number
+from quiesce.participants.gym.servers.policy.formats.reply_format import ToolCall
+from quiesce.participants.gym.servers.policy.formats.scripted import Action, response_to
+from quiesce.participants.histories.history import History, requests_of, turns_of
+from quiesce.participants.replay.journal import GIVEN, SEED_BYTES, SHARED, Entry, Fork, Record
+from quiesce.participants.replay.records import journal_of, record_of
+from quiesce.participants.replay.rewinding import cut
+
+
+@frozen(kw_only=True)
+class ForkPoint:
+    """What the forks of one rollout at one turn begin with; JSON, so that a snapshot can hold it.
+
+    journal: the parent's, up to the model call that comes next. asked: that call is its last entry.
+    replies: for each fork, the content type and body that it gets for that call, or None. rows:
+    keys of the parent's token-capture rows. sessions: of the parent, by service; None where none is
+    at hand.
+    """
+
+    parent: str
+    turns: int
+    task: dict[str, Any] = field(repr=False)
+    journal: dict[str, Any] = field(repr=False)
+    asked: bool
+    replies: tuple[tuple[str, str] | None, ...] = field(repr=False)
+    rows: tuple[str, ...]
+    sessions: dict[str, Any] = field(repr=False)
+    seed: str
+
+    @classmethod
+    def of(cls, parent: History, turn: int | None, actions: Sequence[Action | None]) -> ForkPoint:
+        """turn: how many of the parent's turns the forks share; None: all that are finished.
+        actions: one for each fork. Raises ValueError for a turn or an action that does not fit,
+        and Refused(not_forkable)."""
+        name, turns, task = parent.rollout_id, turns_of(parent.journal), _task_of(parent)
+        turn = len(turns) if turn is None else turn
+        if isinstance(turn, bool) or turn not in range(len(turns) + 1):
+            raise ValueError(f"{name} has {len(turns)} finished turns: turn cannot be {turn!r}")
+        turn = int(turn)
+        coming = turns[turn] if turn < len(turns) else _under_way(parent.journal, turns)
+        journal = _up_to(parent.journal, coming)
+        services = dict.fromkeys(entry.server for entry in journal.entries if entry.revision)
+        return cls(
+            parent=name,
+            turns=turn,
+            task=task,
+            journal=record_of(journal),
+            asked=coming is not None,
+            replies=tuple(_replies(name, turn, journal if coming else None, actions)),
+            rows=tuple(entry.row for entry in turns[:turn] if entry.row),
+            sessions={service: parent.sessions.get(service) for service in services},
+            seed=os.urandom(SEED_BYTES).hex(),
+        )
+
+    def past(self, rollout_id: str, index: int) -> dict[str, Any]:
+        """`RunRequest.past` of fork number `index`."""
+        record, given = journal_of(self.journal), self.replies[index]
+        entries = [_inherited(entry, rollout_id) for entry in record.entries]
+        if given is not None:
+            reply = Reply(200, (("content-type", given[0]), GIVEN), given[1].encode())
+            entries[-1] = evolve(entries[-1], outcome=reply, no_turn=True)
+        elif self.asked:
+            entries.pop()
+        # B5: as early as it changes no call that the fork shares.
+        heard, issued = len(record.events), record.events[-1].issued if record.events else 0
+        seed = hashlib.sha256(f"{self.seed} {index}".encode()).hexdigest()
+        fork = Fork(self.parent, self.turns, heard + (issued < len(entries)), seed)
+        record = evolve(
+            record,
+            entries=tuple(entries),
+            addresses=tuple(address._replace(attempt_index=0) for address in record.addresses),
+            forks=(*(earlier for earlier in record.forks if earlier.event <= heard), fork),
+        )
+        return {"journal": record_of(record), "sessions": self.sessions}
+
+    def keys(self, rollout_id: str) -> tuple[str, ...]:
+        """Of `rows`, as this fork has them."""
+        return tuple(_shared_key(key, rollout_id) for key in self.rows)
+
+    def copies(self, rollout_id: str, rows: Mapping[str, Row]) -> dict[str, Row]:
+        """Of those of the parent's rows that are there. Each rollout owns the rows that bear its
+        name, and they leave with it (B6)."""
+        return {_shared_key(key, rollout_id): rows[key] for key in self.rows if key in rows}
+
+
+def actions_for(n: int | None, actions: Sequence[Action | None] | None) -> list[Action | None]:
+    """One for each fork, of what a caller gave. Raises ValueError."""
+    if isinstance(actions, str | Mapping | ToolCall):
+        raise ValueError("actions is a list with one action for each fork: write [action]")
+    listed = list[Action | None]([None] * (1 if n is None else n) if actions is None else actions)
+    if not listed or n not in (None, len(listed)):
+        raise ValueError(f"n is {n!r}, with {len(listed)} actions: give n >= 1, or one action each")
+    return listed
+
+
+def _task_of(parent: History) -> dict[str, Any]:
+    entries, task = parent.journal.entries, parent.task
+    if entries and not parent.journal.beginning.seed:
+        why = "it is a program, whose sandbox cannot be copied"
+    elif not parent.journal.beginning.seed:
+        why = "its journal is not at hand; a finished rollout has one only if it was kept"
+    elif task is None:
+        why = "its journal has no task: it is of an earlier build, or of record_requests=False"
+    else:
+        return task
+    raise Refused(NOT_FORKABLE, f"{parent.rollout_id}: {why}")
+
+
+def _under_way(journal: Record, turns: Sequence[Entry]) -> Entry | None:
+    """The model call that the loop waits for after its last turn."""
+    later = journal.entries[turns[-1].number if turns else 0 :]
+    return next((e for e in later if e.call and e.outcome is None and not e.abandoned), None)
+
+
+def _up_to(journal: Record, coming: Entry | None) -> Record:
+    """When the loop had just made this call."""
+    if coming is None:
+        return cut(journal, len(journal.entries), len(journal.events))
+    heard = sum(event.issued < coming.number for event in journal.events)
+    before = cut(journal, coming.number - 1, heard)
+    open_again = evolve(coming, outcome=None, row=None, no_turn=False, abandoned=False)
+    return evolve(before, entries=(*before.entries, open_again))
+
+
+def _replies(
+    name: str, turn: int, journal: Record | None, actions: Sequence[Action | None]
+) -> list[tuple[str, str] | None]:
+    """journal: ends with the call that they answer."""
+    if all(action is None for action in actions):
+        return [None] * len(actions)
+    if journal is None:
+        raise ValueError(f"{name} has not asked for turn {turn + 1}: no action can answer it")
+    *_, (entry, body) = requests_of(journal)
+    request, path = mapping(json_of((body or "").encode())), entry.route.partition("?")[0]
+
+    def reply(action: Action) -> tuple[str, str]:
+        calls = action if isinstance(action, list | tuple) else [action]
+        if not (isinstance(action, str | Mapping) or all(type(one) is ToolCall for one in calls)):
+            raise ValueError(f"an action is a text, ToolCalls or a whole reply, not {action!r:.80}")
+        response = response_to(path, request, action, call_number(entry.call or ""), tokens=False)
+        return response.headers["content-type"], response.text
+
+    return [None if action is None else reply(action) for action in actions]
+
+
+def _inherited(entry: Entry, rollout_id: str) -> Entry:
+    row = entry.row and _shared_key(entry.row, rollout_id)
+    return evolve(entry, attempt_index=0, row=row)
+
+
+def _shared_key(key: str, rollout_id: str) -> str:
+    """`child/shared-3` for `parent-a1/call-3`."""
+    return f"{rollout_id}/{SHARED}{key.rpartition('-')[2]}"

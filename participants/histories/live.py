@@ -1,0 +1,51 @@
+"""The history of a rollout that the servers still have."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterable, Sequence
+from typing import Any, Protocol
+
+from attrs import evolve
+
+from quiesce.participants.data_plane.participant import CAPTURE, DataPlane, Row, batches
+from quiesce.participants.gym.protocol.branching import Copy
+from quiesce.participants.gym.protocol.wire import RunReply, RunRequest
+from quiesce.participants.histories.history import History, turns_of
+from quiesce.participants.replay.records import journal_of
+
+TIMEOUT_S = 60.0
+
+
+class Forks(Protocol):
+    """What forking asks of the NemoGym actor. Raises Refused and Unavailable."""
+
+    async def agents(self) -> Sequence[str]: ...
+    async def lookup(self, rollout_id: str, timeout_s: float) -> Copy: ...
+    async def sessions(self, rollout_id: str, timeout_s: float) -> dict[str, Any]: ...
+    async def offer(self, request: RunRequest, timeout_s: float) -> None: ...
+    async def run_rollout(self, server_name: str, request: RunRequest) -> RunReply: ...
+    async def retire(self, rollouts: Sequence[str], timeout_s: float, incarnation: int) -> None: ...
+
+
+async def history_of(gym: Forks, plane: DataPlane, rollout_id: str) -> History:
+    """It goes on meanwhile. Sessions come first: one that is behind the journal can be brought up
+    to it, and one that is ahead is of no use. Raises Refused(unknown_rollout)."""
+    sessions = await gym.sessions(rollout_id, TIMEOUT_S)
+    copy = await gym.lookup(rollout_id, TIMEOUT_S)
+    if copy.reply is not None:
+        history = History.of_reply(copy.reply)
+    else:
+        journal = journal_of(copy.journal)
+        history = History(rollout_id=rollout_id, run=copy.attempt_index, journal=journal)
+    keys = [entry.row for entry in turns_of(history.journal) if entry.row]
+    return evolve(history, sessions=sessions, rows=await rows_at_hand(plane, keys))
+
+
+async def rows_at_hand(plane: DataPlane, keys: Iterable[str]) -> dict[str, Row]:
+    """A rollout that finishes takes its capture rows with it."""
+    rows: dict[str, Row] = {}
+    for some in batches(list(keys)):
+        with contextlib.suppress(KeyError):
+            rows |= await plane.get_rows(CAPTURE, some)
+    return rows

@@ -1,0 +1,124 @@
+"""Runs and forks rollouts that are in no controller's books: for search, blame and debugging."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import re
+import secrets
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+from quiesce.fsm.ports.outcome import Refused
+from quiesce.participants.data_plane.participant import CAPTURE, DataPlane, Row
+from quiesce.participants.gym.protocol.placement import home, service_of
+from quiesce.participants.gym.protocol.wire import RunReply, RunRequest
+from quiesce.participants.gym.servers.policy.formats.scripted import Action
+from quiesce.participants.histories.forking import ForkPoint, actions_for
+from quiesce.participants.histories.history import History
+from quiesce.participants.histories.kept import KeptRollouts
+from quiesce.participants.histories.live import TIMEOUT_S, Forks, history_of, rows_at_hand
+from quiesce.participants.replay.journal import SHARED
+
+_OF_A_FORK = re.compile(r"\.f[0-9a-f]{10}$")
+
+
+class Runner:
+    """Plays rollouts to their end on running servers, and hands out their histories. The servers
+    and the data plane keep nothing of them, and a restore does not continue them.
+
+    gym: a `NemoGymActor`. plane: where the policy servers put token-capture rows. agent: which one
+    plays them, if the job has several. incarnation: `rl.incarnation`, on the servers of a job that
+    has restored. keep_rollouts: a folder in which every history is kept.
+    """
+
+    def __init__(
+        self,
+        gym: Forks,
+        plane: DataPlane,
+        *,
+        agent: str | None = None,
+        incarnation: int = 0,
+        keep_rollouts: Path | str | None = None,
+    ) -> None:
+        self._gym, self._plane, self._agent, self.incarnation = gym, plane, agent, incarnation
+        self._kept = None if keep_rollouts is None else KeptRollouts(keep_rollouts)
+
+    async def run(self, task: Mapping[str, Any]) -> History:
+        """One rollout from its beginning. Raises Refused if it has no end, not even an error."""
+        return await self._play(self._request(f"r{secrets.token_hex(5)}", task, None), {})
+
+    async def history(self, rollout_id: str) -> History:
+        """Of a rollout that is under way. Raises Refused(unknown_rollout)."""
+        return await history_of(self._gym, self._plane, rollout_id)
+
+    async def fork(
+        self,
+        parent: History | str,
+        turn: int | None = None,
+        *,
+        n: int | None = None,
+        actions: Sequence[Action | None] | None = None,
+    ) -> list[History]:
+        """Play new rollouts that share the parent's first `turn` turns, by default all of them.
+
+        parent: a history, or the id of a rollout that is under way. n: how many, by default one
+        for each action. actions: what the model says next in each; None asks the model. Raises
+        ValueError for a turn or an action that does not fit, and Refused(not_forkable).
+        """
+        actions = actions_for(n, actions)
+        history = await self.history(parent) if isinstance(parent, str) else parent
+        point = ForkPoint.of(history, turn, actions)
+        stem = _OF_A_FORK.sub("", history.rollout_id)
+
+        async def play(index: int) -> History:
+            name = f"{stem}.f{secrets.token_hex(5)}"
+            request = self._request(name, point.task, point.past(name, index))
+            return await self._play(request, point.copies(name, history.rows))
+
+        try:
+            async with asyncio.TaskGroup() as group:
+                forks = [group.create_task(play(index)) for index in range(len(actions))]
+        except ExceptionGroup as failures:
+            raise failures.exceptions[0] from None
+        return [fork.result() for fork in forks]
+
+    def _request(self, name: str, task: Mapping[str, Any], past: Any) -> RunRequest:
+        return RunRequest(
+            rollout_id=name, attempt_index=0, incarnation=self.incarnation, lineage=0,
+            expect="fresh", task=task, past=past, with_journal=True,
+        )  # fmt: skip
+
+    async def _play(self, request: RunRequest, shared: Mapping[str, Row]) -> History:
+        name, server = request.rollout_id, await self._server_for(request.rollout_id)
+        reply = None
+        try:
+            reply = await self._gym.run_rollout(server, request)
+            own = await rows_at_hand(self._plane, (k for k in reply.rows if SHARED not in k))
+            sessions = await self._gym.sessions(name, TIMEOUT_S)
+        finally:
+            await self._clear_away(name, reply)
+        history = History.of_reply(reply, rows={**shared, **own}, sessions=sessions)
+        if self._kept is not None:
+            await self._kept.keep(history, self.incarnation)
+        return history
+
+    async def _server_for(self, rollout_id: str) -> str:
+        servers = await self._gym.agents()
+        replicas = [name for name in servers if self._agent in (None, service_of(name))]
+        if len(set(map(service_of, replicas))) != 1:
+            agents = ", ".join(sorted(set(map(service_of, servers))))
+            raise ValueError(f"agent is {self._agent!r}: give the Runner one of {agents}")
+        return home(rollout_id, replicas)
+
+    async def _clear_away(self, rollout_id: str, reply: RunReply | None) -> None:
+        """A server that misses this keeps a session longer, and nothing else."""
+        with contextlib.suppress(Refused):
+            await self._gym.retire([rollout_id], TIMEOUT_S, self.incarnation)
+        if reply is None or reply.journal is None:
+            keys = [k for k in await self._plane.keys(CAPTURE) if k.startswith(f"{rollout_id}/")]
+        else:  # also of calls that its loop gave up
+            calls = filter(None, (entry["call"] for entry in reply.journal["entries"]))
+            keys = [f"{rollout_id}/{call}" for call in calls]
+        await self._plane.clear(CAPTURE, keys)

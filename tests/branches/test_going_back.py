@@ -1,0 +1,154 @@
+"""A restore with a changed agent starts its rollouts over, or goes back, by choice (B1, B2)."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+
+import pytest
+
+from quiesce import inspection
+from quiesce.participants.gym.protocol import wire
+from tests.branches.job import Job
+from tests.branches.test_forks import REPLAYED, Drawing, Stamping
+from tests.http_faults.job import MODEL_S
+from tests.recovery.job import REPLICAS, SINGLE, simulated
+
+SAVED_TURNS = 4
+
+
+class Fixed(Job):
+    """changed_from: the turn from which today's loop asks something else."""
+
+    changed_from = Job.turns
+
+    def prompt(self, turn, answers):
+        return "changed" * (turn >= self.changed_from), super().prompt(turn, answers)
+
+    async def saved(self) -> dict[str, list[int]]:
+        """The tokens of each rollout in a snapshot."""
+        await self.until_turn(SAVED_TURNS - 1)
+        await self.save()
+        rl = self.trainer.rl
+        names = [entry.rollout_id for entry in rl.ledger.entries()]
+        found = [await self.trainer.does(rl.history(name)) for name in names]
+        return {h.rollout_id: [row["token_ids"][0] for row in h.rows.values()] for h in found}
+
+    async def kept_turns(self, saved) -> set[int]:
+        rows = await self.trained()
+        assert all(row["token_ids"] == row["tokens"] for row in rows.values())
+        assert rows.keys() == saved.keys()
+        return {len(set(saved[name]) & set(row["tokens"])) for name, row in rows.items()}
+
+
+@pytest.mark.parametrize("names", [SINGLE, REPLICAS], ids=["single", "replicas"])
+@pytest.mark.parametrize("turn", range(SAVED_TURNS + 1))
+@simulated
+async def test_going_back_keeps_the_turns_that_agree(root, names, turn):
+    job = Fixed(root, names)
+    saved = await job.saved()
+    job.changed_from = turn
+    await job.restart(if_diverged="go_back")
+    assert await job.kept_turns(saved) == {turn}
+    assert job.start_overs() == []
+
+
+@simulated
+async def test_by_default_a_rollout_that_diverges_starts_over(root):
+    job = Fixed(root)
+    saved = await job.saved()
+    job.changed_from = 2
+    await job.restart()
+    assert await job.kept_turns(saved) == {0}
+    assert job.start_overs() == [wire.REPLAY_MISMATCH] * 2
+
+
+@simulated
+async def test_a_loop_that_ends_sooner_now_ends_there(root):
+    job = Fixed(root)
+    saved = await job.saved()
+    job.turns = 2
+    await job.restart(if_diverged="go_back")
+    assert await job.kept_turns(saved) == {2}
+
+
+@simulated
+async def test_a_loop_that_waits_for_something_else_now_goes_back(root):
+    job = Fixed(root)
+    saved = await job.saved()
+    loop = job.loop
+
+    async def slower(task, http):
+        post, calls = http.post, itertools.count()
+
+        async def later(*arguments, **options):
+            if next(calls) == 4:
+                await asyncio.sleep(1)
+            return await post(*arguments, **options)
+
+        http.post = later
+        return await loop(task, http)
+
+    job.loop = slower
+    await job.restart(if_diverged="go_back")
+    assert await job.kept_turns(saved) == {2}
+
+
+@pytest.mark.parametrize("after_s", [0.0, 0.5, 1.5, MODEL_S, 2 * MODEL_S])
+@simulated
+async def test_a_snapshot_at_any_time_after_it_has_the_shorter_history(root, after_s):
+    job = Fixed(root)
+    saved = await job.saved()
+    job.changed_from = 2
+    await job.restart(if_diverged="go_back")
+    await asyncio.sleep(after_s)
+    second = await job.save()
+    assert inspection.show(root / second.snapshot)["starts_over"] == {}
+    await job.restart(if_diverged="start_over" if after_s else "go_back")
+    assert await job.kept_turns(saved) == {2}
+
+
+@simulated
+async def test_a_session_without_a_codec_goes_back_with_what_it_drew(root):
+    job = type("Special", (Fixed,), {"environment": Drawing})(root, **REPLAYED)
+    saved = await job.saved()
+    job.changed_from = 2
+    await job.restart(if_diverged="go_back")
+    assert await job.kept_turns(saved) == {2}
+
+
+@simulated
+async def test_a_session_that_cannot_go_back_starts_its_rollout_over(root):
+    job = type("Special", (Fixed,), {"environment": Stamping})(root)
+    saved = await job.saved()
+    job.changed_from = 2
+    await job.restart(if_diverged="go_back")
+    assert await job.kept_turns(saved) == {0}
+    assert job.start_overs() == [wire.REPLAY_MISMATCH] * 2
+
+
+@simulated
+async def test_a_loop_that_never_agrees_with_itself_does_not_go_back_for_ever(root):
+    job = Fixed(root)
+    saved = await job.saved()
+    begun, loop = {}, job.loop
+
+    async def sooner(task, http):
+        times = begun[task["generation"]] = begun.get(task["generation"], 0) + 1
+        job.changed_from = SAVED_TURNS - times
+        return await loop(task, http)
+
+    job.loop, job.concurrency = sooner, 1
+    await job.restart(if_diverged="go_back")
+    assert await job.kept_turns(saved) == {0}
+    assert job.start_overs() == [wire.REPLAY_MISMATCH] * 2
+
+
+@simulated
+async def test_the_choice_is_checked(root):
+    job = Fixed(root)
+    engine = job.start_trainer().engine
+    with pytest.raises(ValueError, match=r"if_diverged.*go_back"):
+        await engine.restore(if_diverged="goback")
+    with pytest.raises(ValueError, match="with the token"):
+        await engine.restore(if_diverged="go_back", until="gym_restored")
