@@ -102,7 +102,8 @@ class Conversations:
             if turn.reply_id == prompt.after:
                 same = turn.keys[:1] == keys[:1] and _first(prompt.items[0])["role"] == "system"
                 return News(_messages(prompt.items[same:]), turn.number, 0, True, keys)
-        items, counts = prompt.items, Counter(keys)
+        # Without the last item: an observation that comes again does not lead back to its turn.
+        items, counts = prompt.items, Counter(keys[:-1])
         places = reversed(range(len(items)))
         last = next((at for at in places if _first(items[at])["role"] == ASSISTANT), -1)
 

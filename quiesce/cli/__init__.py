@@ -15,6 +15,7 @@ from quiesce.cli.parsing import parse
 from quiesce.cli.places import explained
 from quiesce.cli.planning import PLAN
 from quiesce.cli.pruning import PRUNE
+from quiesce.cli.reading import ROLLOUT
 from quiesce.cli.showing import SHOW
 from quiesce.cli.signing import SIGN
 from quiesce.cli.status import STATUS
@@ -30,6 +31,7 @@ COMMANDS: tuple[Command, ...] = (
     PRUNE,
     ADOPT,
     SIGN,
+    ROLLOUT,
     STATUS,
     TRACE,
     PLAN,

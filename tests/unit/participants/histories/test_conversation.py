@@ -186,6 +186,14 @@ def test_a_shortened_history_is_noticed_and_what_repeats_an_old_message_is_still
     assert [text for _, text in heard(told[2])] == ["So far: walls.", "up", "A wall."]
 
 
+def test_a_loop_without_a_history_shows_each_observation() -> None:
+    told = turns(*(model_call([SYSTEM, says("user", seen)], "up") for seen in "aba"))
+    assert [(heard(turn), turn["continues"]) for turn in told[1:]] == [
+        ([("user", "b")], 1),
+        ([("user", "a")], 2),
+    ]
+
+
 def test_a_result_that_comes_back_as_a_message_is_marked() -> None:
     messages = [ASKS, says("assistant", "Look."), says("user", f"Output: {LONG}Go on.")]
     _, second = turns(

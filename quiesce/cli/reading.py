@@ -1,0 +1,74 @@
+"""`quiesce rollout ROOT ID`: one rollout as a conversation."""
+
+from __future__ import annotations
+
+import argparse
+import re
+from itertools import islice
+
+from quiesce.cli.command import MAX_LINES, OK, USAGE, Command, Failed, tell, tell_data
+from quiesce.cli.finding import add_source, one
+from quiesce.cli.places import path_of
+
+END_TURNS = 5  # shown at each end of a long rollout
+NO_END = 10**9
+
+
+def _turns(text: str) -> list[range]:
+    """An argument type."""
+    ranges = []
+    for part in text.split(","):
+        found = re.fullmatch(r" *([0-9]{1,9}) *(- *([0-9]{1,9})? *)?", part)
+        first = int(found[1]) if found else 0
+        last = int(found[3] or NO_END) if found and found[2] else first
+        if not 1 <= first <= last:
+            examples = "7, 10-20, 190- or 1,5-7; the first turn is 1"
+            raise argparse.ArgumentTypeError(
+                f"{text!r} is not a choice of turns such as {examples}"
+            )
+        ranges.append(range(first, last + 1))
+    return ranges
+
+
+def _arguments(parser: argparse.ArgumentParser) -> None:
+    add_source(parser)
+    parser.add_argument("id", help="such as p7_g2, or p7_g2@1 for its run 1")
+    parser.add_argument("--turns", type=_turns, metavar="10-20", help="only these turns")
+    parser.add_argument("--all", action="store_true", help="cut neither texts nor turns")
+    parser.add_argument("--html", metavar="FILE", help="write one page for a browser")
+
+
+def _run(given: argparse.Namespace) -> int:
+    # With the formats of model servers, and httpx: other commands need none of it.
+    from quiesce.cli.transcript import counted, sections, summary
+    from quiesce.cli.transcript_page import page
+    from quiesce.cli.transcript_screen import Screen
+    from quiesce.participants.histories.conversation import conversation
+
+    file = None if given.html is None else path_of(given.html)
+    found = one(given, given.id)
+    told = conversation(found.history)
+    name, count = told["rollout_id"], len(told["turns"])
+    wanted = given.turns or [range(NO_END)]
+    turns = [number for number in range(1, count + 1) if any(number in some for some in wanted)]
+    if given.turns and not turns:
+        raise Failed(f"--turns names no turn of {name}, which has {counted(count, 'turn')}", USAGE)
+    head, chosen = summary(found, told), set(turns)
+    if file is not None:
+        file.write_text(page(name, head, list(sections(told, chosen))), encoding="utf-8")
+    if given.json:
+        facts = {"state": found.state, "source": found.source, **told}
+        tell_data(facts | {"turns": [turn for turn in told["turns"] if turn["turn"] in chosen]})
+    elif file is not None:
+        tell([f"wrote {counted(len(turns), 'turn')} of {name} to {file}"])
+    else:
+        if not (given.all or given.turns) and count > 3 * END_TURNS:
+            chosen = {*turns[:END_TURNS], *turns[-END_TURNS:]}
+        screen = Screen(whole=given.all)
+        lines = screen.lines(name, head, list(sections(told, chosen)), gaps=not given.turns)
+        while some := list(islice(lines, MAX_LINES)):
+            tell(some)
+    return OK
+
+
+ROLLOUT = Command("rollout", "one rollout as a conversation", _arguments, _run, signed=True)
