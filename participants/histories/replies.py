@@ -79,6 +79,8 @@ def _folded(events: list[dict[str, Any]]) -> Any:
         pieces = [piece for choices in fields.at(events, "choices") for piece in mappings(choices)]
         for choice, own in zip(reply["choices"], fields.by_index(pieces), strict=True):
             choice["message"] |= _of_deltas(fields.at(own, "delta"))
+            if not any(piece.keys() & {"delta", "text"} for piece in own):
+                del choice["message"], choice["text"]
         return reply
     if "response" in kinds:
         return responses.fold(events)
@@ -131,11 +133,10 @@ def said_in(reply: Any, body: bytes) -> list[Message]:
 
 
 def _of_choice(choice: Mapping[str, Any]) -> Message:
+    if not choice.keys() & {"message", "text", tgi.TEXT}:
+        return message(ASSISTANT, ids_text(choice.get("token_ids") or choice.get("output_ids")))
     said = joined(ASSISTANT, messages_of({**mapping(choice.get("message")), "role": ASSISTANT}))
-    text = said["text"] or text_of(choice.get("text") or choice.get(tgi.TEXT))
-    if not (text or said["tool_calls"] or said["reasoning"]):
-        text = ids_text(choice.get("token_ids") or choice.get("output_ids"))
-    said["text"] = text
+    said["text"] = said["text"] or text_of(choice.get("text") or choice.get(tgi.TEXT))
     return said
 
 

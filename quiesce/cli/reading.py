@@ -15,9 +15,9 @@ NO_END = 10**9
 
 
 def _turns(text: str) -> list[range]:
-    """An argument type."""
+    """An argument type. `10..20` is how `quiesce rollouts` writes a range."""
     ranges = []
-    for part in text.split(","):
+    for part in text.replace("..", "-").split(","):
         found = re.fullmatch(r" *([0-9]{1,9}) *(- *([0-9]{1,9})? *)?", part)
         first = int(found[1]) if found else 0
         last = int(found[3] or NO_END) if found and found[2] else first

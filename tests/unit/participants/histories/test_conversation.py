@@ -163,6 +163,17 @@ def test_a_prompt_that_is_one_text_shows_what_was_appended() -> None:
     assert (heard(third), third["dropped"]) == ([("prompt", "Q: 3\nA:")], 4)
 
 
+def test_token_ids_are_shown_only_where_an_api_has_no_text() -> None:
+    ids = {"choices": [{"token_ids": [3, 4]}]}
+    first, second, empty = turns(
+        model_call({"token_ids": [1, 2]}, stream(ids), "/generate"),
+        model_call({"token_ids": [1, 2, 3, 4, 5]}, ids, "/generate"),
+        model_call([ASKS], {"choices": [{"message": {"content": ""}, "token_ids": [0]}]}),
+    )
+    assert [turn["reply"][0]["text"] for turn in (first, second, empty)] == ["3 4 ", "3 4 ", ""]
+    assert heard(second) == [("prompt", "5 ")]
+
+
 def test_sub_agents_go_on_from_their_own_turns() -> None:
     other = [says("user", "Search.")]
     told = turns(

@@ -90,6 +90,18 @@ def test_each_thing_is_said_once(show: Show) -> None:
     assert (first + second).count("line 30 of") == 2
 
 
+def test_a_request_does_not_repeat_the_arguments_of_its_tool_call(show: Show) -> None:
+    use = {"type": "tool_use", "name": "write", "input": {"text": FILE}}
+    request = {"method": "tools/call", "params": {"arguments": use["input"]}}
+    event = b'event: message\ndata: {"result": "written"}\n\n'
+    said = show(
+        history_of([model_call([], {"content": [use]}), tool_call(request, event)]), "--all"
+    )
+    assert said.count("line 30 of") == 1
+    assert "[as in the tool call]" in said
+    assert said.endswith('  result     {"result": "written"}\n')
+
+
 def test_what_is_long_is_cut_and_says_how_to_see_it(show: Show) -> None:
     lines = show(reading(20)).splitlines()
     assert titles(lines) == [1, 2, 3, 4, 5, 16, 17, 18, 19, 20]
@@ -111,7 +123,7 @@ def test_chosen_turns_refer_to_nothing_that_is_left_out(show: Show) -> None:
     said = show(reading(9), "--turns", "2,8-")
     assert titles(said.splitlines()) == [2, 8, 9]
     assert re.findall(r"result of call (\d+)", said) == ["16"]
-    told = json.loads(show(reading(9), "--turns", "2-3", "--json"))
+    told = json.loads(show(reading(9), "--turns", "2..3", "--json"))
     assert [turn["turn"] for turn in told["turns"]] == [2, 3]
     assert told["turns"][0]["messages"][0]["text"] == FILE
     assert (told["state"], told["tokens"]["generated"]) == ("finished", 45)
@@ -128,7 +140,7 @@ def test_a_wrong_choice_of_turns_is_refused_with_examples(
 
 def test_turns_and_rollouts_that_are_not_there_are_errors(show: Show) -> None:
     assert "which has 2 turns" in show(reading(2), "--turns", "3-", code=2)
-    assert "did you mean 'p7_g2'" in show(reading(2), name="p7-g2", code=1)
+    assert "no rollout 'p7-g2'" in show(reading(2), name="p7-g2", code=1)
 
 
 def test_what_is_unusual_is_pointed_out(show: Show) -> None:
