@@ -5,11 +5,13 @@ from __future__ import annotations
 import ast
 import re
 import signal
+import subprocess
 import sys
 from pathlib import Path
 
 import pytest
 
+from quiesce import rollouts
 from tests.examples.program import EXAMPLES, run, stop_at
 
 KILLED = [
@@ -90,3 +92,15 @@ def test_examples_import_nothing_of_ours_but_quiesce(path: Path) -> None:
         {"ray"} if path.name == "ray_trainer.py" else set()
     )
     assert ours <= allowed
+
+
+def test_the_tree_search_finds_the_way_that_its_page_says(tmp_path: Path) -> None:
+    command = [sys.executable, str(EXAMPLES / "tree_search.py"), "1", "--keep", "tree"]
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stderr
+    figure = done.stdout.splitlines()[1]
+    _, found, searched, goals, _, _, played = figure.split()
+    assert (found, goals) == ("yes", "0")
+    assert int(searched) <= int(played)
+    assert figure in (EXAMPLES.parent / "docs" / "forks.md").read_text()
+    assert any(history.parent for history in rollouts.read(tmp_path / "tree"))

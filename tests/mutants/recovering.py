@@ -59,7 +59,7 @@ ROWS = (
     Safeguard(f"{SERVERS}/agent/rebuilding.py", "raise AnsweredOtherwise(entry)", "pass",
               "L5: the loop hears an answer that differs",
               f"{LOST}a_tool_that_answers_otherwise_takes_its_rollout_back_to_that_call"),
-    Safeguard(f"{SERVERS}/agent/calls.py", "if in_replay and run.scheduler.replayed.is_set():",
+    Safeguard(f"{SERVERS}/agent/calls.py", "if in_replay and self._live.is_set():",
               "if False:", "L5: calls are applied in the order in which they are made again",
               f"{HISTORIES}concurrent_calls_keep_their_order_from_one_recovery_to_the_next"),
     Safeguard(f"{SERVERS}/runs/server.py", "own = known.kept if", "own = None if",

@@ -30,6 +30,7 @@ PUBLIC = {
     ),
     "quiesce.local": "LocalJob LocalRollouts checkpointed play recorded",
     "quiesce.object_store": "BucketStore",
+    "quiesce.rollouts": "History Runner ToolCall conversation read",
     "quiesce.sandbox": (
         "Contents ExecSandbox Exit Launch NemoGymProvider OverlaySandbox Program Provider Sandbox "
         "SandboxError State"

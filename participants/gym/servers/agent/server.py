@@ -6,7 +6,6 @@ import asyncio
 from collections.abc import Awaitable, Callable, Mapping
 from contextvars import copy_context
 from copy import deepcopy
-from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -156,7 +155,8 @@ class AgentServer(Rollouts):
         if request.go_back and record and (branch or NO_BRANCH).went_back < MAX_GO_BACKS:
             # The next run has neither this one's context, nor what its loop does to the task.
             again = evolve(request, task=deepcopy(request.task))
-            run.go_back = partial(copy_context().run, self._go_back, again)
+            context = copy_context()
+            run.go_back = lambda diverged, why: context.run(self._go_back, again, diverged, why)
         return run
 
     def _go_back(self, request: wire.RunRequest, run: LoopRun, detail: str) -> None:

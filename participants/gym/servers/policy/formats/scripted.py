@@ -30,8 +30,12 @@ def response_to(
     generation = Generation(number, str(request.get("model", "")), text, calls)
     streams = reply_format.streams(request)
     said = list(reply_format.events(generation)) if streams else [reply_format.reply(generation)]
-    for piece in () if tokens else reversed(said):
-        reply_format.strip(piece, frozenset(reply_format.brought), said[0])
+    if not tokens:
+        for piece in reversed(said):
+            reply_format.strip(piece, frozenset(reply_format.brought), said[0])
+        whole = reply_format.fold(said) if streams else said[0]
+        if any(output.ids for output in reply_format.outputs(whole)):
+            raise ValueError(f"{path} answers in token ids: give a whole reply, a dict, with yours")
     if not streams:
         return httpx.Response(200, json=said[0])
     body = b"".join(map(event_of, filter(None, said)))

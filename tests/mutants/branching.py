@@ -1,0 +1,43 @@
+"""Safeguards of forks and of going back (specs/branch.md)."""
+
+from __future__ import annotations
+
+from tests.mutants.safeguard import Safeguard
+
+SERVERS = "participants/gym/servers"
+FORKING = "participants/histories/forking.py"
+FORKS = "tests/branches/test_forks.py::test_"
+BACK = "tests/branches/test_going_back.py::test_"
+RECORDED = "tests/branches/test_recording.py::test_"
+
+# fmt: off
+ROWS = (
+    Safeguard("participants/gym/protocol/credentials.py", "_MEMBER.sub(_without_secret, text)",
+              "text", "B1: a key in a request's body is in no journal",
+              f"{RECORDED}a_recorded_body_has_no_credentials"),
+    Safeguard(f"{SERVERS}/agent/transport.py", "self._bodies.text(number, patch)", "pass",
+              "B1: a restored run goes on patching the bodies that it replayed",
+              f"{RECORDED}a_conversation_is_stored_once_and_read_whole_across_a_restore"),
+    Safeguard(f"{SERVERS}/agent/server.py", ".went_back < MAX_GO_BACKS", ".went_back < 99",
+              "B2: a rollout does not go back for ever",
+              f"{BACK}a_loop_that_never_agrees_with_itself_does_not_go_back_for_ever"),
+    Safeguard(f"{SERVERS}/agent/rebuilding.py", "if on_it and await", "if await",
+              "B3: a session of another history is not taken",
+              f"{FORKS}a_session_of_another_history_is_not_taken_for_the_parents"),
+    Safeguard(f"{SERVERS}/resource/server.py", "if seed and not session.revision:", "if False:",
+              "B3: a session without a codec keeps its seed",
+              f"{BACK}a_session_without_a_codec_goes_back_with_what_it_drew"),
+    Safeguard(f"{SERVERS}/resource/server.py", 'if branch == "fork":', "if False:",
+              "B4: a server that is not forkable refuses a fork's first call",
+              f"{FORKS}a_server_refuses_a_fork_that_nobody_has_announced"),
+    Safeguard(FORKING, "heard + (issued < len(entries))", "heard + 1",
+              "B5: a fork's first own call has its own randomness",
+              f"{FORKS}forks_draw_the_parents_random_numbers_up_to_their_turn_and_their_own_after"),
+    Safeguard("participants/replay/journal.py", "turns and not turns[-1].shared", "turns",
+              "B6: no policy server is asked for a shared turn",
+              f"{FORKS}a_fork_can_be_given_its_next_action_and_has_no_tokens_for_it"),
+    Safeguard("participants/controller/restoring.py", ", *books.forks.shared_rows(after, capture)",
+              ",", "B7: a restore keeps the rows of forks that were not sent yet",
+              f"{FORKS}forks_survive_a_crash_at_any_point[queued-0.0]"),
+)
+# fmt: on
