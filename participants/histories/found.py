@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Mapping
-from typing import Literal
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
 from attrs import frozen
 
-from quiesce.participants.histories.history import History
-from quiesce.participants.histories.kept_lines import Head
+if TYPE_CHECKING:  # every `quiesce` command imports this module
+    from quiesce.participants.histories.history import History
 
 Kind = Literal["loop", "program", "local"]
 State = Literal[
@@ -16,11 +17,19 @@ State = Literal[
 ]
 
 
+class Head(NamedTuple):
+    """Which run it is. incarnation: of the controller that knew it."""
+
+    rollout_id: str
+    incarnation: int
+    run: int
+
+
 @frozen(kw_only=True)
 class Found:
     """source: the id of a snapshot, or the path of a kept file. incarnation: of the controller that
-    wrote it there. reason: why it starts over, or was dropped. turns, tokens: model calls and
-    generated tokens, where they are known from somewhere else than the journal."""
+    wrote it there. reason: why it starts over, or was dropped. turns, tokens (generated), parent:
+    where something else than its journal says them."""
 
     history: History
     state: State
@@ -30,6 +39,7 @@ class Found:
     reason: str | None = None
     turns: int | None = None
     tokens: int | None = None
+    parent: str | None = None
 
     @property
     def head(self) -> Head:
@@ -37,10 +47,17 @@ class Found:
 
     @property
     def reward(self) -> float | None:
-        """None unless its result has a number by that name."""
+        """None unless its result has a finite number by that name."""
         result = self.history.result
-        reward = result.get("reward") if isinstance(result, Mapping) else None
-        return reward if type(reward) in (int, float) else None
+        reward: Any = result.get("reward") if isinstance(result, Mapping) else None
+        is_number = isinstance(reward, int | float) and not isinstance(reward, bool)
+        return float(reward) if is_number and abs(reward) <= sys.float_info.max else None
+
+
+def generated(*rows: Mapping[str, Any]) -> int | None:
+    """How many tokens the model generated, by capture or training rows; None if they have none."""
+    columns = [row.get("token_ids") for row in rows]
+    return sum(len(ids) for ids in columns if isinstance(ids, list)) or None
 
 
 def names_of(head: Head) -> tuple[str, str, str]:

@@ -12,6 +12,8 @@ import os
 import re
 import secrets
 import time
+from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 
 from quiesce.fsm.ports.daemons import DAEMONS
@@ -49,9 +51,9 @@ class KeptRollouts:
 
     async def keep(self, history: History, incarnation: int) -> None:
         """Its line is in the file when this returns, or else the log has a warning. While a write
-        hangs, further calls return at once. Sessions are not kept."""
+        hangs, further calls return at once. Sessions are left out."""
         try:
-            await self._write(history, incarnation)
+            await self._write(partial(self._segments.append, history, incarnation))
         except (OSError, TypeError, ValueError, RecursionError) as error:
             self._trouble.met(f"finished rollouts are not being kept in {self.folder}", error)
         else:
@@ -61,23 +63,23 @@ class KeptRollouts:
                 )
             self._trouble.over()
 
-    async def _write(self, history: History, incarnation: int) -> None:
+    async def _write(self, append: Callable[[], None]) -> None:
         too_slow = TimeoutError(f"the disk took more than {self._limit_s:g} s")
         if self._overdue:
             raise too_slow
         try:
             async with asyncio.timeout(self._limit_s):
                 await self._turn.acquire()
-                await asyncio.shield(self._begin(history, incarnation))
+                await asyncio.shield(self._begin(append))
         except TimeoutError:
             self._overdue = self._turn.locked()
             raise too_slow from None
 
-    def _begin(self, history: History, incarnation: int) -> asyncio.Future[None]:
+    def _begin(self, append: Callable[[], None]) -> asyncio.Future[None]:
         """The turn ends with the thread, even if nobody waits for it any more."""
         loop = asyncio.get_running_loop()
         try:
-            writing = loop.run_in_executor(DAEMONS, self._segments.append, history, incarnation)
+            writing = loop.run_in_executor(DAEMONS, append)
         except OSError:
             self._end_turn()
             raise

@@ -1,61 +1,88 @@
-"""A finished run as one line of JSON (docs/histories.md has the format)."""
+"""A finished run as one line of JSON (docs/histories.md has the format).
+
+The token ids of each call's prompt repeat those of the call before, in its capture row and often in
+its reply. They are kept as patches, or a line would grow with the square of the turns.
+"""
 
 from __future__ import annotations
 
+import contextlib
 import json
 import re
 from collections.abc import Iterator, Mapping
-from typing import Any, NamedTuple
+from itertools import count
+from typing import Any, Literal
 
 import msgspec
 
 from quiesce.participants.data_plane.participant import Row
+from quiesce.participants.histories.conversation import tokens
+from quiesce.participants.histories.found import Found, Head, generated
 from quiesce.participants.histories.history import NO_JOURNAL, History
+from quiesce.participants.replay.journal import Record
 from quiesce.participants.replay.records import journal_of, record_of
-from quiesce.participants.replay.texts import Patcher
+from quiesce.participants.replay.texts import Patch, Patcher
 from quiesce.storage.format import jsontext
 
 VERSION = 1
-PROMPT = "prompt_token_ids"  # each call's repeats the one before, so it is kept as a patch
+PROMPT = "prompt_token_ids"
+_IN_REPLY = re.compile(rf'("{PROMPT}": ?\[)([0-9, ]*)\]')
 # How `line_of` begins a line: looking for a rollout needs no more of it.
 _HEAD = re.compile(
     rb'\{"version":%d,"rollout_id":"([\w.-]+)","incarnation":(\d{1,18}),"run":(\d{1,18}),' % VERSION
 )
-
-
-class Head(NamedTuple):
-    """Which run a line is of."""
-
-    rollout_id: str
-    incarnation: int
-    run: int
+Depth = Literal["figures", "journal", "rows"]  # how much of a line is read; each has those before
 
 
 class _Row(msgspec.Struct):
     key: str
     columns: dict[str, Any]
-    prompt: tuple[int | str, ...]
+    prompt: Patch
 
 
-class _Line(msgspec.Struct):
+class _Figures(msgspec.Struct):
     rollout_id: str
+    incarnation: int
     run: int
+    agent: str | None
     prompt: int | None
+    turns: int | None
+    tokens: int | None
     error: str | None
     result: Any
+
+
+class _WithJournal(_Figures):
     journal: dict[str, Any] | None
+    reply_prompts: list[Patch]
+
+
+class _WithRows(_WithJournal):
     rows: list[_Row]
+
+
+_KINDS: Mapping[Depth, type[_Figures]] = {
+    "figures": _Figures,
+    "journal": _WithJournal,
+    "rows": _WithRows,
+}
 
 
 def line_of(history: History, incarnation: int) -> bytes:
     """Raises TypeError or ValueError for a value that JSON has no form for."""
+    journal = None if history.journal == NO_JOURNAL else record_of(history.journal)
+    captured = generated(*history.rows.values())
     record = {
         "version": VERSION,
         **Head(history.rollout_id, incarnation, history.run)._asdict(),
+        "agent": history.agent,
         "prompt": history.prompt,
+        "turns": None if journal is None else history.turns,
+        "tokens": captured if captured or journal is None else tokens(history)["generated"],
         "error": history.error,
         "result": history.result,
-        "journal": None if history.journal == NO_JOURNAL else record_of(history.journal),
+        "journal": journal,
+        "reply_prompts": [] if journal is None else _take_prompts(journal),
         "rows": list(_packed(history.rows)),
     }
     return json.dumps(record, separators=(",", ":")).encode() + b"\n"
@@ -65,31 +92,68 @@ def head_of(line: bytes) -> Head:
     """Raises ValueError."""
     if found := _HEAD.match(line):
         return Head(found[1].decode(), int(found[2]), int(found[3]))
-    record = _record(line)
-    return msgspec.convert([record.get(name) for name in Head._fields], Head)
+    kept = _decoded(line, _Figures)
+    return Head(kept.rollout_id, kept.incarnation, kept.run)
 
 
-def history_of(line: bytes, *, with_rows: bool) -> History:
-    """Raises ValueError."""
-    record = _record(line)
-    kept = msgspec.convert(record if with_rows else record | {"rows": []}, _Line)
-    return History(
-        rollout_id=kept.rollout_id, run=kept.run, prompt=kept.prompt, finished=True,
-        journal=NO_JOURNAL if kept.journal is None else journal_of(kept.journal),
-        result=kept.result, error=kept.error, rows=dict(_unpacked(kept.rows)),
+def found_in(line: bytes, source: str, depth: Depth) -> Found:
+    """source: its file. Raises ValueError."""
+    kept = _decoded(line, _KINDS[depth])
+    journal = _journal(kept) if isinstance(kept, _WithJournal) else NO_JOURNAL
+    history = History(
+        rollout_id=kept.rollout_id, run=kept.run, prompt=kept.prompt, agent=kept.agent,
+        journal=journal, finished=True, result=kept.result, error=kept.error,
+        rows=dict(_unpacked(kept.rows)) if isinstance(kept, _WithRows) else {},
+    )  # fmt: skip
+    return Found(
+        history=history, state="finished", source=source, incarnation=kept.incarnation,
+        kind="program" if any(entry.asked for entry in journal.entries) else "loop",
+        turns=kept.turns, tokens=kept.tokens,
     )  # fmt: skip
 
 
-def _record(line: bytes) -> dict[str, Any]:
+def _decoded(line: bytes, kind: type[_Figures]) -> _Figures:
+    if _HEAD.match(line):
+        with contextlib.suppress(ValueError):  # -Infinity, or half a surrogate pair
+            return msgspec.json.decode(line, type=kind)  # it skips what `kind` does not have
     record = jsontext.loads(line)
     if not isinstance(record, dict) or "version" not in record:
         raise ValueError("not a kept rollout")
-    if record["version"] != VERSION:
-        said = f"{record['version']!r:.20}"
-        raise ValueError(
-            f"it has version {said}, and this release reads {VERSION}: upgrade quiesce"
-        )
-    return record
+    if (version := record["version"]) != VERSION:
+        raise ValueError(f"it has version {version!r:.20}, and this release reads {VERSION}")
+    return msgspec.convert(record, kind)
+
+
+def _replies(journal: dict[str, Any]) -> Iterator[dict[str, Any]]:
+    """Of its model calls, those that have a prompt's ids."""
+    for entry in journal["entries"]:
+        if entry["call"] and PROMPT in (entry["outcome"] or {}).get("body", ""):
+            yield entry["outcome"]
+
+
+def _take_prompts(journal: dict[str, Any]) -> list[Patch]:
+    """Leaves empty lists in their places."""
+    prompts, patches = Patcher(), list[Patch]()
+
+    def taken(found: re.Match[str]) -> str:
+        patches.append(prompts.patch(len(patches) + 1, found[2]))
+        return f"{found[1]}]"
+
+    for reply in _replies(journal):
+        reply["body"] = _IN_REPLY.sub(taken, reply["body"])
+    return patches
+
+
+def _journal(kept: _WithJournal) -> Record:
+    if kept.journal is None:
+        return NO_JOURNAL
+    prompts = map(Patcher().text, count(1), kept.reply_prompts)
+    try:
+        for reply in _replies(kept.journal):
+            reply["body"] = _IN_REPLY.sub(lambda at: f"{at[1]}{next(prompts)}]", reply["body"])
+    except (KeyError, TypeError, AttributeError, StopIteration) as error:
+        raise ValueError(f"its journal is damaged: {error!r}") from None
+    return journal_of(kept.journal)
 
 
 def _packed(rows: Mapping[str, Row]) -> Iterator[dict[str, Any]]:

@@ -16,6 +16,7 @@ from quiesce.cli.places import explained
 from quiesce.cli.planning import PLAN
 from quiesce.cli.pruning import PRUNE
 from quiesce.cli.reading import ROLLOUT
+from quiesce.cli.rollouts import ROLLOUTS
 from quiesce.cli.showing import SHOW
 from quiesce.cli.signing import SIGN
 from quiesce.cli.status import STATUS
@@ -31,6 +32,7 @@ COMMANDS: tuple[Command, ...] = (
     PRUNE,
     ADOPT,
     SIGN,
+    ROLLOUTS,
     ROLLOUT,
     STATUS,
     TRACE,

@@ -9,12 +9,15 @@ from typing import TYPE_CHECKING
 
 from quiesce.cli.command import Failed, say
 from quiesce.fsm.ports.secrets import redacted_url
+from quiesce.fsm.ports.spelling import suggestion
 from quiesce.participants.histories.found import Found
 
 if TYPE_CHECKING:
     from quiesce.finding.search import Search
 
 __all__ = ["Found", "add_source", "found", "one", "search"]
+
+MOST_COMPARED = 10_000  # ids, for a suggestion: more would take seconds
 
 
 def add_source(parser: argparse.ArgumentParser) -> None:
@@ -44,8 +47,11 @@ def found(given: argparse.Namespace) -> Iterator[Found]:
 
 def one(given: argparse.Namespace, rollout_id: str) -> Found:
     """rollout_id: `p7_g2` for its newest run, or `p7_g2@1`. Raises `Failed`."""
-    if (its := search(given).one(rollout_id)) is not None:
+    there = search(given)
+    if (its := there.one(rollout_id)) is not None:
         return its
+    ids = [run.head.rollout_id for run in there.runs()]
+    near = suggestion(rollout_id, ids) if len(ids) <= MOST_COMPARED else ""
     root = redacted_url(given.root) if "://" in given.root else given.root
     where = root if given.snapshot is None else f"{root} --snapshot {given.snapshot}"
-    raise Failed(f"no rollout {rollout_id!r} is there: see quiesce rollouts {where} --all")
+    raise Failed(f"no rollout {rollout_id!r}{near} (see quiesce rollouts {where} --all)")

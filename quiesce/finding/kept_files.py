@@ -8,9 +8,9 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import NamedTuple
 
-from quiesce.participants.histories.found import Found
+from quiesce.participants.histories.found import Found, Head
 from quiesce.participants.histories.kept import SEGMENT
-from quiesce.participants.histories.kept_lines import Head, head_of, history_of
+from quiesce.participants.histories.kept_lines import Depth, found_in, head_of
 
 Warn = Callable[[str], None]
 BUFFER_BYTES = 1 << 20
@@ -52,19 +52,14 @@ def lines_in(file: Path, warn: Warn) -> Iterator[KeptLine]:
         warn(f"skipped {problems:,} lines of {file}")
 
 
-def load(line: KeptLine, warn: Warn, *, with_rows: bool) -> Found | None:
+def load(line: KeptLine, warn: Warn, depth: Depth) -> Found | None:
     """None if the line is damaged, or its file has been deleted."""
     try:
         with line.file.open("rb") as file:
             file.seek(line.offset)
-            history = history_of(file.readline(), with_rows=with_rows)
+            return found_in(file.readline(), str(line.file), depth)
     except FileNotFoundError:
         return None
     except (ValueError, RecursionError) as error:
         warn(f"skipping {line.file}:{line.number}: {error}")
         return None
-    is_program = any(entry.asked for entry in history.journal.entries)
-    return Found(
-        history=history, state="finished", source=str(line.file),
-        incarnation=line.head.incarnation, kind="program" if is_program else "loop",
-    )  # fmt: skip

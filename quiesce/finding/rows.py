@@ -1,11 +1,11 @@
-"""What the data plane's part says of rollouts. TransferQueue's own checkpoint is pickles, and is
-left alone."""
+"""What the data plane's part says of rollouts."""
 
 from __future__ import annotations
 
 import contextlib
 import json
 from collections.abc import Collection, Iterator
+from importlib.util import find_spec
 from typing import Any
 
 from attrs import evolve
@@ -15,7 +15,8 @@ from quiesce.participants.controller.rollout import MASKED
 from quiesce.participants.data_plane.participant import CAPTURE, INSPECTED, TRAIN, Row
 from quiesce.participants.data_plane.records import Record, content_of, records_of
 from quiesce.participants.gym.protocol.ends import OUTAGES, Outage
-from quiesce.participants.histories.found import Found
+from quiesce.participants.histories.found import Found, generated
+from quiesce.participants.transfer_queue.contents import CHECKPOINT
 from quiesce.storage.format import names
 
 
@@ -30,10 +31,14 @@ def capture_rows(plane: SavedPart, keys: Collection[str]) -> dict[str, Row]:
     return {record.key: content_of(record)[1] for record in records if record.key in keys}
 
 
-def generated(*rows: Row) -> int | None:
-    """How many tokens the model generated; None if none were captured."""
-    columns = [row.get("token_ids") for row in rows]
-    return sum(len(ids) for ids in columns if isinstance(ids, list)) or None
+def pickled_capture_rows(plane: SavedPart, keys: Collection[str]) -> dict[str, Row]:
+    """As `capture_rows`, of TransferQueue's own checkpoint. None where it is not installed."""
+    has_checkpoint = any(f"/{CHECKPOINT}/" in entry.path for entry in plane.files())
+    if not (keys and has_checkpoint and find_spec("transfer_queue")):
+        return {}
+    from quiesce.participants.transfer_queue.checkpoint import rows_in
+
+    return rows_in(plane, CAPTURE, keys)
 
 
 def with_training_row(found: Found, row: Row) -> Found:
@@ -42,9 +47,10 @@ def with_training_row(found: Found, row: Row) -> Found:
     if history.result is None and history.error is None:
         cause = next((cause for cause in OUTAGES if cause == row.get(MASKED)), None)
         error = None if cause is None else str(Outage(cause, "its row is masked"))
-        history = evolve(history, result=_result(row), error=error)
+        history = evolve(history, finished=True, result=_result(row), error=error)
     turns = turns if type(turns) is int else found.turns
-    return evolve(found, history=history, turns=turns, tokens=generated(row))
+    parent = row["parent"] if isinstance(row.get("parent"), str) else found.parent
+    return evolve(found, history=history, turns=turns, tokens=generated(row), parent=parent)
 
 
 def _result(row: Row) -> Any:

@@ -21,7 +21,8 @@ from quiesce.participants.gym.protocol import placement, wire
 from quiesce.participants.gym.servers.program.saved import SAVE_POINTS
 from quiesce.participants.gym.servers.runs import saved as agents
 from quiesce.participants.gym.servers.runs.known import KeptResult
-from quiesce.participants.histories.found import Found, Kind
+from quiesce.participants.histories.forking import ForkPoint
+from quiesce.participants.histories.found import Found, Kind, generated
 from quiesce.participants.histories.history import History, turns_of
 from quiesce.participants.local.catch_up import Schedule, group_of
 from quiesce.participants.local.history import from_record
@@ -59,9 +60,9 @@ class _Snapshot:
         told = {name: _inspected(name, part) for name, part in parts.items()}
         if "gym" in parts:
             self._add_agents(parts["gym"])
-        books = told.get("controller", {}).get("_books")
-        for entry in () if books is None else books.ledger.entries():
-            self._add_entry(entry)
+        if (books := told.get("controller", {}).get("_books")) is not None:
+            for entry in books.ledger.entries():
+                self._add_entry(entry, books.forks.points.get(entry.group))
         self._add_start_overs(told, warn)
         if "data_plane" in parts:
             self._add_rows(parts["data_plane"])
@@ -86,11 +87,12 @@ class _Snapshot:
                     history = History(rollout_id=name, run=saved.run.attempt_index, journal=journal)
                     self._found[name] = new(history=history, state="running")
                     self._row_keys[name] = tuple(e.row for e in turns_of(journal) if e.row)
+                self._change(name, agent=placement.service_of(server.name))
 
     def _kind(self, server: str) -> Kind:
         return "program" if server in self._programs else "loop"
 
-    def _add_entry(self, entry: Rollout) -> None:
+    def _add_entry(self, entry: Rollout, fork: ForkPoint | None) -> None:
         found = self._found.get(entry.rollout_id)
         if found is None or found.history.run < entry.lineage:  # that history was thrown away
             self._row_keys.pop(entry.rollout_id, None)
@@ -106,8 +108,10 @@ class _Snapshot:
             found = evolve(found, state=entry.state)
         if entry.reason and (entry.begins_anew or entry.state == "dropped"):
             found = evolve(found, reason=wire.explained(entry.reason))
-        self._found[entry.rollout_id] = found
-        self._change(entry.rollout_id, prompt=entry.prompt)
+        self._found[entry.rollout_id] = evolve(found, parent=None if fork is None else fork.parent)
+        self._change(
+            entry.rollout_id, prompt=entry.prompt, agent=placement.service_of(entry.server) or None
+        )
 
     def _add_start_overs(self, told: Mapping[str, Mapping[str, Any]], warn: Warn) -> None:
         try:
@@ -130,11 +134,14 @@ class _Snapshot:
             for name, keys in self._row_keys.items()
             if self._forkable or self._found[name].state == "finished"
         }
-        captured = rows.capture_rows(plane, {key for keys in wanted.values() for key in keys})
+        needed = {key for keys in wanted.values() for key in keys}
+        captured = rows.capture_rows(plane, needed)
+        if self._forkable:  # nobody who only looks has anything unpickled
+            captured |= rows.pickled_capture_rows(plane, needed)
         for name, keys in wanted.items():
             its = {key: captured[key] for key in keys if key in captured}
             if its and self._found[name].history.finished:
-                self._found[name] = evolve(self._found[name], tokens=rows.generated(*its.values()))
+                self._found[name] = evolve(self._found[name], tokens=generated(*its.values()))
             if self._forkable:
                 self._change(name, rows=its)
 

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterable, Iterator
+import re
+from collections.abc import Iterator
 from pathlib import Path
 
 from attrs import evolve, frozen
@@ -16,20 +17,21 @@ from quiesce.finding.kept_files import KeptLine, Warn
 from quiesce.finding.saved import rollouts_in
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import SnapshotRejected
-from quiesce.participants.histories.found import Found, names_of
+from quiesce.participants.histories.found import Found, Head, names_of
 from quiesce.participants.histories.history import History
 from quiesce.participants.histories.kept import FOLDER
-from quiesce.participants.histories.kept_lines import Head
+from quiesce.participants.histories.kept_lines import Depth
 from quiesce.storage.folder.key import key_of
 from quiesce.storage.format import names
 
 log = logger("quiesce.rollouts")
 
 TRIES = 5  # to read the newest snapshot before retention deletes it
+_NUMBER = re.compile(r"[0-9]+")
 
 
 @frozen
-class _Run:
+class Run:
     """One run of a rollout: what the snapshot has of it, its kept line, or both."""
 
     head: Head
@@ -83,28 +85,36 @@ class Search:
                 return
         raise Failed(f"{self.snapshot} was deleted while it was read, as were others: try again")
 
-    def newest(self) -> Iterator[Found]:
-        """The newest run of each rollout."""
-        newest: dict[str, _Run] = {}
-        for run in self._runs():
-            known = newest.get(run.head.rollout_id)
-            if known is None or run.age >= known.age:
-                newest[run.head.rollout_id] = run
-        return self._loaded(newest.values())
+    def runs(self, *, every: bool = False) -> list[Run]:
+        """The newest of each rollout, by id: `p2` before `p10`. every: also those that failed, or
+        that a restore has undone."""
+        runs = sorted(self._runs(), key=lambda run: (_in_order(run.head.rollout_id), run.age))
+        return runs if every else list({run.head.rollout_id: run for run in runs}.values())
 
-    def every(self) -> Iterator[Found]:
-        """Every run, also those that failed or that a restore has undone."""
-        return self._loaded(self._runs())
+    def load(self, run: Run, *, brief: bool = False) -> Found | None:
+        """None if its line is damaged or has been deleted. brief: its figures are enough, which
+        are read many times as fast as its journal."""
+        depth: Depth = "figures" if brief else "rows" if self._forkable else "journal"
+        kept, saved = run.kept and kept_files.load(run.kept, self._warn, depth), run.saved
+        if kept and saved:
+            return evolve(
+                kept, history=evolve(kept.history, sessions=saved.history.sessions),
+                state=saved.state, reason=saved.reason, incarnation=saved.incarnation,
+            )  # fmt: skip
+        return kept or saved
+
+    def newest(self) -> Iterator[Found]:
+        return filter(None, map(self.load, self.runs()))
 
     def one(self, name: str) -> Found | None:
         """The newest run that is called so (`names_of`)."""
-        runs = [run for run in self._runs() if name in names_of(run.head)]
-        runs.sort(key=lambda run: run.age)
-        return next(self._loaded(reversed(runs)), None)
+        alike = (run for run in self._runs() if name.startswith(run.head.rollout_id))
+        runs = sorted((run for run in alike if name in names_of(run.head)), key=lambda run: run.age)
+        return self.load(runs[-1]) if runs else None
 
-    def _runs(self) -> Iterator[_Run]:
+    def _runs(self) -> Iterator[Run]:
         """The kept ones in the order of their ends, then those of the snapshot."""
-        saved = {run.head.rollout_id: run for run in (_Run(f.head, f) for f in self.saved)}
+        saved = {run.head.rollout_id: run for run in (Run(f.head, f) for f in self.saved)}
         for file in self.files:
             for line in kept_files.lines_in(file, self._warn):
                 known = saved.get(line.head.rollout_id)
@@ -112,20 +122,16 @@ class Search:
                 if known is not None and _is_line_of(line, known):
                     saved[line.head.rollout_id], other = evolve(known, kept=line), known.kept
                 if other is not None and not self._one_snapshot:
-                    yield _Run(other.head, kept=other)
+                    yield Run(other.head, kept=other)
         yield from saved.values()
 
-    def _loaded(self, runs: Iterable[_Run]) -> Iterator[Found]:
-        for run in runs:
-            kept = run.kept and kept_files.load(run.kept, self._warn, with_rows=self._forkable)
-            if kept and run.saved:
-                history = evolve(kept.history, prompt=run.saved.history.prompt)
-                yield evolve(run.saved, history=history, source=kept.source)
-            elif found := kept or run.saved:
-                yield found
+
+def _in_order(name: str) -> str:
+    """A key by which the numbers in names sort by value."""
+    return _NUMBER.sub(lambda digits: f"{len(digits[0]):03d}{digits[0]}", name)
 
 
-def _is_line_of(line: KeptLine, run: _Run) -> bool:
+def _is_line_of(line: KeptLine, run: Run) -> bool:
     """Is this the finished run that the snapshot knows, mostly without its journal?"""
     finished = run.saved is not None and run.saved.history.finished
     earlier = line.head.incarnation <= run.head.incarnation

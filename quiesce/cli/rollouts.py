@@ -1,0 +1,101 @@
+"""`quiesce rollouts ROOT`: which rollouts there are, and how they went."""
+
+from __future__ import annotations
+
+import argparse
+import math
+from collections.abc import Callable
+from typing import get_args
+
+from quiesce.cli.command import OK, USAGE, Command, Failed, at_least, tell, tell_data
+from quiesce.cli.finding import add_source, search
+from quiesce.fsm.ports import spelling
+from quiesce.participants.gym.protocol.ends import OUTAGES
+from quiesce.participants.histories.found import State
+
+STATES = get_args(State)
+ENDS = ("result", "agent_error", *OUTAGES, "unfinished")
+NUMBERS = ("reward", "turns", "tokens")
+
+
+def _arguments(parser: argparse.ArgumentParser) -> None:
+    add_source(parser)
+    add = parser.add_argument
+    add("--all", action="store_true", help="list every run of a rollout, not only the newest")
+    add("--id", metavar="GLOB", help="only ids that match, such as 'p7_*'")
+    for name, choices in (("state", STATES), ("end", ENDS)):
+        said = f"only these, separated by commas: {', '.join(choices)}"
+        add(f"--{name}", type=_some_of(choices), action="extend", help=said)
+    for name, example in zip(NUMBERS, ("0.5.., 1 or =-1..0", "10..20", "..4000"), strict=True):
+        add(
+            f"--{name}", type=_range, metavar="MIN..MAX", help=f"only this range, such as {example}"
+        )
+    add(
+        "--grep",
+        metavar="TEXT",
+        help="only those with this in the task or conversation, in any case",
+    )
+    add("--sort", choices=("id", *NUMBERS), default="id", help="lowest first (default: id)")
+    add("--desc", action="store_true", help="sort highest first")
+    add("--limit", type=at_least(1), metavar="N", help="stop after so many")
+    add("--jsonl", action="store_true", help="print one rollout a line, with its conversation")
+
+
+def _some_of(choices: tuple[str, ...]) -> Callable[[str], list[str]]:
+    def words(text: str) -> list[str]:
+        given = [word.strip() for word in text.split(",")]
+        for word in given:
+            if word not in choices:
+                raise argparse.ArgumentTypeError(f"{word!r} is none of {', '.join(choices)}")
+        return given
+
+    return words
+
+
+def _range(text: str) -> tuple[float, float]:
+    """Both ends are included, and one may be left out. One number stands for itself."""
+    low, high = text.split("..", 1) if ".." in text else (text, text)
+    least = spelling.number(low) if low else -math.inf
+    most = spelling.number(high) if high else math.inf
+    if least is None or most is None or not (low or high) or "..." in text:
+        raise argparse.ArgumentTypeError(f"{text!r} is not a range such as 1..5, 1.., ..5 or 1")
+    if least > most:
+        raise argparse.ArgumentTypeError(f"{text!r} is empty: put the lower end first")
+    return least, most
+
+
+def _run(given: argparse.Namespace) -> int:
+    if given.json and given.jsonl:
+        raise Failed("choose --json or --jsonl", USAGE)
+    # With the formats of every model server: other subcommands start without them.
+    from quiesce.cli.rollout_table import Table
+    from quiesce.finding.selection import Selection, facts_of
+    from quiesce.participants.histories.conversation import conversation
+
+    ranges = {name: getattr(given, name) for name in NUMBERS if getattr(given, name)}
+    selection = Selection(
+        glob=given.id, states=given.state or (), ends=given.end or (), ranges=ranges,
+        text=given.grep, sort=given.sort, descending=given.desc, limit=given.limit,
+    )  # fmt: skip
+    there = search(given)
+    runs = there.runs(every=given.all)
+    chosen = selection.of(runs, there)
+    if given.jsonl:
+        for found in chosen:
+            tell_data(facts_of(found) | {"conversation": conversation(found.history)}, indent=None)
+    elif given.json:
+        tell_data([facts_of(found) for found in chosen])
+    else:
+        table = Table(runs, every=given.all)
+        tell(table.lines(map(facts_of, chosen)))
+        tell(table.summary(there.snapshot, len(there.files)))
+    return OK
+
+
+ROLLOUTS = Command(
+    "rollouts",
+    "list the rollouts of a snapshot and those that were kept: task, turns, tokens, reward, end",
+    _arguments,
+    _run,
+    signed=True,
+)

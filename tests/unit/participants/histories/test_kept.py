@@ -1,0 +1,186 @@
+"""Finished rollouts in files: exact, small, and never at the cost of a rollout."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import math
+import os
+import random
+import stat
+import threading
+from pathlib import Path
+from typing import Any
+
+import pytest
+from attrs import evolve
+
+from quiesce import FolderStore
+from quiesce.finding.kept_files import files_in
+from quiesce.finding.search import read
+from quiesce.participants.histories.history import History
+from quiesce.participants.histories.kept import KeptRollouts
+from quiesce.storage.disk import durable
+from tests.crashes.whole import told
+from tests.folders import save
+from tests.unit.participants.histories.told import history_of, model_call, says
+
+
+def ended(name: str = "p0_g0", **more: Any) -> History:
+    history = history_of([model_call([says("user", "Hello")], "Hi")], finished=True)
+    return evolve(history, **{"rollout_id": name, "result": {"reward": 1.0}, **more})
+
+
+def ids_in(folder: Path) -> list[str]:
+    return [history.rollout_id for history in read(folder)]
+
+
+def rows_of(turns: int, conversations: int = 1) -> dict[str, Any]:
+    """Each call's prompt is all that was said before it in its conversation."""
+    dice, said, rows = random.Random(1), [[] for _ in range(conversations)], {}
+    for turn in range(turns):
+        ids, new = said[turn % conversations], dice.choices(range(50_000), k=100)
+        ids += new[:80]
+        rows[f"p0_g0/call-{turn + 1}"] = {
+            "logprobs": [-dice.random()], "prompt_token_ids": list(ids), "token_ids": new[80:],
+        }  # fmt: skip
+        ids += new[80:]
+    return rows
+
+
+def answered_with(rows: dict[str, Any]) -> History:
+    """As vLLM answers: each reply has its prompt's ids, too."""
+    calls = [
+        model_call([], {"choices": [row], "none": {"prompt_token_ids": []}})
+        for row in rows.values()
+    ]
+    return history_of(calls, finished=True, rows=rows)
+
+
+async def test_a_history_comes_back_exactly(tmp_path: Path) -> None:
+    odd = {"logprobs": [-math.inf, -0.0, 1e-300], "missing": "\ud800", "top": [[1, 2], [3, 4]]}
+    rows = {**rows_of(3), "odd": odd, "empty": {"prompt_token_ids": []}}
+    kept = [
+        ended(rows=rows, prompt=7, agent="agent", run=2),
+        ended("p0_g1", result=None, error="ValueError: \x1b\n"),
+        History(rollout_id='p1 "é"', finished=True, result=[2**70]),
+    ]
+    keeper = KeptRollouts(tmp_path / "kept")
+    for history in kept:
+        await keeper.keep(history, 1)
+    assert list(read(keeper.folder, forkable=True)) == kept
+    assert next(read(keeper.folder)) == evolve(kept[0], rows={})
+
+
+@pytest.mark.parametrize("conversations", [1, 3])
+async def test_token_ids_take_room_in_proportion_to_the_turns(
+    tmp_path: Path, conversations
+) -> None:
+    sizes = []
+    for turns in (30, 120):
+        folder, history = tmp_path / str(turns), answered_with(rows_of(turns, conversations))
+        await KeptRollouts(folder).keep(history, 1)
+        assert list(read(folder, forkable=True)) == [history]
+        sizes.append(sum(file.stat().st_size for file in folder.iterdir()))
+    assert sizes[1] < 4.5 * sizes[0]
+
+
+async def test_files_are_rotated_and_any_may_be_deleted(tmp_path: Path) -> None:
+    keeper = KeptRollouts(tmp_path, segment_bytes=1000)
+    await asyncio.gather(*(keeper.keep(ended(f"p{number}"), 1) for number in range(5)))
+    oldest, _, present = files_in(tmp_path)
+    oldest.unlink()
+    present.unlink()
+    await keeper.keep(ended("p5"), 1)
+    assert ids_in(tmp_path) == ["p2", "p3", "p5"]
+
+
+async def test_incarnations_and_processes_have_files_of_their_own(tmp_path: Path) -> None:
+    one, other = KeptRollouts(tmp_path), KeptRollouts(tmp_path)
+    for number, (keeper, incarnation) in enumerate([(one, 1), (other, 1), (one, 2)]):
+        await keeper.keep(ended(f"p{number}"), incarnation)
+    assert [name.split("_")[1] for name in sorted(os.listdir(tmp_path))] == [
+        "000001", "000001", "000002",
+    ]  # fmt: skip
+
+
+async def test_a_full_disk_costs_one_warning_and_no_other_line(tmp_path, monkeypatch, caplog):
+    def half(fd: int, data: bytes, _: object) -> None:
+        os.write(fd, data[: len(data) // 2])
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    keeper = KeptRollouts(tmp_path)
+    await keeper.keep(ended("p0"), 1)
+    with monkeypatch.context() as full:
+        full.setattr(durable, "write_all", half)
+        await keeper.keep(ended("p1"), 1)
+        await keeper.keep(ended("p2"), 1)
+    assert ids_in(tmp_path) == ["p0"]
+    await keeper.keep(ended("p3"), 1)
+    assert ids_in(tmp_path) == ["p0", "p3"]
+    failed, again = caplog.messages
+    assert f"not being kept in {tmp_path}: [Errno 28] No space left" in failed
+    assert "up to 2 rollouts are missing" in again
+
+
+async def test_a_disk_that_hangs_is_waited_for_once(tmp_path, monkeypatch, caplog) -> None:
+    back, writes, write_all = threading.Event(), [], durable.write_all
+
+    def hanging(*arguments: Any) -> None:
+        writes.append(arguments)
+        back.wait()
+        write_all(*arguments)
+
+    monkeypatch.setattr(durable, "write_all", hanging)
+    keeper = KeptRollouts(tmp_path, limit_s=0.01)
+    await asyncio.gather(*(keeper.keep(ended(f"p{number}"), 1) for number in range(3)))
+    keeper._limit_s = 3600
+    await keeper.keep(ended("p3"), 1)
+    assert ["the disk took more than 0.01 s" in said for said in caplog.messages] == [True]
+    back.set()
+    async with keeper._turn:
+        assert len(writes) == 1
+    await keeper.keep(ended("p4"), 1)
+    assert ids_in(tmp_path) == ["p0", "p4"]
+
+
+async def test_a_cancelled_call_does_not_disturb_the_next(tmp_path: Path) -> None:
+    keeper = KeptRollouts(tmp_path)
+    first = asyncio.create_task(keeper.keep(ended("p0"), 1))
+    await asyncio.sleep(0)
+    first.cancel()
+    await keeper.keep(ended("p1"), 1)
+    assert ids_in(tmp_path) == ["p0", "p1"]
+
+
+async def test_a_volume_that_is_not_mounted_is_not_replaced(tmp_path: Path, caplog) -> None:
+    await KeptRollouts(tmp_path / "volume" / "rollouts").keep(ended(), 1)
+    assert os.listdir(tmp_path) == []
+    assert "No such file or directory" in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("access", "modes"),
+    [("private", (0o700, 0o600)), ("group", (0o2750, 0o640)), ("group_write", (0o2770, 0o660))],
+)
+async def test_files_are_for_whom_the_root_is(tmp_path: Path, access, modes) -> None:
+    store, folder = FolderStore(tmp_path / "root", access=access), tmp_path / "root" / "rollouts"
+    await store.open()
+    await KeptRollouts(folder).keep(ended(), 1)
+    await store.close()
+    assert tuple(stat.S_IMODE(path.stat().st_mode) for path in (folder, *folder.iterdir())) == modes
+
+
+async def test_the_store_and_its_commands_leave_the_folder_alone(tmp_path: Path, caplog) -> None:
+    """It is there before the root is first opened."""
+    await KeptRollouts(tmp_path / "rollouts").keep(ended(), 1)
+    for _ in range(2):
+        store = FolderStore(tmp_path)
+        await store.open()
+        await store.restored(None)
+        await save(store, 1)
+        await store.close()
+    for command in (["list"], ["verify"], ["prune", "--keep", "1", "--left", "0s"], ["show"]):
+        code, said = told([*command, str(tmp_path)])
+        assert (code, "rollouts/" in said) == (0, False), said
+    assert (ids_in(tmp_path), caplog.messages) == (["p0_g0"], [])

@@ -1,0 +1,142 @@
+"""`quiesce rollouts`: the table, its filters, and its data."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from pathlib import Path
+from typing import Any
+
+import pytest
+from attrs import evolve
+
+from quiesce.cli import main
+from quiesce.finding import kept_files
+from quiesce.participants.histories.history import History
+from quiesce.participants.histories.kept import KeptRollouts
+from quiesce.participants.replay.journal import Fork
+from tests.crashes.whole import told
+from tests.recovery.job import Job, simulated
+from tests.unit.participants.histories.told import history_of, model_call, says
+
+
+def played(name: str, turns: int, reward: Any, task: str = "sum", **more: Any) -> History:
+    reply = {"choices": [{"message": says("assistant", f"I am {name}")}]}
+    calls = [model_call([says("user", "Go")], reply | {"usage": {"completion_tokens": 10}})] * turns
+    history = history_of(calls, finished=True, result={"reward": reward})
+    forks = (Fork(more.pop("parent"), 1, 1, "00"),) if "parent" in more else ()
+    journal = evolve(history.journal, task=json.dumps({"ask": task}), forks=forks)
+    return evolve(history, rollout_id=name, journal=journal, **more)
+
+
+def kept(folder: Path, *histories: History, incarnation: int = 1) -> str:
+    async def keeping() -> None:
+        keeper = KeptRollouts(folder)
+        for history in histories:
+            await keeper.keep(history, incarnation)
+
+    asyncio.run(keeping())
+    return str(folder)
+
+
+@pytest.fixture(scope="module")
+def folder(tmp_path_factory: pytest.TempPathFactory) -> str:
+    return kept(
+        tmp_path_factory.mktemp("kept"),
+        played("p10_g0", 1, -1),
+        played("p2_g0", 2, None, error="a tool server failed: down"),
+        played("p2_g0", 3, 0.5, "Straße " * 30, run=1),
+        played("p2_g1", 4, None, error="KeyError: 'x'"),
+        played("p2_g0-f1", 2, 1.0, parent="p2_g0"),
+    )
+
+
+def test_the_table(folder: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("COLUMNS", "82")
+    assert told(["rollouts", folder])[1].splitlines() == [
+        "ID        TURNS  TOKENS  REWARD  STATE     END          PARENT  TASK",
+        'p2_g0         3      30     0.5  finished  result       -       ask="Straße Straße St...',
+        'p2_g0-f1      2      20       1  finished  result       p2_g0   ask="sum"',
+        'p2_g1         4      40       -  finished  agent_error  -       ask="sum"',
+        'p10_g0        1      10      -1  finished  result       -       ask="sum"',
+        "4 rollouts in 1 kept file: 4 finished; mean reward 0.1667",
+    ]
+    assert told(["rollouts", folder, "--turns", "9"]) == (0, "0 of 4 rollouts in 1 kept file\n")
+
+
+@pytest.mark.parametrize(
+    ("options", "ids"),
+    [
+        ("--desc --limit 2", "p10_g0 p2_g1"),
+        ("--sort reward", "p10_g0 p2_g0 p2_g0-f1 p2_g1"),
+        ("--sort reward --desc", "p2_g0-f1 p2_g0 p10_g0 p2_g1"),
+        ("--sort tokens --desc --limit 1", "p2_g1"),
+        ("--id p2_g?", "p2_g0 p2_g1"),
+        ("--all --id p2_g0", "p2_g0@0 p2_g0@1"),
+        ("--all --end tool_server,agent_error", "p2_g0@0 p2_g1@0"),
+        ("--state running --state sealed", ""),
+        ("--reward 0.5..", "p2_g0 p2_g0-f1"),
+        ("--reward=-1..0", "p10_g0"),
+        ("--turns ..2 --tokens 20", "p2_g0-f1"),
+        ("--grep STRASSE", "p2_g0"),
+        ("--grep p10", "p10_g0"),
+        ("--grep keyerror", "p2_g1"),
+    ],
+)
+def test_rollouts_are_chosen_and_sorted(folder: str, options: str, ids: str) -> None:
+    lines = told(["rollouts", folder, *options.split()])[1].splitlines()
+    assert [line.split()[0] for line in lines[1:-1]] == ids.split()
+
+
+@pytest.mark.parametrize(
+    ("options", "said"),
+    [
+        ("--reward high", "'high' is not a range such as 1..5"),
+        ("--turns ..", "'..' is not a range"),
+        ("--turns 5..1", "put the lower end first"),
+        ("--state done", "'done' is none of reserved, running"),
+    ],
+)
+def test_a_wrong_option_is_explained(folder: str, options: str, said: str, capsys) -> None:
+    with pytest.raises(SystemExit, match="2"):
+        main(["rollouts", folder, *options.split()])
+    assert said in capsys.readouterr().err
+
+
+def test_runs_with_one_number_are_told_apart(tmp_path: Path) -> None:
+    kept(tmp_path, played("p0", 1, 0))
+    kept(tmp_path, played("p0", 1, 1), incarnation=2)
+    lines = told(["rollouts", str(tmp_path), "--all"])[1].splitlines()
+    assert [line.split()[0] for line in lines[1:-1]] == ["p0@1.0", "p0@2.0"]
+
+
+def test_json_and_jsonl_say_the_same(folder: str) -> None:
+    listed = json.loads(told(["rollouts", folder, "--json"])[1])
+    lines = [json.loads(line) for line in told(["rollouts", folder, "--jsonl"])[1].splitlines()]
+    assert [len(line.pop("conversation")["turns"]) for line in lines] == [3, 2, 4, 1]
+    assert lines == listed
+    assert listed[3].items() >= {"id": "p10_g0", "task": {"ask": "sum"}, "reward": -1}.items()
+    assert told(["rollouts", folder, "--json", "--jsonl"])[0] == 2
+
+
+def test_only_the_journals_that_are_shown_are_parsed(folder: str, monkeypatch) -> None:
+    load, depths = kept_files.load, []
+    monkeypatch.setattr(kept_files, "load", lambda *of: depths.append(of[-1]) or load(*of))
+    told(["rollouts", folder, "--id", "p10*"])
+    assert depths == ["figures", "journal"]
+    told(["rollouts", folder, "--sort", "tokens", "--limit", "1"])
+    assert depths[2:] == ["figures"] * 4 + ["journal"]
+
+
+def test_what_others_wrote_stays_text(tmp_path: Path) -> None:
+    evil = "\x1b[2J\n\u202e"
+    _, said = told(["rollouts", kept(tmp_path, played(evil, 1, evil, evil, parent=evil))])
+    assert (said.count("\n"), said.isascii(), "\x1b" in said) == (3, True, False)
+
+
+@simulated
+async def test_those_that_start_over_are_explained_below_the_table(root: Path) -> None:
+    await Job(root, agent={"mode": "restart_only"}).begin()
+    *_, why, summary = told(["rollouts", str(root)])[1].splitlines()
+    assert why.startswith("p0_g0, p0_g1, p1_g0, p1_g1, p2_g0 and 1 more (starts_over): its agent")
+    assert summary.endswith(": 6 starts_over")
