@@ -179,8 +179,9 @@ def _show(options: Options, given: Path | None) -> int:
     for problem in ended.audit.problems:
         console.print(Text("broken: ", style="bold red") + Text(plain(problem)), soft_wrap=True)
     program = ["quiesce"] if shutil.which("quiesce") else [sys.executable, "-m", "quiesce"]
-    listing = shlex.join([*program, "list", str(folder / "snapshots")])
-    display.print([f"To see the snapshots: {listing}"])
+    for what, command in (("snapshots", "list"), ("rollouts", "rollouts")):
+        looking = shlex.join([*program, command, str(folder / "snapshots")])
+        display.print([f"To see the {what}: {looking}"])
     if ended.audit.problems:
         return REFUSED
     console.print("[bold green]Passed: every invariant holds.[/]")

@@ -46,6 +46,7 @@ from quiesce.participants.gym.client.actor import NemoGymActor, start_actor
 from quiesce.participants.gym.client.client import GymServer
 from quiesce.participants.gym.client.ray_handle import in_reach
 from quiesce.participants.gym.participant import Gym
+from quiesce.participants.histories.kept import FOLDER as KEPT_ROLLOUTS
 from quiesce.storage.folder.catalog import read_catalog
 
 
@@ -75,6 +76,7 @@ class Trainer:
             in_reach(plane.actor),
             ListLoader(prompts),
             group_size=GENERATIONS,
+            keep_rollouts=spec.places.snapshots / KEPT_ROLLOUTS,
         )
         chains = spec.options.env == PROGRAMS
         self.train = TrainPump(self.rl, self.anchors, groups_per_step=1, notes_chains=chains)
