@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import math
+import re
 from collections.abc import Callable
 from typing import get_args
 
@@ -20,13 +21,15 @@ NUMBERS = ("reward", "turns", "tokens")
 
 def _arguments(parser: argparse.ArgumentParser) -> None:
     add_source(parser)
+    # Or argparse takes a range such as -1..0 for an option.
+    parser._negative_number_matcher = re.compile(r"-\.?[0-9]")
     add = parser.add_argument
     add("--all", action="store_true", help="list every run of a rollout, not only the newest")
     add("--id", metavar="GLOB", help="only ids that match, such as 'p7_*'")
     for name, choices in (("state", STATES), ("end", ENDS)):
         said = f"only these, separated by commas: {', '.join(choices)}"
         add(f"--{name}", type=_some_of(choices), action="extend", help=said)
-    for name, example in zip(NUMBERS, ("0.5.., 1 or =-1..0", "10..20", "..4000"), strict=True):
+    for name, example in zip(NUMBERS, ("0.5.., 1 or -1..0", "10..20", "..4000"), strict=True):
         add(
             f"--{name}", type=_range, metavar="MIN..MAX", help=f"only this range, such as {example}"
         )

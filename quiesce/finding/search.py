@@ -21,8 +21,8 @@ from quiesce.participants.histories.found import Found, Head, names_of
 from quiesce.participants.histories.history import History
 from quiesce.participants.histories.kept import FOLDER
 from quiesce.participants.histories.kept_lines import Depth
+from quiesce.storage.disk.paths import is_root
 from quiesce.storage.folder.key import key_of
-from quiesce.storage.format import names
 
 log = logger("quiesce.rollouts")
 
@@ -139,16 +139,18 @@ def _is_line_of(line: KeptLine, run: Run) -> bool:
 
 
 def _kept_files_at(given: str) -> list[Path]:
-    """If it names a kept folder or file."""
-    if "://" in given:
+    """If it names a kept folder or file, and no root. Raises `Failed`."""
+    if "://" in given or is_root(path := path_of(given)):
         return []
-    path = path_of(given)
     if path.is_file() and path.suffix == ".jsonl":
-        in_snapshot = any(names.is_snapshot(parent.name) for parent in path.parents)
-        return [] if in_snapshot else [path]
-    if (path / "root.json").exists():
-        return []
-    return kept_files.files_in(path)
+        problems = list[str]()
+        if next(kept_files.lines_in(path, problems.append), None) is None and problems:
+            raise Failed(f"{given} has no kept rollout that this release can read ({problems[0]})")
+        return [path]
+    files = kept_files.files_in(path)
+    if not files and path.name == FOLDER and path.is_dir():
+        raise Failed(f"{given} has no kept rollouts yet")
+    return files
 
 
 def read(

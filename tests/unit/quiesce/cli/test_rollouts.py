@@ -76,7 +76,7 @@ def test_the_table(folder: str, monkeypatch: pytest.MonkeyPatch) -> None:
         ("--all --end tool_server,agent_error", "p2_g0@0 p2_g1@0"),
         ("--state running --state sealed", ""),
         ("--reward 0.5..", "p2_g0 p2_g0-f1"),
-        ("--reward=-1..0", "p10_g0"),
+        ("--reward -1..0", "p10_g0"),
         ("--turns ..2 --tokens 20", "p2_g0-f1"),
         ("--grep STRASSE", "p2_g0"),
         ("--grep p10", "p10_g0"),
@@ -101,6 +101,14 @@ def test_a_wrong_option_is_explained(folder: str, options: str, said: str, capsy
     with pytest.raises(SystemExit, match="2"):
         main(["rollouts", folder, *options.split()])
     assert said in capsys.readouterr().err
+
+
+def test_a_place_without_kept_rollouts_is_explained(tmp_path: Path) -> None:
+    (empty := tmp_path / "rollouts").mkdir()
+    (other := tmp_path / "events.jsonl").write_text("{}\n{}\n")
+    for place, why in ((empty, "has no kept rollouts yet"), (other, ":1: not a kept rollout")):
+        code, said = told(["rollouts", str(place)])
+        assert (code, why in said, said.count("\n")) == (1, True, 1)
 
 
 def test_runs_with_one_number_are_told_apart(tmp_path: Path) -> None:
