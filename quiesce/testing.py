@@ -4,7 +4,8 @@
 
 `Conformance` is for a participant (docs/write-a-participant.md). `check_loop` is for an agent's
 loop (docs/agents.md), `check_program` for an agent that is a program (docs/programs.md) and
-`check_sessions` for an environment (docs/environments.md): they need the extra `server` too.
+`check_sessions` for an environment (docs/environments.md); `replay` runs a saved history through a
+changed loop (docs/replay.md): they need the extra `server` too.
 `ServerConformance` is for a Gym server in another language (specs/wire.md). The others are for what
 a trainer may bring itself: `RlState`, `DataPlane`, `CaptureSink`, `Barrier` (docs/embed.md).
 """
@@ -30,6 +31,7 @@ except ModuleNotFoundError as error:
 if TYPE_CHECKING:
     from quiesce.participants.testing.loop_check import LoopReport, ToolCall, check_loop
     from quiesce.participants.testing.program_check import ProgramReport, check_program
+    from quiesce.participants.testing.replay_check import Verdict, replay
     from quiesce.participants.testing.session_check import check_sessions
 
 __all__ = [
@@ -43,17 +45,21 @@ __all__ = [
     "RlStateConformance",
     "ServerConformance",
     "ToolCall",
+    "Verdict",
     "check_loop",
     "check_program",
     "check_sessions",
+    "replay",
 ]
 _OF_SERVERS = {
     "LoopReport": "participants.testing.loop_check",
     "ProgramReport": "participants.testing.program_check",
     "ToolCall": "participants.testing.loop_check",
+    "Verdict": "participants.testing.replay_check",
     "check_loop": "participants.testing.loop_check",
     "check_program": "participants.testing.program_check",
     "check_sessions": "participants.testing.session_check",
+    "replay": "participants.testing.replay_check",
 }
 
 

@@ -7,18 +7,28 @@ from itertools import zip_longest
 from typing import Any
 
 SHOWN_CHARS = 120
+Place = tuple[Any, ...]  # names and positions, from the outside in
 
 
 def difference(one: Any, other: Any, path: str = "") -> str:
     """The first place where two JSON values differ, and both values there; "" if none does."""
+    found = first_place(one, other)
+    if found is None:
+        return ""
+    place, one, other = found
+    path += "".join(f"[{name!r}]" for name in place)
+    return f"{path or 'it'} is {_short(one)}, not {_short(other)}"
+
+
+def first_place(one: Any, other: Any, place: Place = ()) -> tuple[Place, Any, Any] | None:
+    """As `difference`, for programs. What is missing counts as None."""
     if isinstance(one, Mapping) and isinstance(other, Mapping):
-        places = [(name, one.get(name), other.get(name)) for name in {**one, **other}]
+        inner = [(name, one.get(name), other.get(name)) for name in {**one, **other}]
     elif isinstance(one, list) and isinstance(other, list):
-        places = [(at, *pair) for at, pair in enumerate(zip_longest(one, other))]
+        inner = [(at, *pair) for at, pair in enumerate(zip_longest(one, other))]
     else:
-        return "" if one == other else f"{path or 'it'} is {_short(one)}, not {_short(other)}"
-    found = (difference(a, b, f"{path}[{name!r}]") for name, a, b in places)
-    return next((place for place in found if place), "")
+        return None if one == other else (place, one, other)
+    return next(filter(None, (first_place(a, b, (*place, name)) for name, a, b in inner)), None)
 
 
 def first_difference(

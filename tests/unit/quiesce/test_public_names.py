@@ -37,8 +37,8 @@ PUBLIC = {
     ),
     "quiesce.testing": (
         "BarrierConformance CaptureSinkConformance Conformance DataPlaneConformance IN_PROCESS "
-        "LoopReport ProgramReport RlStateConformance ServerConformance ToolCall check_loop "
-        "check_program check_sessions"
+        "LoopReport ProgramReport RlStateConformance ServerConformance ToolCall Verdict "
+        "check_loop check_program check_sessions replay"
     ),
     "quiesce.transfer_queue": (
         "TransferQueue TransferQueuePlane TransferQueueRows TransferQueueSink connect start stop"

@@ -1,0 +1,148 @@
+"""Keeps a replayed loop from acting on the world, from sleeping and from never letting go."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import signal
+import threading
+import time
+from collections.abc import Callable, Iterator
+from types import FrameType
+from typing import Any
+
+from quiesce.participants.replay import steps
+from quiesce.participants.replay.context import CURRENT
+from quiesce.participants.replay.patches import clocks, http_clients
+from quiesce.participants.replay.patches.replacing import replace
+from quiesce.participants.replay.scheduler import Scheduler
+from quiesce.participants.replay.thread_jobs import Job, Jobs
+from quiesce.participants.testing.replay_check.frames import running_at
+from quiesce.participants.testing.replay_check.scripts import SavedNames
+
+NAP_S = 0.001  # in place of a sleep: a thread that polls still lets the others work
+INTERRUPT = signal.SIGURG  # SIGALRM is taken by test runners
+INTERRUPT_EVERY_S = 0.1
+UNWINDING_PAUSES_S = (*[0.0] * 10, *[NAP_S] * 100)
+_LEFT_BEHIND: list[Callable[[], bool]] = []
+
+
+class Stopped(asyncio.CancelledError):
+    """Unwinds a loop whose verdict is known. Code that retries on `Exception` lets it pass."""
+
+
+class DryScheduler(Scheduler):
+    """on_unrepeatable: told what the run does. on_overdue: told where it keeps the event loop."""
+
+    on_unrepeatable: Callable[[str], None]
+    on_overdue: Callable[[str], None]
+    overdue = False
+
+    def cannot_repeat(self, what: str) -> None:
+        """A run's own code gets here before it connects or sends."""
+        self.on_unrepeatable(what)
+        if CURRENT.get() is self:
+            raise Stopped
+
+
+class DryJobs(Jobs):
+    """in_threads: work that a thread is at. A job counts as done once nobody waits for it."""
+
+    def __init__(self, run: Scheduler, names: SavedNames) -> None:
+        super().__init__(run)
+        self._saved_names, self.in_threads = names, set[Callable[..., Any]]()
+
+    def start(self, submit: Callable[[Any], Any], work: Callable[[], Any]) -> Any:
+        return super().start(lambda job: submit(self._seen(job)), work)
+
+    def adopt(self, work: Callable[..., Any]) -> Callable[..., Any]:
+        return self._seen(super().adopt(work))
+
+    def _seen(self, work: Callable[..., Any]) -> Callable[..., Any]:
+        def seen(*args: Any, **kwargs: Any) -> Any:
+            self.in_threads.add(seen)
+            try:
+                return work(*args, **kwargs)
+            finally:
+                self.in_threads.discard(seen)
+
+        return seen
+
+    def _new(self, function: str, parent: Job | None = None) -> Job:
+        return super()._new(self._saved_names.of(function), parent)
+
+
+def install(*, sources: bool) -> None:
+    """What every run needs, and what a dry one needs besides. Safe to repeat."""
+    http_clients.install()
+    if sources:
+        clocks.install()
+    replace((time, "sleep", _short), (steps, "current_run", _never_outside))
+
+
+def _short(real: Any) -> Any:
+    def sleep(seconds: float) -> Any:
+        scheduler = CURRENT.get()
+        if not isinstance(scheduler, DryScheduler):
+            return real(seconds)
+        if scheduler.cancelled:
+            raise Stopped
+        return real(min(seconds, NAP_S))
+
+    return sleep
+
+
+def _never_outside(real: Any) -> Any:
+    """Once its run is over, a step just does its work: in a `finally`, for example."""
+
+    def current_run() -> Any:
+        scheduler = CURRENT.get()
+        if isinstance(scheduler, DryScheduler) and scheduler.over:
+            raise Stopped
+        return real()
+
+    return current_run
+
+
+async def unwound(at_work: Callable[[], bool]) -> None:
+    """Gives a stopped loop and its threads a moment to end."""
+    for pause_s in UNWINDING_PAUSES_S:
+        if not at_work():
+            return
+        await asyncio.sleep(pause_s)
+    _LEFT_BEHIND[:] = [other for other in (*_LEFT_BEHIND, at_work) if other()]
+
+
+def is_any_left_behind() -> bool:
+    """Has a loop or a thread not ended when it was stopped? Python waits for those at its exit."""
+    return any(at_work() for at_work in _LEFT_BEHIND)
+
+
+@contextlib.contextmanager
+def interrupted_after(scheduler: DryScheduler, limit_s: float) -> Iterator[None]:
+    """For code that never awaits, which no timer of the event loop can stop. Python interrupts
+    only its main thread."""
+    if threading.current_thread() is not threading.main_thread():
+        yield
+        return
+    signal.signal(INTERRUPT, _interrupt)
+    ended, main = threading.Event(), threading.get_ident()
+
+    def watch() -> None:
+        wait_s = limit_s
+        while not ended.wait(wait_s + INTERRUPT_EVERY_S):
+            scheduler.overdue, wait_s = True, 0.0
+            signal.pthread_kill(main, INTERRUPT)
+
+    threading.Thread(target=watch, name="quiesce-replay-limit", daemon=True).start()
+    try:
+        yield
+    finally:
+        ended.set()
+
+
+def _interrupt(_: int, frame: FrameType | None) -> None:
+    scheduler = CURRENT.get()
+    if isinstance(scheduler, DryScheduler) and scheduler.overdue:
+        scheduler.on_overdue(running_at(frame))
+        raise Stopped

@@ -1,0 +1,56 @@
+"""The line of a loop's own code at which something happened."""
+
+from __future__ import annotations
+
+import functools
+import os
+import sysconfig
+import traceback
+from collections.abc import Iterable, Iterator
+from pathlib import Path
+from types import FrameType
+from typing import Any
+
+Line = tuple[FrameType, int]
+
+
+def raised_at(error: BaseException) -> str:
+    return _innermost(reversed(list(traceback.walk_tb(error.__traceback__))))
+
+
+def running_at(frame: FrameType | None) -> str:
+    return _innermost(traceback.walk_stack(frame))
+
+
+def waiting_at(coroutine: Any) -> str:
+    return _innermost(reversed(list(_awaited(coroutine))))
+
+
+def _awaited(coroutine: Any) -> Iterator[Line]:
+    while (frame := getattr(coroutine, "cr_frame", None)) is not None:
+        yield frame, frame.f_lineno
+        coroutine = coroutine.cr_await
+
+
+def _innermost(lines: Iterable[Line]) -> str:
+    """Of the author's code, else of an installed package. lines: the innermost first."""
+    found = []
+    for frame, number in lines:
+        module = frame.f_globals.get("__name__", "")
+        if module.startswith("quiesce.participants."):
+            if frame.f_code.co_name == "_call_loop":
+                break  # the rest is whoever runs the replay
+        elif module.startswith("asyncio."):
+            if frame.f_code.co_name == "_run":
+                break
+        else:
+            found.append((frame.f_code, number))
+    if not found:
+        return ""
+    code, number = min(found, key=lambda line: line[0].co_filename.startswith(_libraries()))
+    return f"{code.co_filename.removeprefix(f'{Path.cwd()}{os.sep}')}:{number} in {code.co_name}"
+
+
+@functools.cache
+def _libraries() -> tuple[str, ...]:
+    return tuple(sysconfig.get_path(name) for name in ("stdlib", "purelib", "platlib"))

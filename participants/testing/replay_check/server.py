@@ -1,0 +1,255 @@
+"""An agent server that continues one saved run as a restore does, and stops where it would go
+live."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+from collections.abc import Awaitable, Callable
+from contextvars import Context
+from functools import partial
+from typing import Any
+
+import httpx
+from attrs import frozen
+
+from quiesce.fsm.ports.outcome import Refused
+from quiesce.participants.gym.protocol import wire
+from quiesce.participants.gym.protocol.credentials import recorded_body, without_credentials
+from quiesce.participants.gym.protocol.reply import Reply, body_digest
+from quiesce.participants.gym.servers.agent.calls import OutgoingCalls, Told
+from quiesce.participants.gym.servers.agent.runs import LoopRun
+from quiesce.participants.gym.servers.agent.server import AgentServer, Loop
+from quiesce.participants.gym.servers.agent.transport import JournalTransport
+from quiesce.participants.gym.servers.hold.gate import Gate
+from quiesce.participants.gym.servers.runs.known import SavedRun, digest_of
+from quiesce.participants.gym.servers.runs.neighbours import Neighbours
+from quiesce.participants.histories.history import History
+from quiesce.participants.replay.context import CURRENT
+from quiesce.participants.replay.journal import STEP, TIMER, Entry, Event, Failure, Journal
+from quiesce.participants.testing.replay_check import dry, frames
+from quiesce.participants.testing.replay_check.scripts import SavedNames
+from quiesce.participants.testing.replay_check.verdict import (
+    DIVERGES,
+    GOES_ON,
+    TIMED_OUT,
+    UNREPEATABLE,
+    Outcome,
+)
+
+
+@frozen
+class Asked:
+    """A call that the loop makes now. kind: as `Entry.is_kind` takes it. body: None for a step."""
+
+    kind: tuple[str, str, str, str]
+    body: str | None
+
+
+@frozen
+class Stop:
+    """Why a replay was stopped. agreed: so many calls were as in the journal. asked: the one that
+    was not. awaited: what the saved run heard next. ended: the loop had."""
+
+    outcome: Outcome
+    detail: str
+    where: str
+    agreed: int
+    asked: Asked | None
+    awaited: Event | None
+    ended: bool
+
+
+class ReplayRun(LoopRun):
+    """stop: None if the loop came to its end. asking: the call that is being issued."""
+
+    scheduler: dry.DryScheduler
+
+    def replays(self, history: History) -> None:
+        self.history, self.names = history, SavedNames(history.journal)
+        self.stop: Stop | None = None
+        self.asking: Callable[[], Asked] | None = None
+        self.scheduler.__class__ = dry.DryScheduler
+        self.scheduler.jobs = self.jobs = dry.DryJobs(self.scheduler, self.names)
+        self.scheduler.on_unrepeatable = partial(self.halt, UNREPEATABLE)
+        self.scheduler.on_overdue = partial(self.halt, TIMED_OUT, "")
+
+    def halt(self, outcome: Outcome, detail: str = "", where: str = "") -> None:
+        """From any thread. The first reason counts."""
+        if self._note(outcome, detail, where):
+            soon = self.scheduler.loop.call_soon_threadsafe
+            Context().run(soon, self.cancel, wire.STALE_ATTEMPT, "its replay is over")
+
+    def cancel(self, code: str, detail: str) -> Refused:
+        self._note(DIVERGES, detail, "")
+        return super().cancel(code, detail)
+
+    def _note(self, outcome: Outcome, detail: str, where: str) -> bool:
+        if self.stop is not None or self.over:
+            return False
+        work, journal = self.work, self.journal
+        if outcome != GOES_ON:
+            if CURRENT.get() is self.scheduler:
+                where = where or frames.running_at(inspect.currentframe())
+            where = where or frames.waiting_at(work and work.get_coro())
+        self.stop = Stop(
+            outcome, detail, where,
+            agreed=min(journal.issued, len(self.history.journal.entries)),
+            asked=self.asking() if self.asking else None,
+            awaited=journal.next_event(),
+            ended=work is not None and work.done(),
+        )  # fmt: skip
+        return True
+
+    def _came_to_rest(self) -> None:
+        scheduler = self.scheduler
+        if self.over or self.work is None or self.work.done() or not scheduler.replayed.is_set():
+            return
+        if not self.history.finished:
+            self.halt(GOES_ON)
+        elif scheduler.at_rest and scheduler.clock.timers:
+            self._skip_to_next_timer()
+
+    def _skip_to_next_timer(self) -> None:
+        clock = self.scheduler.clock
+        timer = min(clock.timers.values(), key=lambda timer: timer.when())
+        clock.stop()
+        at_us, wall_us = clock.now()
+        ahead_us = max(0, int(timer.when() * 1e6) - at_us)
+        clock.put(
+            Event(TIMER, timer.number, self.journal.issued, at_us + ahead_us, wall_us + ahead_us)
+        )
+        self.scheduler.arrive(TIMER, timer.number, timer.ring, timer.cancelled)
+
+
+class NoCalls(OutgoingCalls):
+    """Calls and steps without an outcome in the journal wait until the run is over."""
+
+    def _detach(self, entry: Entry, _: Callable[[], Awaitable[Told]], context: Context) -> None:
+        super()._detach(entry, asyncio.Future, context)
+
+
+class ReplayTransport(JournalTransport):
+    _run: ReplayRun
+
+    def __init__(self, run: ReplayRun, gate: Gate, neighbours: Neighbours) -> None:
+        super().__init__(run, gate, neighbours)
+        self.calls = NoCalls(run, gate, neighbours)
+
+    def _find(self, request: httpx.Request) -> tuple[str, bytes]:
+        self._unwind_if_over()
+        return super()._find(request)
+
+    def _issue(self, server: str, route: bytes, request: httpx.Request, body: bytes) -> Entry:
+        def asked() -> Asked:
+            path = without_credentials(route.decode("ascii"))
+            return Asked((server, request.method, path, body_digest(body)), recorded_body(body))
+
+        return self._watched(asked, partial(super()._issue, server, route, request, body))
+
+    def _issue_step(self, name: str, digest: str) -> Entry:
+        name = self._run.names.of(name)
+        asked = partial(Asked, (STEP, "DO", name, digest), None)
+        return self._watched(asked, partial(super()._issue_step, name, digest))
+
+    def _watched(self, asked: Callable[[], Asked], issue: Callable[[], Entry]) -> Entry:
+        self._unwind_if_over()
+        run = self._run
+        run.asking = asked
+        try:
+            entry = issue()
+            if run.history.finished and entry.number > len(run.history.journal.entries):
+                run.halt(DIVERGES)
+            return entry
+        finally:
+            run.asking = None
+
+    def step_now(self, name: str, digest: str, _: Callable[[], Reply | Failure]) -> Reply | Failure:
+        def no_work() -> Reply | Failure:
+            self._run.halt(GOES_ON)
+            raise dry.Stopped
+
+        return super().step_now(name, digest, no_work)
+
+    def _unwind_if_over(self) -> None:
+        if self._run.stop is not None or self._run.over:
+            raise dry.Stopped
+
+
+class ReplayServer(AgentServer):
+    """Of one history. agent: a loop, or the server whose loop and options are meant. raised: by the
+    loop, before anybody stopped it."""
+
+    def __init__(self, history: History, agent: Loop | AgentServer) -> None:
+        options: dict[str, Any]
+        if isinstance(agent, AgentServer):
+            name, self._theirs, theirs = agent.name, agent._loop, agent._neighbours
+            servers = {server: str(url) for server, url in theirs.urls.items()}
+            options = {"policy": theirs.policy, "sources": agent._sources, "app": agent._app}
+        else:
+            name, self._theirs = "agent", agent
+            servers, policy = _servers_of(history)
+            options = {"policy": policy}
+        nowhere = httpx.AsyncBaseTransport()
+        super().__init__(name, self._watched, servers, ".", None, inner=nowhere, **options)
+        self._history = history
+        self.raised: BaseException | None = None
+
+    async def replay(self, limit_s: float) -> Stop | wire.RunReply:
+        running = asyncio.create_task(self.run(self._restored()))
+        await asyncio.sleep(0)  # the run is made, and its loop has yet to begin
+        if running.done():
+            return running.result()
+        run = self._run
+        with dry.interrupted_after(run.scheduler, limit_s):
+            try:
+                await asyncio.wait([running], timeout=limit_s)
+            finally:
+                run.halt(TIMED_OUT)
+                await asyncio.gather(running, return_exceptions=True)
+            await dry.unwound(lambda: bool(self._tasks or run.jobs.in_threads))
+        return run.stop or running.result()
+
+    def _restored(self) -> wire.RunRequest:
+        """Leaves the history as a restore does, and returns what the controller would send."""
+        history, task = self._history, self._history.task or {}
+        number = 1 + max([history.run, *(at.attempt_index for at in history.journal.addresses)])
+        journal, run = Journal(history.journal), wire.RunId(1, number)
+        saved = SavedRun(history.rollout_id, run, 0, digest_of(task), journal)
+        self._known.put(history.rollout_id, saved)
+        last = journal.last_call()
+        return wire.RunRequest(
+            rollout_id=history.rollout_id, attempt_index=number, incarnation=1, lineage=0,
+            expect="continuation", expect_call=None if last is None else last.call, task=task,
+        )  # fmt: skip
+
+    def _new_run(self, request: wire.RunRequest, _: SavedRun | None) -> LoopRun:
+        dry.install(sources=self._sources)
+        self._run = ReplayRun(
+            request, self._history.journal, self.gate, self._known.stir, sources=self._sources
+        )
+        self._run.replays(self._history)
+        return self._run
+
+    def _transport_of(self, _: LoopRun, neighbours: Neighbours) -> JournalTransport:
+        return ReplayTransport(self._run, self.gate, neighbours)
+
+    async def _watched(self, task: dict[str, Any], http: httpx.AsyncClient) -> Any:
+        try:
+            return await self._theirs(task, http)
+        except (Exception, SystemExit, asyncio.CancelledError) as error:
+            if self._run.stop is None:
+                self.raised = error
+            if isinstance(error, SystemExit):  # it would end the replay of all others
+                raise RuntimeError(f"the loop called sys.exit({error.code!r})") from error
+            raise
+
+
+def _servers_of(history: History) -> tuple[dict[str, str], str]:
+    """The services that its agent server knew, and which of them was the model's. Their real
+    addresses are recognised by the journal's digests."""
+    journal = history.journal
+    calls = [entry for entry in journal.entries if entry.server != STEP]
+    policy = next((entry.server for entry in calls if entry.call is not None), "policy")
+    names = [policy, *(at.service for at in journal.addresses), *(call.server for call in calls)]
+    return {name: f"http://{at}.invalid" for at, name in enumerate(dict.fromkeys(names))}, policy
