@@ -16,6 +16,7 @@ from quiesce.cli.places import explained
 from quiesce.cli.planning import PLAN
 from quiesce.cli.pruning import PRUNE
 from quiesce.cli.reading import ROLLOUT
+from quiesce.cli.replaying import REPLAY
 from quiesce.cli.rollouts import ROLLOUTS
 from quiesce.cli.showing import SHOW
 from quiesce.cli.signing import SIGN
@@ -34,6 +35,7 @@ COMMANDS: tuple[Command, ...] = (
     SIGN,
     ROLLOUTS,
     ROLLOUT,
+    REPLAY,
     STATUS,
     TRACE,
     PLAN,

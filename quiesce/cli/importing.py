@@ -1,0 +1,73 @@
+"""Imports the object that an argument such as `module:name` names."""
+
+from __future__ import annotations
+
+import importlib
+import importlib.util
+import sys
+import traceback
+from pathlib import Path
+from types import ModuleType
+from typing import Any
+
+from quiesce.cli.command import USAGE, Failed
+from quiesce.fsm.ports.spelling import nearest
+
+
+def imported(given: str) -> Any:
+    """given: `module:name` or `path/to/file.py:name`; the name may have dots. The current folder is
+    importable. Raises `Failed`."""
+    source, _, name = given.rpartition(":")
+    if not source or not name:
+        raise Failed(f"{given!r} is not module:name or path/to/file.py:name", USAGE)
+    _make_importable(Path.cwd())
+    try:
+        found: Any = _file(Path(source)) if _is_path(source) else importlib.import_module(source)
+    except Failed:
+        raise
+    except (Exception, SystemExit) as error:  # noqa: BLE001  a module is somebody's code
+        raise Failed(f"cannot import {source}: {_explained(error)}", USAGE) from None
+    for part in name.split("."):
+        if not hasattr(found, part):
+            meant = nearest(part, dir(found))
+            hint = f"; did you mean {meant}?" if meant else ""
+            raise Failed(f"{source} has no {name}{hint}", USAGE)
+        found = getattr(found, part)
+    return found
+
+
+def _is_path(source: str) -> bool:
+    return source.endswith(".py") or "/" in source
+
+
+def _make_importable(folder: Path) -> None:
+    if str(folder) not in sys.path:
+        sys.path.insert(0, str(folder))
+
+
+def _file(path: Path) -> ModuleType:
+    """Under the name that an import gives it: a journal knows steps by their module's name."""
+    if not path.is_file() or path.suffix != ".py":
+        raise Failed(f"{path} is not a Python file", USAGE)
+    path = path.resolve()
+    top, names = path.parent, [] if path.stem == "__init__" else [path.stem]
+    while (top / "__init__.py").is_file():
+        top, names = top.parent, [top.name, *names]
+    _make_importable(top)
+    name = ".".join(names)
+    if len(names) > 1 or path.stem == "__init__":
+        return importlib.import_module(name)
+    spec = importlib.util.spec_from_file_location(name, path)
+    assert spec is not None
+    assert spec.loader is not None
+    module = importlib.util.module_from_spec(spec)
+    sys.modules.setdefault(name, module)
+    spec.loader.exec_module(module)
+    return module
+
+
+def _explained(error: BaseException) -> str:
+    frames = traceback.extract_tb(error.__traceback__)
+    last = next((frame for frame in reversed(frames) if frame.name == "<module>"), None)
+    where = "" if last is None else f" (at {last.filename}:{last.lineno})"
+    return f"{type(error).__name__}: {error}{where}"
