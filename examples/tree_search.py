@@ -96,7 +96,8 @@ def run_server(name, ports, root, token):
         app = PolicyServer(name, urls["model"], HttpSink(urls["rows"], token), root, token).app
     elif name == "tools":
         lake = Lake(root / "effects.jsonl")
-        app = ResourceServer(name, lake.app, lake, root=root, token=token, reads=["/verify"]).app
+        options = {"root": root, "token": token, "reads": ["/verify"], "forkable": True}
+        app = ResourceServer(name, lake.app, lake, **options).app
     else:
         called = {other: urls[other] for other in ("policy", "tools")}
         app = AgentServer(name, play, called, root, token).app

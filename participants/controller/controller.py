@@ -234,7 +234,8 @@ class RlController(Forking):
         """Give a group up, on Gym too. Waits while dispatch is stopped; a restore meanwhile has the
         group as it was saved. An unknown group is fine.
 
-        put_back: the prompt is drawn again. Raises InvariantError for a claimed group.
+        put_back: the prompt is drawn again, unless these are forks. Raises InvariantError for a
+        claimed group.
         """
         incarnation = self.incarnation
         await self.gate.opened()
@@ -257,7 +258,7 @@ class RlController(Forking):
             self.costs.ended_turns += live_turns(chain.from_iterable(rows.values()), members)
             self.replay.remove(group)
             self.forks.release(group, self.ledger)
-            if put_back:
+            if put_back and not self.forks.has(members[0]):
                 self.loader.put_back(members[0].prompt)
             await self._clear(slot)
 

@@ -107,7 +107,7 @@ class Forking(BookKeeper):
         point = ForkPoint.of(history, turn, actions)
         prompt = self._prompt_of(history, point)
         async with self._forking:
-            group = f"p{prompt}f{self.forks.made}"
+            group = self.forks.next_name(prompt)
             names = [f"{group}_g{index}" for index in range(len(actions))]
             first = RunRequest(
                 rollout_id=names[0], attempt_index=0, incarnation=incarnation, lineage=0,

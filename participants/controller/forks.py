@@ -31,6 +31,13 @@ class ForkedGroups:
     made: int = 0
     points: dict[str, ForkPoint] = field(factory=dict)
 
+    def next_name(self, prompt: int) -> str:
+        return f"p{prompt}f{self.made}"
+
+    @staticmethod
+    def has(member: Rollout) -> bool:
+        return member.group.startswith(f"p{member.prompt}f")
+
     def add(self, group: str, point: ForkPoint) -> None:
         self.points[group], self.made = point, self.made + 1
 
@@ -49,8 +56,8 @@ class ForkedGroups:
         """What the training row of a fork has besides. rows: keys of its capture rows."""
         if (point := self.points.get(entry.group)) is None:
             return {}
-        shared = set(point.keys(entry.rollout_id)).intersection(rows)
-        return {"parent": point.parent, "shared_turns": len(shared)}
+        shared = set(point.keys(entry.rollout_id))
+        return {"parent": point.parent, "shared": [int(key in shared) for key in rows]}
 
     def records(self) -> list[Any]:
         points = ({"group": g, "point": asdict(p, recurse=False)} for g, p in self.points.items())

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Container, Mapping, Sequence
 from functools import partial
+from pathlib import Path
 from typing import Any
 
 from attrs import field, frozen
@@ -19,6 +20,7 @@ from quiesce.participants.controller.pumps import RolloutPump
 from quiesce.participants.controller.restoring import GAVE_UP, RESTORED
 from quiesce.participants.controller.training_rows import digest_by_value
 from quiesce.participants.data_plane.participant import Barrier, DataPlane
+from quiesce.participants.gym.protocol.branching import NOT_FORKABLE
 from quiesce.participants.gym.protocol.values import as_json
 
 _log = logger("quiesce.controller")
@@ -112,13 +114,18 @@ class StepLoader:
         self._tasks, self._to_draw = {}, []
 
 
+class _OfSteps(RlController):
+    async def fork(self, *_: Any, **__: Any) -> str:
+        raise Refused(NOT_FORKABLE, "a step has one group for each of its tasks: use a Runner")
+
+
 class StepRollouts:
     """The rollouts of one step at a time, each prompt's siblings side by side.
 
     What a snapshot has of a step is not done again: finished rollouts are there at once, others
     continue after their last finished turn. Rollouts of a later step wait until the trainer comes
     to it, so that each turn is sampled from the weights that it was to be sampled from.
-    `rl` is the bookkeeping, for the participant `Controller`. The limits are `RlController`'s.
+    `rl` is the bookkeeping, for the participant `Controller`. Other options are `RlController`'s.
     """
 
     def __init__(
@@ -132,9 +139,10 @@ class StepRollouts:
         max_start_overs: int = 8,
         max_masked: int = 0,
         max_outages: int = 64,
+        keep_rollouts: Path | str | None = None,
     ) -> None:
         self._loader = StepLoader()
-        self.rl = RlController(
+        self.rl: RlController = _OfSteps(
             plane,
             barrier,
             gym,
@@ -143,6 +151,7 @@ class StepRollouts:
             max_start_overs=max_start_overs,
             max_masked=max_masked,
             max_outages=max_outages,
+            keep_rollouts=keep_rollouts,
         )
         self._pump = RolloutPump(self.rl, concurrency=concurrency, max_open_groups=1)
 

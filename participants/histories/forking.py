@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 import os
 from collections.abc import Mapping, Sequence
+from itertools import chain
 from typing import Any
 
 from attrs import evolve, field, frozen
@@ -17,7 +18,15 @@ from quiesce.participants.gym.protocol.reply import Reply, call_number
 from quiesce.participants.gym.servers.policy.formats.reply_format import ToolCall
 from quiesce.participants.gym.servers.policy.formats.scripted import Action, response_to
 from quiesce.participants.histories.history import History, requests_of, turns_of
-from quiesce.participants.replay.journal import GIVEN, SEED_BYTES, SHARED, Entry, Fork, Record
+from quiesce.participants.replay.journal import (
+    GIVEN,
+    REPLY,
+    SEED_BYTES,
+    SHARED,
+    Entry,
+    Fork,
+    Record,
+)
 from quiesce.participants.replay.records import journal_of, record_of
 from quiesce.participants.replay.rewinding import cut
 
@@ -54,7 +63,7 @@ class ForkPoint:
         turn = int(turn)
         coming = turns[turn] if turn < len(turns) else _under_way(parent.journal, turns)
         journal = _up_to(parent.journal, coming)
-        services = dict.fromkeys(entry.server for entry in journal.entries if entry.revision)
+        services = {e.server: None for e in parent.journal.entries if e.revision is not None}
         return cls(
             parent=name,
             turns=turn,
@@ -70,12 +79,12 @@ class ForkPoint:
     def past(self, rollout_id: str, index: int) -> dict[str, Any]:
         """`RunRequest.past` of fork number `index`."""
         record, given = journal_of(self.journal), self.replies[index]
+        if given is None:
+            record = _before_drawing(record, len(record.entries) - self.asked)
         entries = [_inherited(entry, rollout_id) for entry in record.entries]
         if given is not None:
             reply = Reply(200, (("content-type", given[0]), GIVEN), given[1].encode())
             entries[-1] = evolve(entries[-1], outcome=reply, no_turn=True)
-        elif self.asked:
-            entries.pop()
         # B5: as early as it changes no call that the fork shares.
         heard, issued = len(record.events), record.events[-1].issued if record.events else 0
         seed = hashlib.sha256(f"{self.seed} {index}".encode()).hexdigest()
@@ -122,9 +131,23 @@ def _task_of(parent: History) -> dict[str, Any]:
 
 
 def _under_way(journal: Record, turns: Sequence[Entry]) -> Entry | None:
-    """The model call that the loop waits for after its last turn."""
-    later = journal.entries[turns[-1].number if turns else 0 :]
-    return next((e for e in later if e.call and e.outcome is None and not e.abandoned), None)
+    """The model call after its last turn: the one that the loop waits for, or else one that
+    failed."""
+    later = [e for e in journal.entries[turns[-1].number if turns else 0 :] if e.call]
+    waited_for = (e for e in later if e.outcome is None and not e.abandoned)
+    failed = (e for e in later if e.method == "POST" and not (e.outcome and e.outcome.good))
+    return next(chain(waited_for, failed), None)
+
+
+def _before_drawing(journal: Record, issued: int) -> Record:
+    """Without the calls after so many, nor the sleeps and thread jobs that came before those: the
+    loop may have drawn the seed of its next call by then."""
+    keys = [event.key for event in journal.events]
+    heard = len(keys)
+    if not issued or (REPLY, issued) in keys:
+        while heard and keys[heard - 1][0] != REPLY:
+            heard -= 1
+    return cut(journal, issued, heard)
 
 
 def _up_to(journal: Record, coming: Entry | None) -> Record:
@@ -160,7 +183,8 @@ def _replies(
 
 def _inherited(entry: Entry, rollout_id: str) -> Entry:
     row = entry.row and _shared_key(entry.row, rollout_id)
-    return evolve(entry, attempt_index=0, row=row)
+    # A session that was only read from is none: a snapshot must not look for it.
+    return evolve(entry, attempt_index=0, row=row, revision=entry.revision or None)
 
 
 def _shared_key(key: str, rollout_id: str) -> str:

@@ -18,7 +18,10 @@ def cut(record: Record, issued: int, heard: int) -> Record:
             for name, seen in reads.items()
         }
     entries = (evolve(e, abandoned=False) if e.abandoned else e for e in record.entries[:issued])
-    return evolve(record, entries=tuple(entries), events=record.events[:heard], reads=reads)
+    turns = sum(entry.committed or entry.given for entry in record.entries[:issued])
+    forks = tuple(fork._replace(turns=min(fork.turns, turns)) for fork in record.forks)
+    events = record.events[:heard]
+    return evolve(record, entries=tuple(entries), events=events, reads=reads, forks=forks)
 
 
 def rewound(record: Record, number: int) -> Record:

@@ -33,6 +33,9 @@ class Job(recovery.Sampling):
 
     turns, concurrency, keeps = 6, 100, False
 
+    def __init__(self, root, *names, forkable=True, **options):
+        super().__init__(root, *names, forkable=forkable, **options)
+
     def _trainer(self, process, root):
         return Trainer(self, process, root)
 

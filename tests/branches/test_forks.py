@@ -53,7 +53,8 @@ def assert_forked(rows, group, turn, n=2):
     for fork in forks:
         assert fork["tokens"][:turn] == parent[:turn]
         assert fork["token_ids"] == fork["tokens"]
-        assert (fork["parent"], fork["shared_turns"], fork["turns"]) == (PARENT, turn, Job.turns)
+        assert (fork["parent"], fork["turns"]) == (PARENT, Job.turns)
+        assert fork["shared"] == [1] * turn + [0] * (Job.turns - turn)
     own = [token for row in (rows[PARENT], *forks) for token in row["tokens"][turn:]]
     assert len(own) == len(set(own)) == (n + 1) * (Job.turns - turn)
 
@@ -110,7 +111,7 @@ async def test_an_earlier_turn_of_such_a_session_is_refused_before_any_generatio
 @pytest.mark.parametrize("turn", [1, 3])
 @simulated
 async def test_a_session_without_a_codec_is_made_again_with_what_it_drew(root, turn):
-    job = job_with(Drawing, root, forkable=True, **REPLAYED)
+    job = job_with(Drawing, root, **REPLAYED)
     await job.until_turn(3)
     group = await job.fork(PARENT, turn)
     assert_forked(await job.trained(), group, turn)
@@ -122,7 +123,6 @@ async def test_a_session_without_a_codec_is_made_again_with_what_it_drew(root, t
         ({"codec": None}, "no state to copy"),
         ({"isolation": "shared"}, "share their state"),
         ({"forkable": False}, "forkable=True"),
-        (REPLAYED, "forkable=True"),
     ],
 )
 @simulated

@@ -25,9 +25,9 @@ class Fixed(Job):
     def prompt(self, turn, answers):
         return "changed" * (turn >= self.changed_from), super().prompt(turn, answers)
 
-    async def saved(self) -> dict[str, list[int]]:
+    async def saved(self, turns=SAVED_TURNS) -> dict[str, list[int]]:
         """The tokens of each rollout in a snapshot."""
-        await self.until_turn(SAVED_TURNS - 1)
+        await self.until_turn(turns - 1)
         await self.save()
         rl = self.trainer.rl
         names = [entry.rollout_id for entry in rl.ledger.entries()]
@@ -152,3 +152,17 @@ async def test_the_choice_is_checked(root):
         await engine.restore(if_diverged="goback")
     with pytest.raises(ValueError, match="with the token"):
         await engine.restore(if_diverged="go_back", until="gym_restored")
+
+
+@pytest.mark.parametrize("after_s", [0, 5])
+@simulated
+async def test_a_save_does_not_wait_for_a_long_way_back_and_loses_nothing(root, after_s):
+    job = Fixed(root)
+    job.turns = job.changed_from = 24
+    saved = await job.saved(22)
+    job.changed_from = 21
+    await job.restart(if_diverged="go_back")
+    await asyncio.sleep(after_s)
+    assert (await job.save()).pause_s < 2
+    await job.restart(if_diverged="go_back")
+    assert await job.kept_turns(saved) == {21}

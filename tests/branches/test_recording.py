@@ -58,6 +58,9 @@ def test_a_patch_of_another_series_is_refused():
         (b'{"accessToken":"s3","client_secret":"s3"}', '{"accessToken":"","client_secret":""}'),
         (b"q=tea&api_key=s3", "q=tea&api_key="),
         (b'{"key":"door","token":"the"}', '{"key":"door","token":"the"}'),
+        (b'{"Authorization":"s3","password":"s3"}', '{"Authorization":"","password":""}'),
+        (b"refresh_token=s3", "refresh_token="),
+        (b"--x\r\nContent-Disposition: form-data\r\n\r\ns3", "(41 bytes of a multipart form)"),
         (b"\xff\xfe", "(2 bytes of binary data)"),
     ],
 )

@@ -68,7 +68,8 @@ class RolloutCalls(ForkCalls):
         if request.past is not None:
             await self.offer(request, OFFER_TIMEOUT_S)
             request = evolve(request, past={"journal": request.past.get("journal")})
-        if self._goes_back and request.expect in ("continuation", "recovery"):
+        replays = request.expect in ("continuation", "recovery") or request.past is not None
+        if self._goes_back and replays and request.attempt_index:
             request = evolve(request, go_back=True)
         async with self._recalling.watching(server_name):
             return await self._client.run(server, request)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any, Literal
+from typing import Any
 
 from attrs import field, frozen
 
@@ -11,9 +11,11 @@ from quiesce.participants.gym.protocol.wire import PREFIX, RunReply
 LOOKUP = f"{PREFIX}/lookup"  # optional, of agent and resource servers
 OFFER = f"{PREFIX}/offer"  # optional, of resource servers
 
-# Header, beside `recovery.REWIND`: a Kind. Nobody is lost, so no recall has to come first.
-BRANCH = "x-quiesce-branch"
-Kind = Literal["fork", "back"]
+# Headers of resource calls.
+BRANCH = "x-quiesce-branch"  # beside `recovery.REWIND`: nobody is lost, so no recall comes first
+FORK = "x-quiesce-fork"  # the caller is a fork, and may send its parent's ids and cookies
+
+ALIGNING = "aligning"  # in an agent's counts, unless 0: saved branches that are not aligned yet
 NOT_FORKABLE, UNKNOWN_ROLLOUT = "not_forkable", "unknown_rollout"
 
 

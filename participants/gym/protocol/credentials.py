@@ -21,8 +21,13 @@ _IN_HEADERS = re.compile(
     re.IGNORECASE,
 )
 _ARGUMENT = re.compile("(?<![^?&])([^?&=/]+)=([^&]*)")
+# Bodies are recorded for people only, so nothing breaks if too much is left out of one.
+_IN_BODIES = re.compile(
+    f"{_CREDENTIAL.pattern}|authorization|password|secret|(refresh|id|session|bearer)[-_]?token",
+    re.IGNORECASE,
+)
 # From the end of a JSON member's name: a pattern that begins with a literal is many times faster.
-_MEMBER = re.compile(r'''":(?<=(?i:key|ken|ret)":)\s*"[^"\\]*(?:\\.[^"\\]*)*"''')
+_MEMBER = re.compile(r'''":(?<=(?i:key|ken|ret|ion|ord)":)\s*"[^"\\]*(?:\\.[^"\\]*)*"''')
 
 
 def bearer(token: str | None, argument: str = "token") -> bytes | None:
@@ -60,19 +65,21 @@ def without_credentials(route: str) -> str:
 
 def recorded_body(body: bytes) -> str:
     """A request's body, for people: members of JSON and form fields such as api_key have no value,
-    and of binary data only the size is said."""
+    and of binary data and multipart forms only the size is said."""
     try:
         text = body.decode()
     except UnicodeDecodeError:
         return f"({len(body)} bytes of binary data)"
+    if text.startswith("--") and "content-disposition: form-data" in text[:500].lower():
+        return f"({len(body)} bytes of a multipart form)"
     if text.lstrip()[:1] not in ("{", "["):
-        return without_credentials(text)
+        return _ARGUMENT.sub(lambda of: f"{of[1]}=" if _IN_BODIES.search(of[1]) else of[0], text)
     return _MEMBER.sub(_without_secret, text)
 
 
 def _without_secret(member: re.Match[str]) -> str:
     text, end = member.string, member.start()
-    return '":""' if _CREDENTIAL.search(text[text.rfind('"', 0, end) : end]) else member[0]
+    return '":""' if _IN_BODIES.search(text[text.rfind('"', 0, end) : end]) else member[0]
 
 
 def with_credentials(query: str, present: str) -> str:

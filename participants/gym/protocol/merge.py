@@ -13,7 +13,7 @@ from attrs import evolve, field, frozen
 from quiesce.fsm.ports import strict
 from quiesce.fsm.ports.outcome import left_out
 from quiesce.fsm.ports.store import Fence, FileEntry
-from quiesce.participants.gym.protocol import placement, wire
+from quiesce.participants.gym.protocol import branching, placement, wire
 from quiesce.participants.gym.protocol.recovery import Outlook
 
 _NAME = attrgetter("rollout_id")
@@ -182,7 +182,8 @@ def commit_facts(reports: Reports, outlooks: Sequence[Outlook] = ()) -> dict[str
     for code, rollouts in contradictions(reports, out, ledgers=ledgers).items():
         out |= dict.fromkeys(rollouts, code)
     losses = any(outlook.losses for outlook in outlooks)
-    recover = _recoverable(reports, out) if losses else []
+    aligning = any(report.counts.get(branching.ALIGNING) for report in reports.values())  # B3
+    recover = _recoverable(reports, out) if losses or aligning else []
     for name in recover:
         del out[name]
     displaced = sorted(set[str]().union(*(outlook.displaced for outlook in outlooks)))

@@ -98,8 +98,8 @@ class OutgoingCalls(Calls):
             self._run.leave(ALIGNING)
 
     async def _align(self, branch: Branch) -> None:
-        """B3: before anything new is sent, so that a snapshot finds its parts in agreement, and a
-        fork that cannot be made costs no generation."""
+        """B3: before anything new is sent, so that a fork that cannot be made costs no
+        generation."""
         run = self._run
         assert self._rebuilding is not None
         await run.scheduler.replayed.wait()
@@ -108,7 +108,7 @@ class OutgoingCalls(Calls):
                 raise CannotAlign(f"its loop {run.scheduler.unrepeatable}")
             for server in sorted(branch.servers):
                 url = self._neighbours.url_for(server, run.rollout_id, b"/")
-                await self._rebuilding.align(server, url, branch.kind)
+                await self._rebuilding.align(server, url)
         except CannotAlign as problem:
             run.cancel(branch.code, str(problem))
         except Exception as error:
@@ -226,6 +226,8 @@ class OutgoingCalls(Calls):
         """Repeats a call whose connection broke, with the same request id: a server that applied
         it gives the recorded answer. If it stays unknown whether it was applied, start over."""
         maybe_applied, kind = False, ""
+        if entry.number == ALIGNING:  # a hold does not wait for hundreds of such calls
+            await self._wait_at_gate(entry, lambda: not self._gate.closed)
         for pause_s in PAUSES_S:
             outcome, _, never_sent = await self._send(entry, RESOURCE, request, more)
             if isinstance(outcome, Reply) or outcome.kind == UNSENDABLE:

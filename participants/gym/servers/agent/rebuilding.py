@@ -11,10 +11,15 @@ from collections.abc import Awaitable, Callable, Iterator, Mapping
 import httpx
 
 from quiesce.participants.gym.protocol import branching, recovery, wire
-from quiesce.participants.gym.protocol.loose_json import json_of, mapping
 from quiesce.participants.gym.protocol.reply import Reply, whole_number
 from quiesce.participants.gym.servers.agent.runs import ALIGNING, LoopRun
-from quiesce.participants.gym.servers.runs.calls import Outcome, chain_of, code_of, request_id
+from quiesce.participants.gym.servers.runs.calls import (
+    Outcome,
+    chain_of,
+    code_of,
+    detail_of,
+    request_id,
+)
 from quiesce.participants.replay.journal import Entry, Failure
 
 # Sends a call, with these headers above its own, until its outcome is known.
@@ -65,7 +70,7 @@ class Rebuilding:
             limit = min(limit, revision) - 1  # that state was of another history
         return outcome
 
-    async def align(self, server: str, url: httpx.URL, kind: branching.Kind) -> None:
+    async def align(self, server: str, url: httpx.URL) -> None:
         """B3: from the state that the server was offered, if that is on this history, or else from
         nothing. Raises CannotAlign."""
         carrier = Entry(ALIGNING, server, "POST", "/", "")
@@ -74,7 +79,7 @@ class Rebuilding:
         self._clock.stop()
         try:
             for limit in (len(entries), 0):
-                asked = {recovery.REWIND: str(limit), branching.BRANCH: kind}
+                asked = {recovery.REWIND: str(limit), branching.BRANCH: "yes"}
                 outcome = await self._send(carrier, httpx.Request("POST", url), asked)
                 if (revision := revision_of(outcome)) is None:
                     raise CannotAlign(f"{server}: {_why_not(outcome)}")
@@ -121,10 +126,8 @@ def revision_of(outcome: Outcome) -> int | None:
 def _why_not(outcome: Outcome) -> str:
     if isinstance(outcome, Failure):
         return f"{outcome.kind}: {outcome.message}"
-    error = mapping(mapping(json_of(outcome.body)).get("error"))
-    if error.get("code") == wire.REVISION_MISMATCH or "detail" not in error:
-        return "it cannot put a session back"
-    return str(error["detail"])
+    ours = code_of(outcome) in (branching.NOT_FORKABLE, wire.RESTART_ONLY)
+    return detail_of(outcome) if ours else "it cannot put a session back"
 
 
 def _is_as_heard(now: Outcome, then: Outcome | None) -> bool:

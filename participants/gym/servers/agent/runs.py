@@ -11,7 +11,7 @@ import httpx
 from quiesce.fsm.ports.outcome import Refused
 from quiesce.fsm.tables.run import CANCEL, FINISH
 from quiesce.participants.gym.protocol import wire
-from quiesce.participants.gym.servers.agent.branching import Branch
+from quiesce.participants.gym.servers.agent.branching import NO_BRANCH, Branch
 from quiesce.participants.gym.servers.hold.gate import Gate
 from quiesce.participants.gym.servers.runs.known import GATE, MODEL, RESOURCE, STEP, Run
 from quiesce.participants.gym.servers.runs.write_ahead import WriteAhead
@@ -66,7 +66,7 @@ class LoopRun(Run):
     def diverge(self, detail: str) -> Refused:
         if self.go_back is not None and not self.over:
             self.go_back(self, detail)
-        return super().diverge(detail)
+        return self.cancel((self.branch or NO_BRANCH).code, detail)
 
     def _stop(self) -> None:
         self.scheduler.end(CANCEL)

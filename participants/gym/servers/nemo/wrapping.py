@@ -205,10 +205,7 @@ def resource_server(
     """Around the app of a stock resources server; saves, codec: as `checkpointed` has them.
     fastapi: the app that has its routes, if `app` only leads there."""
     name, fastapi = server.config.name, fastapi or app
-    around = functools.partial(
-        ResourceServer, name, root=settings.root, token=settings.token,
-        forkable=False,  # a fork has its parent's session cookie
-    )  # fmt: skip
+    around = functools.partial(ResourceServer, name, root=settings.root, token=settings.token)
     if codec is not None:
         sessions = StockSessions(app, codec(server))
         return around(sessions, sessions)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
 import itertools
 from collections.abc import Iterator
 from pathlib import Path
@@ -19,6 +21,8 @@ from quiesce.participants.gym.servers.resource import sessions as saved
 from quiesce.participants.gym.servers.resource.calls import Calls
 from quiesce.participants.gym.servers.resource.sessions import Mode, Session
 from quiesce.participants.gym.servers.resource.states import States
+
+LOOKUP_PATIENCE_S = 5.0
 
 
 class HeldSessions(Part[Session]):
@@ -72,10 +76,13 @@ class HeldSessions(Part[Session]):
         raise Refused(branching.NOT_FORKABLE, f"{self.name} cannot fork a session: {why}")
 
     async def _lookup(self, message: branching.Lookup) -> branching.Copy:
+        """A fork can do without: so a long call, or a codec that fails, is no error."""
         rollout_id = message.rollout_id
-        async with self._calls.turn_of(rollout_id):
-            there = self._forkable and not self._shared and self._is_saved(rollout_id)
-            return branching.Copy(session=self._part.record(rollout_id) if there else None)
+        with contextlib.suppress(TimeoutError, Refused):
+            async with asyncio.timeout(LOOKUP_PATIENCE_S), self._calls.turn_of(rollout_id):
+                if self._forkable and not self._shared and self._is_saved(rollout_id):
+                    return branching.Copy(session=self._part.record(rollout_id))
+        return branching.Copy()
 
     async def _offer(self, message: branching.Offer) -> wire.Report:
         self._check_forkable()

@@ -57,7 +57,7 @@ class ResourceServer(HeldSessions):
     is nothing to save. isolation: "shared" if sessions influence each other: then none can be left
     out of a snapshot, nor moved to another replica. reads: paths that change nothing. root: the
     snapshot root. forkable: the app finds a session by the header `x-quiesce-rollout` alone, and
-    not by an id or a cookie in the request; by default true if there is a codec.
+    not by an id or a cookie in the request, so that forks of a rollout may call it.
     """
 
     def __init__(
@@ -72,7 +72,7 @@ class ResourceServer(HeldSessions):
         isolation: wire.Isolation = "per_session",
         format_version: int = 1,
         reads: Iterable[str] = (),
-        forkable: bool | None = None,
+        forkable: bool = False,
     ) -> None:
         self.mode = mode or ("restart_only" if codec is None else "export")
         check_choice("mode", self.mode, Mode)
@@ -81,7 +81,6 @@ class ResourceServer(HeldSessions):
             raise ValueError(f"{name}: mode 'export' goes with a codec, and only with one")
         if (self.mode, isolation) == ("replay", "shared"):
             raise ValueError(f"{name}: shared state is not made again session by session")
-        forkable = codec is not None if forkable is None else forkable
         super().__init__(name, root, States(codec, isolation), self.mode, forkable=forkable)
         self._reads = frozenset([reads] if isinstance(reads, str) else reads)
         self.inner, self._codec, self._format_version = app, codec, format_version
@@ -141,6 +140,8 @@ class ResourceServer(HeldSessions):
 
     async def _marked(self, request: Request) -> Response:
         caller, body = caller_of(request.headers), await body_of(request, limits.CALL_BYTES)
+        if branching.FORK in request.headers:
+            self._check_forkable()
         # In a task of its own: a caller that goes away must not cut a mutation off.
         task = asyncio.create_task(self._in_turn(caller, request, body))
         self._tasks.add(task)
@@ -190,9 +191,8 @@ class ResourceServer(HeldSessions):
         session.run = caller.run
         if caller.recovering:
             if (limit := number_in(request.headers, recovery.REWIND)) is not None:
-                return self._rewind(
-                    rollout_id, session, limit, request.headers.get(branching.BRANCH)
-                )
+                is_branch = branching.BRANCH in request.headers
+                return self._rewind(rollout_id, session, limit, branch=is_branch)
             if kept := self._kept.get(rollout_id, asking.request_id, str(asking)):  # L4
                 return answer_of(kept)
             session.must_be_at(asking.revision, asking.chain)
@@ -208,13 +208,9 @@ class ResourceServer(HeldSessions):
             return answer_of(reply)
         return answer_of(await self._mutate(rollout_id, session, asking, scope, body))
 
-    def _rewind(
-        self, rollout_id: str, session: Session, limit: int, branch: str | None
-    ) -> Response:
+    def _rewind(self, rollout_id: str, session: Session, limit: int, *, branch: bool) -> Response:
         """L5, B3: says where the session is then. After a loss, not before the trainer has named
         the snapshot."""
-        if branch == "fork":
-            self._check_forkable()
         if self.mode == "restart_only" or self.isolation == "shared":
             raise Refused(wire.RESTART_ONLY, f"{self.name} cannot put one session back")
         response = error_answer(Refused(wire.REVISION_MISMATCH, "ask again what came since"))
@@ -227,6 +223,7 @@ class ResourceServer(HeldSessions):
                 self.gate.touch()
             if seed and not session.revision:
                 session.log = RequestLog(seed=seed)
+                session.rewinds += 1  # or it would have the name of an earlier history in the app
             response.headers[wire.REVISION] = str(session.revision)
             response.headers[recovery.CHAIN] = session.chain
         return response

@@ -11,7 +11,7 @@ from typing import Any
 import httpx
 
 from quiesce.participants.gym.client.client import NEVER_SENT
-from quiesce.participants.gym.protocol import recovery, wire
+from quiesce.participants.gym.protocol import branching, recovery, wire
 from quiesce.participants.gym.protocol.loose_json import json_of, mapping
 from quiesce.participants.gym.protocol.reply import Reply, headers_of
 from quiesce.participants.gym.servers.hold.gate import Gate
@@ -117,6 +117,8 @@ class Calls:
             headers[wire.REQUEST] = request_id(run.lineage, entry)
             headers[wire.EXPECT_REVISION] = str(journal.revisions.get(entry.server, 0))
             headers[recovery.EXPECT_CHAIN] = self._chain(entry.server)
+            if journal.forks:
+                headers[branching.FORK] = "yes"
         if run.recovering:
             headers[recovery.RECOVERING] = "yes"
         return headers
@@ -151,6 +153,8 @@ class Calls:
         code = code_of(outcome)
         if code == wire.REVISION_MISMATCH:
             raise await self._run.suspend(code, "a server does not have its session")
+        if code == branching.NOT_FORKABLE and self._run.journal.forks:
+            raise self._run.cancel(code, detail_of(outcome))
         if code in wire.LOST or (code == wire.RESTART_ONLY and self._run.recovering):
             raise self._run.cancel(code, "a server refused to go on with this history")
         return code
@@ -166,7 +170,15 @@ def chain_of(outcome: Outcome | None) -> str:
 
 
 def code_of(outcome: Outcome) -> str | None:
-    if isinstance(outcome, Failure) or outcome.status != httpx.codes.CONFLICT:
-        return None
-    code = mapping(mapping(json_of(outcome.body)).get("error")).get("code")
+    code = _refusal(outcome).get("code")
     return code if isinstance(code, str) else None
+
+
+def detail_of(outcome: Outcome) -> str:
+    return str(_refusal(outcome).get("detail", ""))
+
+
+def _refusal(outcome: Outcome) -> Mapping[str, Any]:
+    if isinstance(outcome, Failure) or outcome.status != httpx.codes.CONFLICT:
+        return {}
+    return mapping(mapping(json_of(outcome.body)).get("error"))

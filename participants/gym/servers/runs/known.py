@@ -37,6 +37,7 @@ class Run:
         self.under_way: dict[int, str] = {}  # number of a call under way: where it is
         self.refusal: Refused | None = None  # why it was cancelled, if it was
         self.recovering, self.with_journal = request.expect == "recovery", request.with_journal
+        self.aligned = True  # are its sessions where its journal says? (B3)
         self.kept: SavedRun | None = None  # from where it can be recovered, once it is suspended
         self.work: asyncio.Task[Any] | None = None  # plays it
         self.reply: asyncio.Future[wire.RunReply] = asyncio.get_running_loop().create_future()

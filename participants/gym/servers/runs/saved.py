@@ -14,6 +14,7 @@ from attrs import frozen
 
 from quiesce.fsm.ports import strict
 from quiesce.participants.gym.protocol import wire
+from quiesce.participants.gym.protocol.branching import ALIGNING
 from quiesce.participants.gym.protocol.tracked import TrackedDict
 from quiesce.participants.gym.servers.hold.growing import (
     GrowingRecords,
@@ -53,6 +54,7 @@ class AgentPart(LastSeen):
         self._runs: dict[str, Run | SavedRun] = {}
         self._lines: dict[str, bytes] = {}  # of their continuations
         self._journals = GrowingRecords[Record](self._journal, self._journal_line)
+        self._aligning = set[str]()
         self._results = TrackedDict[wire.RunReply]()
         self._lists = {name: TrackedDict[Any]() for name in ("continuations", "finished", "rows")}
 
@@ -69,6 +71,10 @@ class AgentPart(LastSeen):
             self._keep(known)
         else:
             self._stand(known.standing())
+        if isinstance(known, Run) and reason is None and not known.aligned:
+            self._aligning.add(name)
+        else:
+            self._aligning.discard(name)
 
     def _start_over_reason(self, known: Known) -> str | None:
         """Why it may not be saved."""
@@ -122,6 +128,7 @@ class AgentPart(LastSeen):
             ),
         }
         counts = _counts(runs, results, self._restarts)
+        counts |= {ALIGNING: len(self._aligning)} if self._aligning else {}
         report = wire.Report("", counts=counts, restarts=tuple(self._restarts.values()))
         return Export(records, report, self._lists, without=self.without)
 
