@@ -174,6 +174,7 @@ types: .venv/demo
 # takes a minute by itself. What starts a Ray shares one worker: two at once would be slow to start.
 slow: .venv/demo
 	$(BIN)/pytest tests/unit/participants/transfer_queue/test_columns.py $(ARGS)
+	$(BIN)/pytest tests/unit/quiesce/finding -k transfer_queues $(ARGS)
 	$(BIN)/pytest -n 2 --dist loadgroup -m slow $(ARGS)
 
 # New examples each time; the seed is printed (ARGS=--hypothesis-seed=N repeats it).

@@ -19,7 +19,7 @@ from quiesce.participants.gym.protocol.branching import NOT_FORKABLE
 from quiesce.participants.gym.protocol.placement import service_of
 from quiesce.participants.gym.protocol.values import as_json
 from quiesce.participants.gym.protocol.wire import RunId, RunReply, RunRequest
-from quiesce.participants.gym.servers.policy.formats.scripted import Action
+from quiesce.participants.gym.servers.policy.formats.reply_format import Action
 from quiesce.participants.histories.forking import ForkPoint, actions_for
 from quiesce.participants.histories.history import History
 from quiesce.participants.histories.kept import KeptRollouts

@@ -15,8 +15,7 @@ from quiesce.participants.data_plane.participant import Row
 from quiesce.participants.gym.protocol.branching import NOT_FORKABLE
 from quiesce.participants.gym.protocol.loose_json import json_of, mapping
 from quiesce.participants.gym.protocol.reply import Reply, call_number
-from quiesce.participants.gym.servers.policy.formats.reply_format import ToolCall
-from quiesce.participants.gym.servers.policy.formats.scripted import Action, response_to
+from quiesce.participants.gym.servers.policy.formats.reply_format import Action, ToolCall
 from quiesce.participants.histories.history import History, requests_of, turns_of
 from quiesce.participants.replay.journal import (
     GIVEN,
@@ -168,6 +167,9 @@ def _replies(
         return [None] * len(actions)
     if journal is None:
         raise ValueError(f"{name} has not asked for turn {turn + 1}: no action can answer it")
+    # Here: it needs httpx, which `import quiesce` does not load.
+    from quiesce.participants.gym.servers.policy.formats.scripted import response_to
+
     *_, (entry, body) = requests_of(journal)
     request, path = mapping(json_of((body or "").encode())), entry.route.partition("?")[0]
 

@@ -14,7 +14,7 @@ from quiesce.fsm.ports.outcome import Refused
 from quiesce.participants.data_plane.participant import CAPTURE, DataPlane, Row
 from quiesce.participants.gym.protocol.placement import home, service_of
 from quiesce.participants.gym.protocol.wire import RunReply, RunRequest
-from quiesce.participants.gym.servers.policy.formats.scripted import Action
+from quiesce.participants.gym.servers.policy.formats.reply_format import Action
 from quiesce.participants.histories.forking import ForkPoint, actions_for
 from quiesce.participants.histories.history import History
 from quiesce.participants.histories.kept import KeptRollouts

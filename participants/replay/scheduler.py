@@ -67,6 +67,8 @@ class Scheduler(RunState):
     on_mismatch: the loop does something else than the last time. sources: whether clocks and
     randomness are the run's."""
 
+    superseded = False  # once it is over, its history goes on without it
+
     def __init__(
         self,
         journal: Journal,

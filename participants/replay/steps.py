@@ -43,7 +43,7 @@ def step(work: Callable[P, T]) -> Callable[P, T]:
 
     @functools.wraps(work)
     async def asynchronous(*args: P.args, **kwargs: P.kwargs) -> Any:
-        run = current_run()
+        run = _run_here()
         bound: Any = functools.partial(work, *args, **kwargs)
         if run is None:
             return await bound()
@@ -52,7 +52,7 @@ def step(work: Callable[P, T]) -> Callable[P, T]:
 
     @functools.wraps(work)
     def blocking(*args: P.args, **kwargs: P.kwargs) -> Any:
-        run = current_run()
+        run = _run_here()
         bound: Any = functools.partial(work, *args, **kwargs)
         if run is None:
             return bound()
@@ -64,6 +64,14 @@ def step(work: Callable[P, T]) -> Callable[P, T]:
 
     made: Any = asynchronous if inspect.iscoroutinefunction(work) else blocking
     return made  # type: ignore[no-any-return]  # of the same form as the work
+
+
+def _run_here() -> Any:
+    """A step in the `finally` of a run that went back must not undo what its successor needs."""
+    scheduler = CURRENT.get()
+    if scheduler is not None and scheduler.over and scheduler.superseded:
+        raise asyncio.CancelledError
+    return current_run()
 
 
 def outside() -> Context:

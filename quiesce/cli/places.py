@@ -46,7 +46,7 @@ def path_of(given: Path | str) -> Path:
     """Any path argument. Pass the text as typed: `Path("")` is the current folder."""
     if is_url(str(given)) and not os.path.exists(given):
         raise Failed(
-            f"{redacted_url(str(given))}: only list, show, verify and sign take a URL. The engine "
+            f"{redacted_url(str(given))}: this command takes no URL. The engine "
             f"prunes a bucket, and status and trace read its staging folder"
         )
     try:

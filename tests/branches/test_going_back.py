@@ -8,6 +8,7 @@ import itertools
 import pytest
 
 from quiesce import inspection
+from quiesce.gym import step
 from quiesce.participants.gym.protocol import wire
 from tests.branches.job import Job
 from tests.branches.test_forks import REPLAYED, Drawing, Stamping
@@ -166,3 +167,25 @@ async def test_a_save_does_not_wait_for_a_long_way_back_and_loses_nothing(root, 
     assert (await job.save()).pause_s < 2
     await job.restart(if_diverged="go_back")
     assert await job.kept_turns(saved) == {21}
+
+
+@simulated
+async def test_the_run_that_diverged_does_not_clean_up_what_its_successor_needs(root):
+    job = Fixed(root)
+    loop, cleaned = job.loop, []
+
+    @step
+    def clean(generation):
+        cleaned.append(generation)
+
+    async def tidy(task, http):
+        try:
+            return await loop(task, http)
+        finally:
+            clean(task["generation"])
+
+    saved = await job.saved()
+    job.loop, job.changed_from = tidy, 2
+    await job.restart(if_diverged="go_back")
+    assert await job.kept_turns(saved) == {2}
+    assert sorted(cleaned) == [0, 1]

@@ -11,7 +11,6 @@ from collections.abc import Callable, Iterator
 from types import FrameType
 from typing import Any
 
-from quiesce.participants.replay import steps
 from quiesce.participants.replay.context import CURRENT
 from quiesce.participants.replay.patches import clocks, http_clients
 from quiesce.participants.replay.patches.replacing import replace
@@ -36,7 +35,7 @@ class DryScheduler(Scheduler):
 
     on_unrepeatable: Callable[[str], None]
     on_overdue: Callable[[str], None]
-    overdue = False
+    overdue, superseded = False, True
 
     def cannot_repeat(self, what: str) -> None:
         """A run's own code gets here before it connects or sends."""
@@ -77,7 +76,7 @@ def install(*, sources: bool) -> None:
     http_clients.install()
     if sources:
         clocks.install()
-    replace((time, "sleep", _short), (steps, "current_run", _never_outside))
+    replace((time, "sleep", _short))
 
 
 def _short(real: Any) -> Any:
@@ -90,18 +89,6 @@ def _short(real: Any) -> Any:
         return real(min(seconds, NAP_S))
 
     return sleep
-
-
-def _never_outside(real: Any) -> Any:
-    """Once its run is over, a step just does its work: in a `finally`, for example."""
-
-    def current_run() -> Any:
-        scheduler = CURRENT.get()
-        if isinstance(scheduler, DryScheduler) and scheduler.over:
-            raise Stopped
-        return real()
-
-    return current_run
 
 
 async def unwound(at_work: Callable[[], bool]) -> None:

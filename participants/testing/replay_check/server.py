@@ -64,12 +64,12 @@ class ReplayRun(LoopRun):
     """stop: None if the loop came to its end. asking: the call that is being issued."""
 
     scheduler: dry.DryScheduler
+    scheduler_class = dry.DryScheduler
 
     def replays(self, history: History) -> None:
         self.history, self.names = history, SavedNames(history.journal)
         self.stop: Stop | None = None
         self.asking: Callable[[], Asked] | None = None
-        self.scheduler.__class__ = dry.DryScheduler
         self.scheduler.jobs = self.jobs = dry.DryJobs(self.scheduler, self.names)
         self.scheduler.on_unrepeatable = partial(self.halt, UNREPEATABLE)
         self.scheduler.on_overdue = partial(self.halt, TIMED_OUT, "")

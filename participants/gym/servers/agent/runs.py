@@ -27,6 +27,8 @@ class LoopRun(Run):
     """record: of the saved run that it continues. branch: where that was cut short. go_back: called
     if its replay diverges, to put another run in its place."""
 
+    scheduler_class = Scheduler
+
     def __init__(
         self,
         request: wire.RunRequest,
@@ -47,7 +49,7 @@ class LoopRun(Run):
         self.go_back: Callable[[LoopRun, str], object] | None = None
         if branch is not None:
             self.recovering, self.under_way[ALIGNING] = True, RESOURCE
-        self.scheduler = Scheduler(
+        self.scheduler = self.scheduler_class(
             self.journal,
             loop,
             gate,

@@ -167,6 +167,7 @@ class AgentServer(Rollouts):
         branch = (run.branch or NO_BRANCH).back(whole, Journal(agreed))
         successor = self._run_of(request, agreed, branch)
         successor.reply, run.reply = run.reply, successor.reply
+        run.scheduler.superseded = True
         self._succeeds(run, successor)
         self._launch(successor, run)
         turns = len(whole.committed()), len(successor.journal.committed())

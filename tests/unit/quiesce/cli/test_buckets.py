@@ -65,4 +65,4 @@ def test_what_is_no_root_is_told(tmp_path: Path, capsys: pytest.CaptureFixture[s
 
 def test_only_some_commands_look_there(url: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["prune", url, "--keep", "1"]) == 1
-    assert "only list, show, verify and sign take a URL" in capsys.readouterr().err
+    assert "this command takes no URL" in capsys.readouterr().err

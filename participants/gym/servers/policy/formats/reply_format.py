@@ -39,6 +39,10 @@ class ToolCall:
         self.__attrs_init__(name, arguments)
 
 
+# What a model is made to say: a text, calls of tools, or a whole reply of whichever API.
+Action = str | ToolCall | Sequence[ToolCall] | Mapping[str, Any]
+
+
 @frozen
 class Generation:
     """What a scripted model says. number: of the model call in its rollout, from 1. Ids and times

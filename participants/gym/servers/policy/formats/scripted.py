@@ -2,17 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from typing import Any
 
 import httpx
 
 from quiesce.participants.gym.servers.http.sse import event_of
 from quiesce.participants.gym.servers.policy.formats import PATHS, UNKNOWN, format_of
-from quiesce.participants.gym.servers.policy.formats.reply_format import Generation, ToolCall
-
-# A text, calls of tools, or a whole reply of whichever API.
-Action = str | ToolCall | Sequence[ToolCall] | Mapping[str, Any]
+from quiesce.participants.gym.servers.policy.formats.reply_format import (
+    Action,
+    Generation,
+    ToolCall,
+)
 
 
 def response_to(
