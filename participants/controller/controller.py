@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Awaitable, Callable, Collection, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterator, Sequence
 from itertools import chain
 from pathlib import Path
 from typing import Any
@@ -83,6 +83,7 @@ class RlController(Forking):
         )  # fmt: skip
         self._assemble, self._route = assemble, route
         self.adrift = set[str]()  # rollouts that no agent server may have just now
+        self.dropping = list[str]()  # groups
         self._missed = set[tuple[str, int]]()  # runs that the last cut found on none
         self.avoided = frozenset[str]()  # servers that are given up
         self.max_masked, self.max_outages = max_masked, max_outages
@@ -237,6 +238,20 @@ class RlController(Forking):
         put_back: the prompt is drawn again, unless these are forks. Raises InvariantError for a
         claimed group.
         """
+        with self.giving_up(group):
+            await self._drop(group, reason, put_back=put_back)
+
+    @contextlib.contextmanager
+    def giving_up(self, group: str) -> Iterator[None]:
+        """Meanwhile the pump begins no run of this group."""
+        self.dropping.append(group)
+        try:
+            yield
+        finally:
+            self.dropping.remove(group)
+            self.bell.ring()
+
+    async def _drop(self, group: str, reason: str, *, put_back: bool) -> None:
         incarnation = self.incarnation
         await self.gate.opened()
         if incarnation != self.incarnation:

@@ -1,9 +1,10 @@
-"""Makes a new group of forks in the books, and keeps the histories of runs that have ended."""
+"""The runs of a controller as histories: what each begins with, and what is kept or forked."""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
+from itertools import chain
 from pathlib import Path
 from typing import Any, cast
 
@@ -29,9 +30,9 @@ _log = logger("quiesce.controller")
 
 
 class Forking(BookKeeper):
-    """The part of `RlController` that deals in histories."""
+    """The base of `RlController`."""
 
-    max_masked = 0
+    max_masked: int
 
     def __init__(self, *common: Any, keep_rollouts: Path | str | None, **options: Any) -> None:
         super().__init__(*common, **options)
@@ -111,14 +112,15 @@ class Forking(BookKeeper):
             names = [f"{group}_g{index}" for index in range(len(actions))]
             first = RunRequest(
                 rollout_id=names[0], attempt_index=0, incarnation=incarnation, lineage=0,
-                expect="fresh", past={"sessions": dict.fromkeys(point.sessions)},
+                expect="fresh", past={"sessions": point.sessions},
             )  # fmt: skip
             await cast("Forks", self.gym).offer(first, TIMEOUT_S)  # a server may refuse: say so now
             async with self.change("draw", incarnation) as slot:
                 if slot is None:
                     raise Refused(RESTORED, f"{point.parent} is not forked: the job was restored")
-                for name in names if point.rows else ():
-                    await self.plane.put_rows(CAPTURE, point.copies(name, history.rows), {})
+                copies = (point.copies(name, history.rows).items() for name in names)
+                if rows := dict(chain.from_iterable(copies)):
+                    await self.plane.put_rows(CAPTURE, rows, {})
                 turns = range(self.forks.made, self.forks.made + len(names))
                 self.ledger.reserve(slot, group, prompt, [servers[n % len(servers)] for n in turns])
                 self.forks.add(group, point)

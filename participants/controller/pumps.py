@@ -74,7 +74,6 @@ class RolloutPump:
         self._recovering = Recovering(rl)
         self._outages = Outages(rl, lambda attempt: sleep(self._delay(attempt)), self._persist)
         self._answered = False  # was any rollout?
-        self._dropping = set[str]()  # groups
         self._bad_tasks = 0  # since the last one that was sent
         self.last_refusal = ""
 
@@ -201,18 +200,15 @@ class RolloutPump:
         self.last_refusal = f"{entry.group} (prompt {entry.prompt}) is dropped: {why}"
         _log.warning("%s", self.last_refusal)
         self._bad_tasks += reason == BAD_TASK
-        self._dropping.add(entry.group)
-        try:
+        with self.rl.giving_up(entry.group):
             await self._persist(partial(self.rl.drop, entry.group, reason))
-        finally:
-            self._dropping.remove(entry.group)
 
     async def _leaves_with_its_group(self, rollout_id: str) -> bool:
         """A drop cancels the runs in Gym first: a sibling that began anew then would outlive it."""
         entry = self.rl.ledger.get(rollout_id)
-        if entry is None or entry.group not in self._dropping:
+        if entry is None or entry.group not in self.rl.dropping:
             return False
-        while entry.group in self._dropping:
+        while entry.group in self.rl.dropping:
             await self.rl.bell.heard().wait()
         return True
 

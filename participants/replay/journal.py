@@ -362,6 +362,11 @@ class Journal:
         before, later = self._finished()
         return before + later
 
+    def is_inherited(self, number: int) -> bool:
+        """Did a fork's parent make this call, before the fork's first own turn?"""
+        turns = sum(entry.committed or entry.given for entry in self._entries[:number])
+        return bool(self.forks) and turns <= self.forks[-1].turns
+
     def rows(self) -> tuple[str, ...]:
         return tuple([entry.row for entry in self.committed() if entry.row is not None])
 

@@ -39,6 +39,10 @@ class Timer(asyncio.TimerHandle):
         self.stop()
         super().cancel()
 
+    def catch_up(self) -> None:
+        """A replay has moved the run's clock, and no real time has passed."""
+        self._left_s = self.when() - self._scheduler.time()
+
     def stop(self) -> None:
         if self._real is not None:
             self._left_s = self._real.when() - self._scheduler.loop.real_time()

@@ -267,6 +267,8 @@ class Scheduler(RunState):
                 self._on_mismatch(f"it waits for call {number}, which it had given up")
                 return
         self.fire(CATCH_UP)
+        for timer in self.clock.timers.values():  # H6: a time limit does not begin anew
+            timer.catch_up()
         self.clock.start()
         self.replayed.set()
 

@@ -159,16 +159,19 @@ def read(
     snapshot: str | None = None,
     key: bytes | Path | str | None = None,
     forkable: bool = False,
+    rollout_id: str | None = None,
 ) -> Iterator[History]:
     """The newest history of each rollout, one at a time. Safe beside a running job.
 
     root: a root or its URL (the snapshot that `restore()` takes, and the rollouts kept in
     `ROOT/rollouts`), a snapshot's folder, or a kept folder or file. snapshot: only the rollouts of
     this one. key: of a signed root, as for `FolderStore`. forkable: also fill in `rows` and
-    `sessions`. Raises ValueError if there is nothing to read, SnapshotRejected, OSError.
+    `sessions`. rollout_id: only this one, if it is there. Raises ValueError if there is nothing to
+    read, SnapshotRejected, OSError.
     """
     try:
         search = Search(root, snapshot, key_of(key), log.warning, forkable=forkable)
     except Failed as error:
         raise ValueError(str(error)) from None
-    return (found.history for found in search.newest())
+    wanted = search.newest() if rollout_id is None else [search.one(rollout_id)]
+    return (found.history for found in wanted if found)

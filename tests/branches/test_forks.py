@@ -216,11 +216,11 @@ async def test_a_saved_rollout_is_forked_with_its_saved_session(root):
     await job.until_turn(2)
     await job.save()
     await job.ended()
-    (parent,) = (h for h in rollouts.read(root, forkable=True) if h.rollout_id == PARENT)
+    (parent,) = rollouts.read(root, forkable=True, rollout_id=PARENT)
     group = await job.fork(parent)
     await job.trainer.does(job.trainer.pump.run())
     assert_forked(await job.trained(), group, parent.turns)
-    (bare,) = (h for h in rollouts.read(root) if h.rollout_id == PARENT)
+    (bare,) = rollouts.read(root, rollout_id=PARENT)
     with pytest.raises(Refused, match="forkable=True"):
         await job.fork(bare)
 
@@ -231,7 +231,7 @@ async def test_a_kept_rollout_is_forked_when_nothing_else_is_left_of_it(root):
     job.keeps = True
     await job.until_turn(0)
     await job.ended()
-    (parent,) = (h for h in rollouts.read(root, forkable=True) if h.rollout_id == PARENT)
+    (parent,) = rollouts.read(root, forkable=True, rollout_id=PARENT)
     group = await job.fork(parent, 4)
     await job.trainer.does(job.trainer.pump.run())
     assert_forked(await job.trained(), group, 4)

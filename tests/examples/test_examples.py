@@ -95,7 +95,7 @@ def test_examples_import_nothing_of_ours_but_quiesce(path: Path) -> None:
 
 
 def test_the_tree_search_finds_the_way_that_its_page_says(tmp_path: Path) -> None:
-    command = [sys.executable, str(EXAMPLES / "tree_search.py"), "1", "--keep", "tree"]
+    command = [sys.executable, str(EXAMPLES / "forks/tree_search.py"), "1", "--keep", "tree"]
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr
     figure = done.stdout.splitlines()[1]

@@ -111,9 +111,10 @@ class OutgoingCalls(Calls):
                 await self._rebuilding.align(server, url)
         except CannotAlign as problem:
             run.cancel(branch.code, str(problem))
+        except Refused as refusal:
+            run.cancel(refusal.code, refusal.detail)
         except Exception as error:
-            if not isinstance(error, Refused):
-                log.exception("the sessions of %s", run.rollout_id)
+            log.exception("the sessions of %s", run.rollout_id)
             run.cancel(wire.UNCERTAIN, repr(error))
         else:
             run.aligned = True
@@ -198,6 +199,8 @@ class OutgoingCalls(Calls):
             return await self._rebuilding.outcome_of(entry, request)
         except AnsweredOtherwise as other:  # L5: the loop goes back, and hears the new answer
             code, number = wire.REVISION_MISMATCH, other.entry.number
+            if self._run.journal.is_inherited(number):  # B5: it would no longer be that fork
+                raise self._run.cancel(code, str(other)) from None
             raise await self._run.suspend(code, str(other), before=number) from None
 
     @contextlib.asynccontextmanager

@@ -10,6 +10,7 @@ from collections.abc import Awaitable, Callable, Iterator, Mapping
 
 import httpx
 
+from quiesce.fsm.ports.outcome import Refused
 from quiesce.participants.gym.protocol import branching, recovery, wire
 from quiesce.participants.gym.protocol.reply import Reply, whole_number
 from quiesce.participants.gym.servers.agent.runs import ALIGNING, LoopRun
@@ -72,7 +73,7 @@ class Rebuilding:
 
     async def align(self, server: str, url: httpx.URL) -> None:
         """B3: from the state that the server was offered, if that is on this history, or else from
-        nothing. Raises CannotAlign."""
+        nothing. Raises CannotAlign, or Refused if another run may succeed."""
         carrier = Entry(ALIGNING, server, "POST", "/", "")
         entries = [entry for entry, _, _ in self._mutations(server)]
         chains = dict(enumerate((chain_of(entry.outcome) for entry in entries), start=1))
@@ -83,10 +84,10 @@ class Rebuilding:
                 outcome = await self._send(carrier, httpx.Request("POST", url), asked)
                 if (revision := revision_of(outcome)) is None:
                     raise CannotAlign(f"{server}: {_why_not(outcome)}")
-                on_it = chains.get(revision, "") in ("", chain_of(outcome))
-                if on_it and await self._ask_again(carrier, revision):
-                    return
-            raise CannotAlign(f"{server} refuses the calls that made its session")
+                if chains.get(revision, "") in ("", chain_of(outcome)):
+                    break
+            if not await self._ask_again(carrier, revision or 0):
+                raise Refused(wire.SERVER_LOST, f"{server} has lost the session that it was making")
         except AnsweredOtherwise as other:
             why = "its server is no function of its requests, and no state of this turn is at hand"
             raise CannotAlign(f"call {other.entry.number}, {other}: {why}") from None

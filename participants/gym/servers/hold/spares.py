@@ -75,9 +75,9 @@ class Spares(Generic[T]):
         found |= spares
         self._reads += 1
         self._read_in |= dict.fromkeys(spares, self._reads)
-        asyncio.get_running_loop().call_later(KEEP_S, self._expire, self._reads)
+        asyncio.get_running_loop().call_later(KEEP_S, self._expire, self._reads, [*spares])
 
-    def _expire(self, read: int) -> None:
-        for name in [name for name, number in self._read_in.items() if number <= read]:
+    def _expire(self, read: int, names: list[str]) -> None:
+        for name in [name for name in names if self._read_in.get(name) == read]:
             del self._read_in[name]
             self.by_rollout.pop(name, None)

@@ -217,7 +217,7 @@ class ResourceServer(HeldSessions):
         if self._spares.told or branch:
             spare = self._spares.by_rollout.get(rollout_id)
             # What the app drew is in its answers, which have to come out the same.
-            seed = (spare or session).log.seed if branch else ""
+            seed = (spare or session).log.seed if branch or self.mode == "replay" else ""
             if rewind(rollout_id, session, spare, limit, self._states):
                 self._kept.drop(rollout_id)
                 self.gate.touch()

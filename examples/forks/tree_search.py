@@ -1,6 +1,6 @@
 """A tree search by forks finds a way over the demo's frozen lake that single rollouts miss.
 
-    python examples/tree_search.py [LAKE ...] [--keep FOLDER]
+    python examples/forks/tree_search.py [LAKE ...] [--keep FOLDER]
 
 The ice is slippery, the goal is 14 moves away, a rollout has 20 turns, and the model moves at
 random. The search forks the rollout that came nearest to the goal, at that turn, with another move.

@@ -1,0 +1,213 @@
+"""Branches that meet time limits, drops, saves and lost servers."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import random
+import time
+
+import pytest
+
+from quiesce.participants.data_plane.participant import CAPTURE
+from tests.branches.job import PARENT, Job
+from tests.branches.test_forks import REPLAYED, TASK, Drawing, job_with, members
+from tests.branches.test_going_back import Fixed
+from tests.http_faults.job import MODEL_S, ask
+from tests.recovery.job import Transcript, generate, simulated
+
+
+class Budget(Job):
+    async def loop(self, task, http):
+        turns = 0
+        try:
+            async with asyncio.timeout(4.5 * MODEL_S):
+                while True:
+                    await generate(http, turns)
+                    turns += 1
+        except TimeoutError:
+            await ask(http, "http://tools/add", {"n": 1})
+            return {"reward": 1.0, "turns": turns}
+
+
+@simulated
+async def test_a_tools_server_lost_while_a_fork_aligns_costs_no_group(root):
+    job = job_with(Drawing, root, **REPLAYED)
+    await job.until_turn(4)
+    await job.save()
+    group = await job.fork(PARENT, 3)
+    await asyncio.sleep(1.5)
+    job.replace("tools")
+    assert len(members(await job.trained(), group)) == 2
+
+
+@pytest.mark.parametrize("kind", ["replay", "marked"])
+@simulated
+async def test_a_recovered_fork_does_not_go_back_behind_its_fork_point(root, kind):
+    if kind == "replay":
+        job = job_with(Drawing, root, **REPLAYED)
+    else:  # each process of the tools answers otherwise
+        job = type("Marked", (Job,), {"marked": True})(root)
+    await job.until_turn(4)
+    await job.save()
+    group = await job.fork(PARENT, 2, actions=["1001", "1002"])
+    await asyncio.sleep(MODEL_S)
+    job.replace("tools")
+    forks = members(await job.trained(), group)
+    left = sorted((sum(fork["shared"]), fork["tokens"][2]) for fork in forks)
+    assert left == ([(2, 1001), (2, 1002)] if kind == "replay" else [])
+
+
+@simulated
+async def test_a_runner_that_is_cancelled_leaves_nothing(root):
+    job = Job(root)
+    await job.until_turn(0)
+    await job.ended()
+    parent = await job.trainer.does(job.runner().run(TASK))
+    forking = job.trainer.process.start(job.runner().fork(parent, 2, n=3))
+    await asyncio.sleep(1.5 * MODEL_S)
+    forking.cancel()
+    await asyncio.sleep(5 * MODEL_S)
+    assert await job.trainer.plane.keys(CAPTURE) == {}
+    assert [server.live_runs() for server in job.servers.values()] == [0] * 3
+
+
+@pytest.mark.parametrize("after_s", [0.3, 2.5])
+@simulated
+async def test_a_fork_dropped_while_it_aligns_leaves_nothing(root, after_s):
+    job = Job(root)
+    await job.until_turn(4)
+    group = await job.fork(PARENT, 3)
+    await asyncio.sleep(after_s)
+    await job.trainer.does(job.trainer.rl.drop(group, "stale"))
+    await job.trained()
+    await asyncio.sleep(5)
+    assert await job.trainer.plane.keys(CAPTURE) == {}
+    assert [server.live_runs() for server in job.servers.values()] == [0] * 3
+    assert not job.servers["tools"]._spares.by_rollout
+
+
+@simulated
+async def test_a_fork_of_a_parent_whose_tool_call_timed_out(root):
+    """The parent gave the call up, and the server applied it. Its fork must have that effect."""
+
+    class Slow(Transcript):
+        async def add(self, request):
+            if (await request.json())["n"] == 0:
+                await asyncio.sleep(15)
+            return await super().add(request)
+
+    class Impatient(Job):
+        environment = Slow
+
+        async def loop(self, task, http):
+            with contextlib.suppress(TimeoutError):
+                await asyncio.wait_for(ask(http, "http://tools/add", {"n": 0}), 1)
+            for turn in range(3):
+                await generate(http, turn)
+            return {
+                "reward": 1.0,
+                "heard": (await ask(http, "http://tools/add", {"n": 1}))["count"],
+            }
+
+    job = Impatient(root)
+    await job.until_turn(1)
+    (fork,) = await job.trainer.does(job.runner().fork(PARENT))
+    assert fork.result["heard"] == ["0@0", "1@0"]
+
+
+@simulated
+async def test_a_fork_whose_reply_was_given_up_by_a_timeout(root):
+    """The loop's own timeout, with a retry: the fork point is the call that was answered."""
+
+    class Retries(Job):
+        async def loop(self, task, http):
+            tokens = []
+            for turn in range(3):
+                try:
+                    await asyncio.wait_for(generate(http, turn), 2)
+                except TimeoutError:
+                    tokens.append(int(await generate(http, turn)))
+            return {"reward": 1.0, "tokens": tokens}
+
+    job = Retries(root)
+    await job.until_turn(2)
+    group = await job.fork(PARENT, 1)
+    await asyncio.sleep(MODEL_S + 3)
+    await job.save()
+    await job.restart()
+    await job.ended()
+    rows = await job.trainer.rows()
+    assert [r["token_ids"] == json.loads(r["result"])["tokens"] for r in members(rows, group)] == [
+        True
+    ] * 2
+    assert job.start_overs() == []
+
+
+@simulated
+async def test_a_fork_has_the_deadline_of_its_parent_at_that_turn(root):
+    job = Budget(root)
+    await job.until_turn(0)
+    parent = await job.trainer.does(job.runner().run(TASK))
+    for turn in (2, 4):
+        (fork,) = await job.trainer.does(job.runner().fork(parent, turn))
+        assert fork.result == parent.result
+
+
+@simulated
+async def test_going_back_keeps_the_random_numbers_and_clock_of_a_restored_run(root):
+    """Go back, play on with threads and clocks, save, restore: no mismatch."""
+
+    class Looks(Fixed):
+        async def loop(self, task, http):
+            for turn in range(6):
+                at = await asyncio.to_thread(lambda: (time.time(), random.random()))
+                await generate(http, (self.prompt(turn, []), at, time.monotonic()))
+            return {"reward": 1.0}
+
+    job = Looks(root)
+    await job.until_turn(4)
+    await job.save()
+    job.changed_from = 2
+    await job.restart(if_diverged="go_back")
+    await asyncio.sleep(2.5 * MODEL_S)
+    await job.save()
+    await job.fork(PARENT, 3)
+    await asyncio.sleep(1.5 * MODEL_S)
+    await job.save()
+    await job.restart()
+    await job.ended()
+    assert (job.start_overs(), len(await job.trainer.rows())) == ([], 4)
+
+
+@simulated
+async def test_a_restore_does_not_renew_a_timeout(root):
+    job = Budget(root)
+    await job.until_turn(2)
+    await job.save()
+    await job.restart()
+    await job.ended()
+    assert json.loads((await job.trainer.rows())[PARENT]["result"])["turns"] == 4
+
+
+@pytest.mark.parametrize("after_s", [0.5, 2.5])
+@pytest.mark.parametrize("kind", ["fork", "back"])
+@simulated
+async def test_a_branch_saved_while_it_aligns_keeps_its_turns_and_action(root, kind, after_s):
+    job = type("Special", (Fixed,), {"environment": Drawing})(root, **REPLAYED)
+    if kind == "back":
+        saved = await job.saved()
+        job.changed_from = 3
+        await job.restart(if_diverged="go_back")
+    else:
+        await job.until_turn(5)
+        group = await job.fork(PARENT, 4, actions=["1001", "1002"])
+    await asyncio.sleep(after_s)
+    await job.save()
+    await job.restart(if_diverged="go_back")
+    if kind == "back":
+        assert await job.kept_turns(saved) == {3}
+    else:
+        forks = members(await job.trained(), group)
+        assert sorted((sum(f["shared"]), f["tokens"][4]) for f in forks) == [(4, 1001), (4, 1002)]
