@@ -91,6 +91,8 @@ def sections_of(scale: Scale) -> Sections:
     on_ray = scale is FULL and has_transfer_queue()
     sections: Sections = {
         "engine": lambda: overhead([1, 8], 20),
+        # Early: what large fleets leave on the heap would be in its collections.
+        "garbage": lambda: garbage([10_000 if scale is FULL else 2_000]),
         **{
             f"by {factor}": partial(growth, factor, sizes, scale.repeats)
             for factor, sizes in scale.sizes.items()
@@ -102,7 +104,6 @@ def sections_of(scale: Scale) -> Sections:
         "parked": lambda: parked(scale.parked),
         "parked, 20 kB": lambda: parked(scale.parked_large),
         "parked, each a process": lambda: parked_apart(scale.parked_large[-1]),
-        "garbage": lambda: garbage([10_000 if scale is FULL else 2_000]),
         "ahead": lambda: written_ahead([Size(1), Size(250)]),
         "waits": lambda: waits(scale.calls_s),
         "weights": lambda: weight_updates(Size(10_000, agents=8), Size(scale.live), scale.repeats),
