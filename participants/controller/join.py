@@ -20,6 +20,7 @@ from typing import Any
 
 from attrs import evolve, field, frozen
 
+from quiesce.participants.controller.forks import ForkedGroups
 from quiesce.participants.controller.rollout import Rollout
 from quiesce.participants.gym.protocol.placement import service_of
 
@@ -113,5 +114,6 @@ def _what_became(before: Rollout, after: Rollout) -> str:
     runs = f"run {before.attempt_index} → run {after.attempt_index}"
     if after.expect == "finished":
         return f"{runs}, finished in Gym, answered at once"
-    where = f"after {after.expect_call}" if after.expect_call else "before its first call"
+    first = "first own call" if ForkedGroups.has(after) else "first call"
+    where = f"after {after.expect_call}" if after.expect_call else f"before its {first}"
     return f"{runs}, continues {where}"

@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 from typing import Any, Protocol
 
 from attrs import evolve
 
 from quiesce.participants.data_plane.participant import CAPTURE, DataPlane, Row, batches
 from quiesce.participants.gym.protocol.branching import Copy
-from quiesce.participants.gym.protocol.wire import RunReply, RunRequest
+from quiesce.participants.gym.protocol.wire import RunRequest
 from quiesce.participants.histories.history import History, turns_of
 from quiesce.participants.replay.records import journal_of
 
@@ -20,12 +20,9 @@ TIMEOUT_S = 60.0
 class Forks(Protocol):
     """What forking asks of the NemoGym actor. Raises Refused and Unavailable."""
 
-    async def agents(self) -> Sequence[str]: ...
     async def lookup(self, rollout_id: str, timeout_s: float) -> Copy: ...
     async def sessions(self, rollout_id: str, timeout_s: float) -> dict[str, Any]: ...
     async def offer(self, request: RunRequest, timeout_s: float) -> None: ...
-    async def run_rollout(self, server_name: str, request: RunRequest) -> RunReply: ...
-    async def retire(self, rollouts: Sequence[str], timeout_s: float, incarnation: int) -> None: ...
 
 
 async def history_of(gym: Forks, plane: DataPlane, rollout_id: str) -> History:

@@ -12,13 +12,14 @@ from typing import Any
 
 from quiesce.fsm.ports.outcome import Refused
 from quiesce.participants.data_plane.participant import CAPTURE, DataPlane, Row
+from quiesce.participants.gym.client.ray_handle import in_reach
 from quiesce.participants.gym.protocol.placement import home, service_of
 from quiesce.participants.gym.protocol.wire import RunReply, RunRequest
 from quiesce.participants.gym.servers.policy.formats.reply_format import Action
 from quiesce.participants.histories.forking import ForkPoint, actions_for
 from quiesce.participants.histories.history import History
 from quiesce.participants.histories.kept import KeptRollouts
-from quiesce.participants.histories.live import TIMEOUT_S, Forks, history_of, rows_at_hand
+from quiesce.participants.histories.live import TIMEOUT_S, history_of, rows_at_hand
 from quiesce.participants.replay.journal import SHARED
 
 _OF_A_FORK = re.compile(r"\.f[0-9a-f]{10}$")
@@ -28,21 +29,22 @@ class Runner:
     """Plays rollouts to their end on running servers, and hands out their histories. The servers
     and the data plane keep nothing of them, and a restore does not continue them.
 
-    gym: a `NemoGymActor`. plane: where the policy servers put token-capture rows. agent: which one
-    plays them, if the job has several. incarnation: `rl.incarnation`, on the servers of a job that
-    has restored. keep_rollouts: a folder in which every history is kept.
+    gym: a `NemoGymActor` or its Ray handle. plane: where the policy servers put token-capture rows.
+    agent: which one plays them, if the job has several. incarnation: `rl.incarnation`, on the
+    servers of a job that has restored. keep_rollouts: a folder in which every history is kept.
     """
 
     def __init__(
         self,
-        gym: Forks,
+        gym: Any,
         plane: DataPlane,
         *,
         agent: str | None = None,
         incarnation: int = 0,
         keep_rollouts: Path | str | None = None,
     ) -> None:
-        self._gym, self._plane, self._agent, self.incarnation = gym, plane, agent, incarnation
+        self._gym, self._plane = in_reach(gym), plane
+        self._agent, self.incarnation = agent, incarnation
         self._kept = None if keep_rollouts is None else KeptRollouts(keep_rollouts)
 
     async def run(self, task: Mapping[str, Any]) -> History:

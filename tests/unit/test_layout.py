@@ -74,6 +74,7 @@ MAY_IMPORT = {
         *("fsm/ports", "storage/disk", "storage/format", "participants/trouble"),
         *("participants/data_plane", "participants/replay", "participants/gym/protocol"),
         *(f"{SERVERS}/http", f"{SERVERS}/policy/formats", f"{SERVERS}/program"),
+        "participants/gym/client/ray_handle",
     ),
     "participants/controller": (
         *("fsm/ports", "fsm/tables", "participants/trouble", "participants/histories"),

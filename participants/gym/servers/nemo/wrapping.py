@@ -48,6 +48,7 @@ def checkpointed(
     codec: Callable[[Any], SessionCodec] | None = None,
     sink: CaptureSink | None = None,
     names: Iterable[str] = (),
+    record_requests: bool = True,
 ) -> type[S]:
     """A class like `stock`, whose servers take part in snapshots. Its name is the same, since that
     is in the session cookies.
@@ -58,10 +59,11 @@ def checkpointed(
     known for the package's own (known.py), else "restart_only". codec: in place of that;
     `codec(server)` is a `SessionCodec` that is given session ids instead of rollouts. sink: of a
     model server: where token-capture rows go, if not where the environment says. names: as `serve`
-    has them. Where snapshots are, and the tokens, is in the environment, too (settings.py).
+    has them. record_requests: of an agent, as `AgentServer` has it. Where snapshots are, and the
+    tokens, is in the environment, too (settings.py).
     """
     saves = sessions_of(stock) if sessions is None else _checked(sessions)
-    made = functools.partial(_front, saves=saves, codec=codec, sink=sink)
+    made = functools.partial(_front, saves=saves, codec=codec, sink=sink, records=record_requests)
 
     def setup_webserver(self: Any) -> Any:
         def front(inner: App) -> App:
@@ -138,7 +140,14 @@ def surround(app: Any, front: Callable[[App], App]) -> None:
 
 
 def _front(
-    server: Any, app: App, fastapi: Any, *, saves: Any, codec: Any, sink: CaptureSink | None
+    server: Any,
+    app: App,
+    fastapi: Any,
+    *,
+    saves: Any,
+    codec: Any,
+    sink: CaptureSink | None,
+    records: bool,
 ) -> App:
     if workers := (server.config.num_workers or 1) - 1:
         raise ValueError(
@@ -149,7 +158,7 @@ def _front(
     # Not by the classes themselves: to import all three takes a server a second more to start.
     bases = {base.__module__ for base in type(server).__mro__}
     if "nemo_gym.base_responses_api_agent" in bases:
-        return _agent(server, app, settings)
+        return _agent(server, app, settings, records=records)
     if "nemo_gym.base_responses_api_model" in bases:
         return _model(server, app, settings, sink)
     if "nemo_gym.base_resources_server" in bases:
@@ -163,7 +172,7 @@ def _front(
     raise TypeError(f"{type(server).__name__} is no agent, model or resources server of NeMo Gym")
 
 
-def _agent(server: Any, app: App, settings: Settings) -> App:
+def _agent(server: Any, app: App, settings: Settings, *, records: bool) -> App:
     from nemo_gym.server_utils import get_global_aiohttp_client
 
     name = server.config.name
@@ -177,7 +186,7 @@ def _agent(server: Any, app: App, settings: Settings) -> App:
 
     ours = AgentServer(
         name, loop, addresses_of(server), settings.root, settings.token,
-        run_token=settings.run_token, policy=policy_of(server), app=app,
+        run_token=settings.run_token, policy=policy_of(server), app=app, record_requests=records,
     )  # fmt: skip
     return _with_lifespan_of(app, ours.app, ours.aclose)
 
