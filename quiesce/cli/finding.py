@@ -51,6 +51,8 @@ def one(given: argparse.Namespace, rollout_id: str) -> Found:
     if (its := there.one(rollout_id)) is not None:
         return its
     ids = [run.head.rollout_id for run in there.runs()]
+    if rollout_id in ids:
+        raise Failed(f"the kept line of {rollout_id!r} is damaged, or was deleted just now")
     near = suggestion(rollout_id, ids) if len(ids) <= MOST_COMPARED else ""
     root = redacted_url(given.root) if "://" in given.root else given.root
     where = root if given.snapshot is None else f"{root} --snapshot {given.snapshot}"

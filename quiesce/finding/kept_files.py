@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import json
 import os
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -34,12 +35,12 @@ def files_in(folder: Path) -> list[Path]:
 
 
 def lines_in(file: Path, warn: Warn) -> Iterator[KeptLine]:
-    """Only the beginning of each line is parsed. A last line without its end is still being
-    written, or its writer died."""
+    """Only the beginning of each line is parsed. A torn last line is still being written, or its
+    writer died."""
     offset, problems = 0, 0
     with contextlib.suppress(FileNotFoundError), file.open("rb", BUFFER_BYTES) as lines:
         for number, line in enumerate(lines, start=1):
-            if not line.endswith(b"\n"):
+            if not line.endswith(b"\n") and _is_torn(line):
                 break
             try:
                 yield KeptLine(head_of(line), file, number, offset)
@@ -50,6 +51,15 @@ def lines_in(file: Path, warn: Warn) -> Iterator[KeptLine]:
             offset += len(line)
     if problems > 1:
         warn(f"skipped {problems:,} lines of {file}")
+
+
+def _is_torn(line: bytes) -> bool:
+    """An editor may save a whole one without its line break."""
+    try:
+        json.loads(line)
+    except (ValueError, RecursionError):
+        return b"\r" not in line  # no writer of ours leaves one: `load` says what is wrong
+    return False
 
 
 def load(line: KeptLine, warn: Warn, depth: Depth) -> Found | None:

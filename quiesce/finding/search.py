@@ -27,6 +27,7 @@ from quiesce.storage.folder.key import key_of
 log = logger("quiesce.rollouts")
 
 TRIES = 5  # to read the newest snapshot before retention deletes it
+MAX_WARNINGS = 10
 _NUMBER = re.compile(r"[0-9]+")
 
 
@@ -55,13 +56,20 @@ class Search:
         self, root: Path | str, snapshot: str | None, key: bytes | None, warn: Warn,
         *, forkable: bool = False,
     ) -> None:  # fmt: skip
-        self._warn, self._forkable = warn, forkable
+        self._say, self._warnings, self._forkable = warn, 0, forkable
         self.snapshot: str | None = None
         self.saved: list[Found] = []
         self._one_snapshot = False  # what has ended since then is not asked for
         self.files = [] if snapshot is not None else _kept_files_at(str(root))
         if not self.files:
             self._read_root(str(root), snapshot, key)
+
+    def _warn(self, problem: str) -> None:
+        self._warnings += 1
+        if self._warnings <= MAX_WARNINGS:
+            self._say(problem)
+        elif self._warnings == MAX_WARNINGS + 1:
+            self._say("more is skipped, and not named")
 
     def _read_root(self, root: str, snapshot: str | None, key: bytes | None) -> None:
         for _ in range(TRIES):

@@ -222,6 +222,21 @@ def test_damaged_lines_are_skipped_with_a_warning(tmp_path: Path, caplog) -> Non
     assert (counted, f"{file}:4: " in damaged) == (f"skipped 2 lines of {file}", True)
 
 
+def test_a_whole_last_line_needs_no_line_break(tmp_path: Path) -> None:
+    keep(tmp_path, ("p0", 1, 0), ("p1", 1, 0))
+    (file,) = tmp_path.glob("rollouts/*")
+    file.write_text(file.read_text().rstrip())
+    assert [history.rollout_id for history in read(file)] == ["p0", "p1"]
+
+
+def test_a_file_full_of_damage_does_not_fill_the_screen(tmp_path: Path, caplog) -> None:
+    keep(tmp_path, *[(f"p{number}", 1, 0) for number in range(30)])
+    (file,) = tmp_path.glob("rollouts/*")
+    file.write_text(file.read_text().replace('"result"', '"other"'))
+    assert list(read(file)) == []
+    assert caplog.messages[10:] == ["more is skipped, and not named"]
+
+
 def test_a_kept_file_may_be_deleted_meanwhile(released: Path) -> None:
     keep(released, ("p9_g0", 1, 0))
     histories = read(released)
