@@ -178,7 +178,7 @@ ROWS = (
 
     Safeguard(MODEL_CALLS, "headers[wire.EXPECT_REVISION] = ", "headers.get(wire.RUN)  # ",
               "H5: a call says which state it depends on",
-              f"{OF_CALLS}::test_a_tool_that_lost_its_session_is_noticed"),
+              f"{OF_CALLS}::test_a_tool_that_lost_its_session_is_noticed[False]"),
     Safeguard(CALLS, "self._gate.still)\n                await self._check",
               "True)\n                await self._check",
               "H9: a tool's reply is not handed on before the release",

@@ -80,7 +80,10 @@ class HeldSessions(Part[Session]):
         rollout_id = message.rollout_id
         with contextlib.suppress(TimeoutError, Refused):
             async with asyncio.timeout(LOOKUP_PATIENCE_S), self._calls.turn_of(rollout_id):
-                if self._forkable and not self._shared and self._is_saved(rollout_id):
+                session = self._sessions.entries.get(rollout_id)
+                # One that the last hold left out is whole again, now that its call has ended.
+                whole = session is not None and not session.uncertain and session.state is None
+                if whole and self._forkable and not self._shared:
                     return branching.Copy(session=self._part.record(rollout_id))
         return branching.Copy()
 

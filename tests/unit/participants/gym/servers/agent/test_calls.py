@@ -9,6 +9,7 @@ import httpx
 import pytest
 
 from quiesce.participants.gym.protocol import wire
+from quiesce.participants.gym.servers.runs.calls import Calls
 from tests.gym_world import TIMED, World, code, drain, fence, settle, until
 from tests.unit.participants.gym.servers.agent.test_server import (
     ASK,
@@ -30,8 +31,12 @@ async def assert_unmoved(world, by):
 # -- what a call expects -----------------------------------------------------------------------
 
 
-async def test_a_tool_that_lost_its_session_is_noticed(tmp_path):
-    """The server was started anew: a second call must not be applied to an empty session."""
+@pytest.mark.parametrize("chains", [True, False])
+async def test_a_tool_that_lost_its_session_is_noticed(tmp_path, monkeypatch, chains):
+    """The server was started anew: a second call must not be applied to an empty session. One in
+    another language may have no chains."""
+    if not chains:
+        monkeypatch.setattr(Calls, "_chain", lambda *_: "")
     go = asyncio.Event()
 
     async def loop(task, http):
