@@ -5,12 +5,12 @@ from __future__ import annotations
 import hashlib
 import json
 import re
-import sys
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 from quiesce.fsm.ports.outcome import BadValue
 from quiesce.participants.data_plane.participant import Row
+from quiesce.participants.gym.protocol.loose_json import finite
 from quiesce.participants.gym.protocol.values import as_json
 from quiesce.participants.gym.protocol.wire import RunReply
 
@@ -77,9 +77,8 @@ def reward(reply: RunReply) -> float:
     """Raises ValueError rather than to take a failure for a reward of 0. None or a text may be a
     grader's failure, which passes; anything else that is no number raises `BadValue` (W39)."""
     value: Any = reply.result.get("reward") if isinstance(reply.result, Mapping) else None
-    is_number = isinstance(value, int | float) and not isinstance(value, bool)
-    if is_number and abs(value) <= sys.float_info.max:
-        return float(value)
+    if (number := finite(value)) is not None:
+        return number
     why = f"the result has no numeric `reward`: {value!r:.80}; return one finite float"
     if isinstance(value, str | None):
         raise ValueError(f"{reply.rollout_id}: {why}")

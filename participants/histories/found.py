@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
 from attrs import frozen
+
+from quiesce.participants.gym.protocol.loose_json import finite, mapping
 
 if TYPE_CHECKING:  # every `quiesce` command imports this module
     from quiesce.participants.histories.history import History
@@ -48,10 +49,7 @@ class Found:
     @property
     def reward(self) -> float | None:
         """None unless its result has a finite number by that name."""
-        result = self.history.result
-        reward: Any = result.get("reward") if isinstance(result, Mapping) else None
-        is_number = isinstance(reward, int | float) and not isinstance(reward, bool)
-        return float(reward) if is_number and abs(reward) <= sys.float_info.max else None
+        return finite(mapping(self.history.result).get("reward"))
 
 
 def generated(*rows: Mapping[str, Any]) -> int | None:

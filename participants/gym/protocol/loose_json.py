@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import sys
 from collections.abc import Mapping
 from typing import Any
 
@@ -25,3 +26,9 @@ def mapping(value: Any) -> Mapping[str, Any]:
 def mappings(value: Any) -> list[dict[str, Any]]:
     """The objects of a JSON list; none of what is something else."""
     return [item for item in value if isinstance(item, dict)] if isinstance(value, list) else []
+
+
+def finite(value: Any) -> float | None:
+    """None for what is no finite number, and for a bool."""
+    is_number = isinstance(value, int | float) and not isinstance(value, bool)
+    return float(value) if is_number and abs(value) <= sys.float_info.max else None
