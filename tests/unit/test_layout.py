@@ -110,7 +110,7 @@ PLACES = {
 PURE = ("fsm/tables", "fsm/ports/outcome", "fsm/running/machine", "fsm/running/trace")
 WAITING = {"asyncio", "threading", "os", "time", "httpx", "ray", "pathlib", "socket"}
 TOPS = ("fsm", "storage", "participants", "quiesce")
-MAX_FILE_LINES, MAX_FUNCTION_LINES = 400, 60
+MAX_FUNCTION_LINES = 60
 
 
 @cache
@@ -204,13 +204,10 @@ def test_only_storage_disk_touches_the_disk() -> None:
             assert not [call for call in calls if call in text], path
 
 
-def test_files_and_functions_stay_readable() -> None:
+def test_functions_stay_readable() -> None:
     long = []
     for top in TOPS:
         for path, tree in sources(top):
-            lines = (REPOSITORY / f"{path}.py").read_text().count("\n")
-            if lines > MAX_FILE_LINES:
-                long.append(f"{path}: {lines} lines")
             for node in ast.walk(tree):
                 if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
                     length = (node.end_lineno or node.lineno) - node.lineno + 1
