@@ -19,7 +19,7 @@ import tarfile
 from pathlib import Path
 
 HERE = Path(__file__).parent
-RELEASES = ["e2608ce"]  # the oldest first
+RELEASES = ["e2608ce", "d18611c9"]  # the oldest first
 UNRELEASED = HERE / "unreleased" / "roots" / "whole"
 # Of processes and of the disk that they had; the next ones have others.
 GONE = {

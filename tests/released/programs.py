@@ -74,7 +74,9 @@ class Job:
 
 def saved(folder: Path) -> int:
     """How many snapshots it has taken."""
-    return sum(one.read_text().count('"saved"') for one in folder.rglob("attempts.jsonl"))
+    # Unlike rglob, os.walk passes over a snapshot that is deleted meanwhile.
+    roots = (Path(top) for top, _, names in os.walk(folder) if "attempts.jsonl" in names)
+    return sum((root / "attempts.jsonl").read_text().count('"saved"') for root in roots)
 
 
 def play(job: Job, program: Path, folder: Path) -> None:
