@@ -34,9 +34,18 @@ async def strike(job, blow, server, away_s):
 
 
 @pytest.mark.sampled(4)
-@pytest.mark.parametrize("seed", range(60))
+@pytest.mark.parametrize("seed", range(1, 60))
 @simulated
 async def test_every_history_is_kept_and_is_what_its_loop_heard(root, seed):
+    await play(root, seed)
+
+
+@simulated
+async def test_a_session_that_failed_to_rebuild_leaves_nothing_to_the_next(root):
+    await play(root, seed=0)
+
+
+async def play(root, seed):
     dice = random.Random(seed)
 
     class Drawn(Sampling):

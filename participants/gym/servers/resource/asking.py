@@ -45,7 +45,7 @@ class Asking:
 def named_apart(request: Request, rollout_id: str, session: Session, life: int) -> dict[str, Any]:
     """Its scope, with a name for the rollout that no other history or life of it has had."""
     name = f"{rollout_id}.{session.log.name}" + f".{life}" * bool(life)
-    name += f".r{session.rewinds}" * bool(session.rewinds)
+    name += f".r{session.rewind}" * bool(session.rewind)
     marked = wire.ROLLOUT.encode()
     headers = [pair for pair in request.scope["headers"] if pair[0] != marked]
     return {**request.scope, "headers": [*headers, (marked, name.encode())]}

@@ -42,7 +42,7 @@ def rewind(
         return False
     states.drop(rollout_id)
     session.begin_anew(session.run, session.lineage)
-    session.rewinds += 1
+    session.note_rewind()
     if spare is not None and states.puts(rollout_id, copy.deepcopy(spare.state)):
         session.revision, session.chain = spare.revision, spare.chain
         session.answers.update(spare.answers)

@@ -223,7 +223,7 @@ class ResourceServer(HeldSessions):
                 self.gate.touch()
             if seed and not session.revision:
                 session.log = RequestLog(seed=seed)
-                session.rewinds += 1  # or it would have the name of an earlier history in the app
+                session.note_rewind()
             response.headers[wire.REVISION] = str(session.revision)
             response.headers[recovery.CHAIN] = session.chain
         return response

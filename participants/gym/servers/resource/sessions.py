@@ -34,6 +34,7 @@ from quiesce.participants.gym.servers.resource.request_log import (
 )
 
 MAX_ANSWERS = 1024  # recorded answers of one session
+_REWINDS = itertools.count(1)
 
 Mode = Literal["export", "replay", "stateless", "restart_only"]
 
@@ -70,7 +71,8 @@ class Session:
     """One rollout's session, of one lineage. uncertain: a mutation raised or was cut off, so
     nobody knows what state it left. left_out: not in the present snapshot. log: the requests that
     make it again. state: as its codec saved it, until it is activated. chain: digest of its
-    mutations and their answers; "" before the first. rewinds: how often it was put back."""
+    mutations and their answers; "" before the first. rewind: identifies the last time that it
+    was put back, or 0."""
 
     run: wire.RunId
     lineage: int
@@ -81,14 +83,14 @@ class Session:
     log: RequestLog = field(factory=RequestLog)
     state: Any = None
     chain: str = ""
-    rewinds: int = 0
+    rewind: int = 0
     lock: asyncio.Lock = field(factory=asyncio.Lock)
     number: int = field(factory=itertools.count().__next__)
 
     @property
     def version(self) -> Any:
         """Another one whenever its record is."""
-        return self.number, self.run, self.lineage, self.revision, self.rewinds
+        return self.number, self.run, self.lineage, self.revision, self.rewind
 
     def record(self, request_id: str, answer: Answer) -> None:
         self.answers[request_id] = answer
@@ -112,6 +114,14 @@ class Session:
         self.run, self.lineage, self.revision = run, lineage, 0
         self.answers.clear()
         self.uncertain, self.log, self.chain = False, RequestLog(), ""
+
+    def note_rewind(self) -> None:
+        """Give it a new name in an app without a codec, which keeps whatever it was ever told.
+
+        The number is unique in this process, because a session that was dropped may have had the
+        same rollout and seed.
+        """
+        self.rewind = next(_REWINDS)
 
     def start_over_reason(self, mode: Mode) -> str | None:
         if mode == "restart_only":
