@@ -17,6 +17,7 @@ from quiesce.fsm.ports.config import Duration, EngineConfig
 from quiesce.fsm.ports.observer import Outcome
 from quiesce.fsm.ports.outcome import Cause, Paused, Restored, SaveOutcome
 from quiesce.fsm.ports.participant import Generations, IfDiverged, Participant
+from quiesce.fsm.ports.pause_block import inside_pause
 from quiesce.fsm.ports.store import Store
 from quiesce.fsm.ports.token import RestoreToken
 from quiesce.fsm.running.engine import KeptAnchors, Then, Until
@@ -222,7 +223,7 @@ class BlockingEngine:
         if "paused" in self._blocks:
             raise waits_for_itself("paused", "paused")
         pause = self._engine.paused(why, generations=generations, timeout_s=timeout_s)
-        with self.entered(pause) as active, self._inside("paused"):
+        with self.entered(pause) as active, self._inside("paused"), inside_pause(active.fence):
             yield BlockingPause(active, self)
 
     @contextmanager

@@ -7,7 +7,7 @@ from quiesce.participants.controller.participant import Controller
 from quiesce.participants.controller.pumps import RolloutPump
 from quiesce.participants.controller.state import Found, Loaded, Records, RlCut, RlState, Watched
 from quiesce.participants.controller.steps import StepRollouts
-from quiesce.participants.controller.trajectory import Trajectory, trajectory
+from quiesce.participants.controller.trajectory import Trajectory, trajectories, trajectory
 from quiesce.participants.data_plane.memory import MemoryDataPlane
 from quiesce.participants.data_plane.participant import (
     CAPTURE,
@@ -43,5 +43,6 @@ __all__ = [
     "Trajectory",
     "Watched",
     "check_row",
+    "trajectories",
     "trajectory",
 ]

@@ -12,7 +12,7 @@ from quiesce.participants.gym.protocol.wire import RunReply, RunRequest
 if TYPE_CHECKING:
     from quiesce.participants.gym.servers.agent.server import AgentServer
     from quiesce.participants.gym.servers.nemo import checkpointed
-    from quiesce.participants.gym.servers.policy.freezing import PauseRoutes
+    from quiesce.participants.gym.servers.policy.model_servers import PauseRoutes
     from quiesce.participants.gym.servers.policy.server import PolicyServer
     from quiesce.participants.gym.servers.policy.sink import HttpSink, receiving
     from quiesce.participants.gym.servers.program.server import Finished, ProgramServer
@@ -48,7 +48,7 @@ _SERVERS = {
     "AgentServer": "participants.gym.servers.agent.server",
     "Finished": "participants.gym.servers.program.server",
     "HttpSink": "participants.gym.servers.policy.sink",
-    "PauseRoutes": "participants.gym.servers.policy.freezing",
+    "PauseRoutes": "participants.gym.servers.policy.model_servers",
     "PolicyServer": "participants.gym.servers.policy.server",
     "ProgramServer": "participants.gym.servers.program.server",
     "ResourceServer": "participants.gym.servers.resource.server",

@@ -139,6 +139,7 @@ class Snapshot:
     facts: dict[str, Any] = field(factory=dict)
     id: str = SNAPSHOT
     anchor: Anchor | None = None
+    fence: Fence = field(factory=lambda: Fence("root", 0, 0))
 
     def part(self, folder: str) -> Part:
         assert folder == "gym"

@@ -172,6 +172,7 @@ PLAIN = (
     ]}),
     Sample("messages, NeMo Gym", MESSAGES, {
         "type": "message", "content": [{"type": "text", "text": "Hi!", **_TRAINED}],
+        "stop_reason": "end_turn",
     }),
     Sample("generate, SGLang, two samples", "/generate", [
         {"text": "Hi!", "meta_info": _META}, {"text": "Hi!", "meta_info": _META},
@@ -247,6 +248,7 @@ STREAMED = tuple(
              "content_block": {"type": "text", "text": "", **_TRAINED}},
             {"type": "content_block_delta", "index": 0,
              "delta": {"type": "text_delta", "text": "Hi!"}},
+            {"type": "message_delta", "delta": {"stop_reason": "end_turn"}},
             {"type": "message_stop"},
         ]),
         ("generate, SGLang", "/generate", False, 1, [

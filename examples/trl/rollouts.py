@@ -6,8 +6,8 @@ from typing import Any
 
 from transformers import TrainerCallback
 
-from quiesce import Anchor, AsyncBarrier, BlockingEngine, Config, FolderStore
-from quiesce.controller import Controller, DataPlanePart, MemoryDataPlane, StepRollouts, trajectory
+from quiesce import Anchor, AsyncBarrier, BlockingEngine, Config, FolderStore, controller
+from quiesce.controller import Controller, DataPlanePart, MemoryDataPlane, StepRollouts
 from quiesce.gym import Gym, NemoGymActor
 
 
@@ -55,7 +55,7 @@ class Rollouts(TrainerCallback):
             for number, prompt in enumerate(prompts[:: self.siblings])
         ]
         rows = self.engine.call(self.steps.play(step, tasks))
-        played = [trajectory(row) for row in rows]
+        played = [only for [only] in map(controller.trajectories, rows)]  # trl takes one each
         return {
             "prompt_ids": [rollout.prompt_ids for rollout in played],
             "completion_ids": [rollout.completion_ids for rollout in played],

@@ -7,6 +7,7 @@ from functools import partial
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import Cause, Paused
 from quiesce.fsm.ports.participant import Generations, Participant, Pause
+from quiesce.fsm.ports.store import Fence
 from quiesce.fsm.running.operation import HookFailed, Operation, bounded, to_their_ends
 from quiesce.fsm.running.performing import Setting
 from quiesce.fsm.running.save_steps import Saving
@@ -39,6 +40,7 @@ class Pausing(Saving, tables=[PAUSE]):
             None,
             "calls" if self.generations == "finish" else "none",
             self.setting.config.straggler,
+            self.anchor,
             why=self.why,
             generations=self.generations,
             policy_version=self.policy_version,
@@ -55,6 +57,7 @@ class Pausing(Saving, tables=[PAUSE]):
     async def new_weights(self, policy_version: int) -> None:
         """No step: the trainer calls it during `hold`. Raises what the first hook raised."""
         self.policy_version, operation = policy_version, self.operation
+        self.anchor = self.setting.anchor()
         calls = to_their_ends(map(self.calling("new_weights"), operation.participants.values()))
 
         def too_late() -> TimeoutError:
@@ -79,6 +82,11 @@ class ActivePause:
     def __init__(self, pausing: Pausing) -> None:
         self._pausing = pausing
         self.outcome: Paused | None = None
+
+    @property
+    def fence(self) -> Fence:
+        """Identifies this pause to the servers that it holds."""
+        return self._pausing.operation.fence
 
     @property
     def lost(self) -> Cause | None:

@@ -11,6 +11,7 @@ from quiesce.fsm.ports.outcome import (
     PauseFailed,
 )
 from quiesce.fsm.ports.participant import Generations
+from quiesce.fsm.ports.pause_block import inside_pause
 from quiesce.fsm.ports.spelling import check_choice
 from quiesce.fsm.running import heap, verdict
 from quiesce.fsm.running.drive import Drive
@@ -47,7 +48,7 @@ class Pauser(Driver):
             await self._park(drive, pausing)
             held, active = Held(drive), ActivePause(pausing)
             try:
-                with self._holds.inside():
+                with self._holds.inside(), inside_pause(active.fence):
                     yield active
             finally:
                 await self._end_pause(held, pausing, active)

@@ -25,7 +25,7 @@ from quiesce.participants.controller.restoring import GAVE_UP
 from quiesce.participants.controller.results import Assemble, put_row
 from quiesce.participants.controller.rollout import MASKED, Rollout
 from quiesce.participants.controller.routing import Route, candidates
-from quiesce.participants.controller.training_rows import assemble, owned
+from quiesce.participants.controller.training_rows import Rollbacks, assemble, marked, owned
 from quiesce.participants.controller.turns import live_turns, tokens_in
 from quiesce.participants.data_plane.participant import CAPTURE, TRAIN, Barrier, DataPlane
 from quiesce.participants.gym.protocol.merge import some
@@ -87,6 +87,7 @@ class RlController(Forking):
         self._missed = set[tuple[str, int]]()  # runs that the last cut found on none
         self.avoided = frozenset[str]()  # servers that are given up
         self.max_masked, self.max_outages = max_masked, max_outages
+        self.rollbacks: Rollbacks = ()  # the restores that lost weights (U13)
         self._masking = asyncio.Lock()  # siblings fail at the same time
 
     # -- rollouts ------------------------------------------------------------------------------
@@ -193,7 +194,9 @@ class RlController(Forking):
             if entry is None:
                 return False
             more = self.forks.columns(entry, reply.rows)
-            row = await put_row(self.plane, entry, reply, self._assemble, more)
+            row = await put_row(
+                self.plane, entry, reply, self._assemble, more=more, rollbacks=self.rollbacks
+            )
             if self.in_flight(request) is None:
                 await self.plane.clear(TRAIN, [entry.rollout_id])  # its group was dropped meanwhile
                 return False
@@ -303,7 +306,8 @@ class RlController(Forking):
         rows = await self.plane.get_rows(TRAIN, keys)
         if incarnation != self.incarnation:
             raise restoring.too_late(step)
-        return rows
+        # A row that was finished before a restore does not know of that restore yet.
+        return {name: marked(row, self.rollbacks) for name, row in rows.items()}
 
     async def commit(self, step: int, write_anchor: Callable[[], Awaitable[object]]) -> None:
         """Make all claimed steps up to `step` durable, as often as the trainer writes checkpoints:

@@ -12,6 +12,7 @@ from quiesce.fsm.ports import strict
 from quiesce.fsm.ports.outcome import DAMAGED, Skip, SkipReason, SnapshotRejected
 from quiesce.fsm.ports.participant import Attempt, Facts, Participant, Restore
 from quiesce.fsm.ports.store import Fence, PartWriter, SavedPart
+from quiesce.participants.controller.controller import RlController
 from quiesce.participants.controller.loader import OtherDataSet
 from quiesce.participants.controller.recovery_ledger import references
 from quiesce.participants.controller.restoring import NAMES, Books
@@ -89,6 +90,8 @@ class Controller(Participant):
     async def resume(self, attempt: Attempt | Restore) -> None:
         """Gym has confirmed, or is named: those servers get nothing until they have. After a
         restore this is what makes the pumps send unfinished rollouts as run n+1."""
+        if isinstance(attempt, Restore) and isinstance(self.rl, RlController):
+            self.rl.rollbacks = attempt.facts.get("gym", {}).get("_rollbacks", ())
         silent = attempt.unreleased.values()
         self.rl.open_dispatch(frozenset(name for names in silent for name in names))
 

@@ -7,7 +7,12 @@ from typing import Any
 
 from quiesce.fsm.ports.outcome import InvariantError, Refused
 from quiesce.participants.controller.rollout import MASKED, Rollout
-from quiesce.participants.controller.training_rows import digest_by_value
+from quiesce.participants.controller.training_rows import (
+    Rollbacks,
+    digest_by_value,
+    marked,
+    upgraded,
+)
 from quiesce.participants.data_plane.participant import CAPTURE, TRAIN, DataPlane, Row
 from quiesce.participants.gym.protocol.values import to_builtins
 from quiesce.participants.gym.protocol.wire import RunReply
@@ -18,7 +23,13 @@ Assemble = Callable[[Sequence[Row], RunReply], dict[str, Any]]
 
 
 async def put_row(
-    plane: DataPlane, entry: Rollout, reply: RunReply, assemble: Assemble, more: Row
+    plane: DataPlane,
+    entry: Rollout,
+    reply: RunReply,
+    assemble: Assemble,
+    *,
+    more: Row,
+    rollbacks: Rollbacks,
 ) -> str:
     """Returns the row's digest. more: further columns. After an outage the row has no reward and no
     tokens (W51).
@@ -31,6 +42,7 @@ async def put_row(
     try:
         row = {MASKED: reply.end} if reply.is_outage else to_builtins(assemble(calls, reply))
         row |= {"rollout": entry.rollout_id, "group": entry.group, "prompt": entry.prompt, **more}
+        row = marked(row, rollbacks)
         row_digest = digest_by_value(row, "row")
         tag = {"group": entry.group, "run": entry.attempt_index}
         await plane.put_rows(TRAIN, {entry.rollout_id: row}, tag)
@@ -46,4 +58,4 @@ async def _captured(plane: DataPlane, reply: RunReply) -> list[Row]:
         found = await plane.get_rows(CAPTURE, reply.rows)
     except KeyError as error:
         raise Refused(ROWS_MISSING, f"{reply.rollout_id}: {error.args[0]}") from error
-    return [found[key] for key in reply.rows]
+    return [upgraded(found[key]) for key in reply.rows]

@@ -6,16 +6,21 @@ import hashlib
 import json
 import re
 from collections.abc import Iterable, Mapping, Sequence
+from itertools import accumulate
 from typing import Any
 
 from quiesce.fsm.ports.outcome import BadValue
 from quiesce.participants.data_plane.participant import Row
 from quiesce.participants.gym.protocol.loose_json import finite
 from quiesce.participants.gym.protocol.values import as_json
-from quiesce.participants.gym.protocol.wire import RunReply
+from quiesce.participants.gym.protocol.weights import UNKNOWN_VERSION
+from quiesce.participants.gym.protocol.wire import RESUMPTIONS, RunReply
 
 # `p7_g2/call-0`, `p7_g2-a1/call-4`: capture key, slash, model call (wire.capture_key).
 _CAPTURE = re.compile(r"(?P<rollout>.+?)(-a[0-9]+)?/[^/]+")
+_IMAGE_COLUMNS = ("image_ids", "new_images")  # of a capture row
+
+Rollbacks = Sequence[Sequence[int]]
 
 
 def owner(capture_row: str) -> str:
@@ -50,19 +55,107 @@ def digest_by_value(value: Any, name: str) -> str:
         return digest(as_json(value, name))
 
 
-def assemble(calls: Sequence[Row], reply: RunReply) -> dict[str, Any]:
-    """One training row: list columns joined in the order of the calls, numbers as one list item
-    a call, texts as a JSON list of them (a row has no list of texts); `result` as JSON text.
+def upgraded(call: Row) -> Row:
+    """Return a capture row with the columns that earlier releases did not write.
 
-    calls: the capture rows of the history. Raises ValueError when their columns differ, or the
-    result has no numeric `reward`.
+    A restored rollout has rows of both kinds. Rows that somebody else wrote stay as they are.
+    """
+    if "span_versions" in call or not {"choice_lengths", "policy_version"} <= call.keys():
+        return call
+    version, tokens = call["policy_version"], sum(call["choice_lengths"])
+    return {
+        "finish_reason": "",
+        "incarnation": 0,
+        "min_policy_version": version,
+        "span_versions": [version] * bool(tokens),
+        "span_lengths": [tokens] * bool(tokens),
+        "routed_experts": json.dumps([None] * len(call["choice_lengths"])),
+        "image_ids": "",
+        "new_images": "{}",
+        "fields": "{}",
+        **call,
+    }
+
+
+def assemble(calls: Sequence[Row], reply: RunReply) -> dict[str, Any]:
+    """Return the training row of a rollout, with the columns that docs/rows.md lists.
+
+    Lists are concatenated in the order of the calls. Numbers become a list, and texts a JSON list,
+    with one item for each call.
+
+    Args:
+        calls: The capture rows of the rollout's history.
+        reply: The end of its last run.
+
+    Raises:
+        ValueError: The calls have different columns, or the result has no numeric `reward`.
     """
     if len({frozenset(call) for call in calls}) > 1:
         raise ValueError(f"{reply.rollout_id}: capture rows have different columns")
-    columns = sorted(calls[0]) if calls else ()
-    row = {name: _joined([call[name] for call in calls]) for name in columns}
+    columns = sorted(calls[0]) if calls else []
+    plain = (name for name in columns if name not in _IMAGE_COLUMNS)
+    row = {name: _joined([call[name] for call in calls]) for name in plain}
+    if "span_versions" in columns:
+        row |= _aligned(calls) | _images(calls, reply.rollout_id)
+    row |= {f"{kind}_at": list(reply.resumptions.get(kind, ())) for kind in RESUMPTIONS}
     result = json.dumps(reply.result, sort_keys=True)
     return row | {"reward": reward(reply), "turns": reply.turns, "result": result}
+
+
+def _aligned(calls: Sequence[Row]) -> dict[str, Any]:
+    """Return the columns that plain concatenation would get wrong, and those that undo it."""
+    logprob_counts = [len(call["logprobs"]) for call in calls]
+    starts = accumulate(logprob_counts, initial=0)
+    experts = (choice for call in calls for choice in json.loads(call["routed_experts"]))
+    return {
+        "choice_counts": [len(call["choice_lengths"]) for call in calls],
+        "prompt_counts": [len(call["prompt_lengths"]) for call in calls],
+        "logprob_counts": logprob_counts,
+        "nonfinite_at": [
+            start + position
+            for start, call in zip(starts, calls, strict=False)
+            for position in call["nonfinite_at"]
+        ],
+        "routed_experts": json.dumps(list(experts)),
+        "fields": json.dumps([json.loads(call["fields"]) for call in calls]),
+    }
+
+
+def _images(calls: Sequence[Row], rollout_id: str) -> dict[str, Any]:
+    images = {
+        name: image for call in calls for name, image in json.loads(call["new_images"]).items()
+    }
+    index = {name: number for number, name in enumerate(images)}
+    of_calls = [call["image_ids"].split() for call in calls]
+    if not all(name in index for names in of_calls for name in names):
+        raise ValueError(f"{rollout_id}: a prompt has an image that no capture row holds")
+    return {
+        "images": json.dumps(list(images.values())),
+        "image_counts": list(map(len, of_calls)),
+        "image_indices": [index[name] for names in of_calls for name in names],
+    }
+
+
+def marked(row: Row, rollbacks: Rollbacks) -> dict[str, Any]:
+    """Return the row with its column `rolled_back`, if it has versions (U13).
+
+    Args:
+        row: A training row.
+        rollbacks: The incarnation of each restore, and the version of its checkpoint.
+    """
+    versions = row.get("policy_version")
+    if not isinstance(versions, list) or "choice_lengths" not in row:
+        return dict(row)
+    incarnations = row.get("incarnation") or [0] * len(versions)
+    lost = [
+        any(made < restore and _may_exceed(label, version) for restore, version in rollbacks)
+        for made, label in zip(incarnations, versions, strict=True)
+    ]
+    return {**row, "rolled_back": list(map(int, lost))}
+
+
+def _may_exceed(label: int, version: int) -> bool:
+    return label > version or label == UNKNOWN_VERSION
 
 
 def _joined(values: Sequence[Any]) -> Any:

@@ -22,6 +22,7 @@ from quiesce.participants.gym.client.timings import Timing
 from quiesce.participants.gym.protocol import merge, placement, weights, wire
 from quiesce.participants.gym.protocol.offload import offload_if_long
 from quiesce.participants.gym.protocol.recovery import Recall
+from quiesce.participants.gym.versions import VersionHistory, WeightsLog
 
 log = logger("quiesce.gym")
 
@@ -57,6 +58,9 @@ class Gym(Participant):
         self._saving: Fence | None = None  # from prepare to release
         self._files: tuple[FileEntry, ...] = ()  # of the last commit
         self._refused: Fence | None = None  # a restore that ended before any server was fenced
+        self._versions, self._weights = VersionHistory(), WeightsLog()
+        self._updating: Fence | None = None  # the pause whose block has been allowed to run
+        self._cache_problems: set[str] = set()  # those of the last update
 
     async def describe(self) -> Mapping[str, Any]:
         """The services and what each can do, without what changes while they live. How many
@@ -90,11 +94,16 @@ class Gym(Participant):
 
     async def drain(self, attempt: Attempt) -> None:
         message = wire.Drain(**_control(attempt))
-        await self._ask(attempt, lambda actor: actor.drain(message))
+        if isinstance(attempt, Pause):  # every server is closed by now
+            await self._announce(attempt, paused=True)
+        reports = await self._ask(attempt, lambda actor: actor.drain(message))
         self._phases = QUIET
+        if isinstance(attempt, Pause):
+            await self._before_update(attempt, reports)
         if _freezes(attempt):  # only now: a tool may need the model to end its turn (H7)
             control = wire.Control(**_control(attempt))
             await self._ask(attempt, lambda actor: actor.freeze_models(control))
+        self._updating = attempt.fence if isinstance(attempt, Pause) else None
 
     async def commit(self, attempt: Attempt) -> Facts:
         message = wire.Commit(**_control(attempt), folder=attempt.folder)
@@ -105,7 +114,8 @@ class Gym(Participant):
             for report in reports.values():
                 attempt.note(report.files)
             self._files = tuple(file for report in reports.values() for file in report.files)
-            return await offload_if_long(reports, lambda: merge.commit_facts(reports, outlooks))
+            facts = await offload_if_long(reports, lambda: merge.commit_facts(reports, outlooks))
+            return facts | self._versions.facts()
         except ValueError as error:
             detail = f"a server names files that cannot be its own: {error}"
             raise Refused(wire.BAD_ANSWER, detail) from error
@@ -120,8 +130,39 @@ class Gym(Participant):
     async def new_weights(self, pause: Pause) -> None:
         assert pause.policy_version is not None, "the engine calls this with one"
         message = weights.NewWeights(**_control(pause), policy_version=pause.policy_version)
+        self._versions = self._versions.with_version(pause.policy_version, pause.anchor)
+        await self._announce(pause, paused=True)
         actors = self._actors.items()
         await to_their_ends({name: actor.set_policy_version(message) for name, actor in actors})
+        await self._after_update(pause, pause.lease_s / 2)  # an evaluation may follow in the block
+
+    async def _before_update(self, pause: Pause, drained: Mapping[str, wire.Report]) -> None:
+        tools_work = any(report.counts.get(weights.STATELESS_CALLS) for report in drained.values())
+        message = weights.BeforeUpdate(**_control(pause), wait_for_tools=tools_work)
+        await self._each(lambda actor: actor.before_update(message), offers="before_update")
+
+    async def _after_update(self, pause: Pause, timeout_s: float) -> None:
+        """Have the prefix caches reset, and warn about each new reason why one was not (U11)."""
+        message = wire.Control(fence=pause.fence, label=pause.label, timeout_s=timeout_s)
+        answers = await self._each(lambda at: at.after_update(message), offers="after_update")
+        problems = {problem for answer in answers for problem in answer}
+        for problem in sorted(problems - self._cache_problems):
+            log.warning(
+                "After a weight update, replies may use what the old weights cached: %s", problem
+            )
+        self._cache_problems = problems
+
+    async def _end_pause(self, pause: Pause) -> None:
+        """Never keep the release from following."""
+        with contextlib.suppress(Refused):
+            if self._updating == pause.fence:  # the block may have changed the weights at its end
+                self._updating = None
+                await self._after_update(pause, pause.remaining_s() / 3)
+            await self._announce(pause, paused=False)
+
+    async def _announce(self, context: Attempt | Restore, *, paused: bool) -> None:
+        state = await self._weights.add(context, self._versions, paused=paused)
+        await self._each(lambda at: at.announce_weights(state), offers="announce_weights")
 
     async def _renew_all(self, message: wire.Renew) -> dict[str, wire.Report]:
         """U3: past servers that are lost. Nothing is written, so it is no matter what moved: the
@@ -181,7 +222,9 @@ class Gym(Participant):
             said = merge.SavedFacts.read(snapshot.facts, files)
             reports = await self._stage(restore, snapshot.id, files, said)
             self._must_be_owned(files, reports, snapshot.id)
-            return await offload_if_long(reports, lambda: merge.restore_facts(reports, said))
+            facts = await offload_if_long(reports, lambda: merge.restore_facts(reports, said))
+            rollbacks = VersionHistory.restored(restore).rollbacks
+            return facts | ({"_rollbacks": list(map(list, rollbacks))} if rollbacks else {})
         except ValueError as error:
             raise SnapshotRejected(snapshot.id, self.name, str(error)) from error
 
@@ -291,6 +334,10 @@ class Gym(Participant):
         message = wire.Release(**_control(attempt), activate=isinstance(attempt, Restore))
         if isinstance(attempt, Restore):
             await self._each(lambda at: at.if_diverged(attempt.if_diverged), offers="if_diverged")
+            self._versions = await self._weights.after_restore(attempt)
+            await self._announce(attempt, paused=False)
+        elif isinstance(attempt, Pause):
+            await self._end_pause(attempt)
         await self._let_go(attempt, lambda actor: actor.resume_checkpoint(message))
         if isinstance(attempt, Restore):
             newest = Recall(incarnation=attempt.fence.incarnation)

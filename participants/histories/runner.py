@@ -11,9 +11,11 @@ from pathlib import Path
 from typing import Any
 
 from quiesce.fsm.ports.outcome import Refused
+from quiesce.fsm.ports.pause_block import enclosing_pause
 from quiesce.participants.data_plane.participant import CAPTURE, DataPlane, Row
 from quiesce.participants.gym.client.ray_handle import in_reach
 from quiesce.participants.gym.protocol.placement import home, service_of
+from quiesce.participants.gym.protocol.weights import pause_id
 from quiesce.participants.gym.protocol.wire import RunReply, RunRequest
 from quiesce.participants.gym.servers.policy.formats.reply_format import Action
 from quiesce.participants.histories.forking import ForkPoint, actions_for
@@ -27,7 +29,8 @@ _OF_A_FORK = re.compile(r"\.f[0-9a-f]{10}$")
 
 class Runner:
     """Plays rollouts to their end on running servers, and hands out their histories. The servers
-    and the data plane keep nothing of them, and a restore does not continue them.
+    and the data plane keep nothing of them, and a restore does not continue them. Rollouts that
+    are started inside the block of `engine.paused` play while all others are held.
 
     gym: a `NemoGymActor` or its Ray handle. plane: where the policy servers put token-capture rows.
     agent: which one plays them, if the job has several. incarnation: `rl.incarnation`, on the
@@ -87,9 +90,11 @@ class Runner:
         return [fork.result() for fork in forks]
 
     def _request(self, name: str, task: Mapping[str, Any], past: Any) -> RunRequest:
+        pause = enclosing_pause()
         return RunRequest(
             rollout_id=name, attempt_index=0, incarnation=self.incarnation, lineage=0,
             expect="fresh", task=task, past=past, with_journal=True,
+            during_pause="" if pause is None else pause_id(pause),
         )  # fmt: skip
 
     async def _play(self, request: RunRequest, shared: Mapping[str, Row]) -> History:

@@ -203,14 +203,22 @@ class Fork(NamedTuple):
     seed: str
 
 
+class Resumption(NamedTuple):
+    """A run continued the history in this way, such as "restored", after so many turns."""
+
+    kind: str
+    turns: int
+
+
 @frozen
 class Record(History[Entry]):
     """Of a journal. task: as JSON; empty if it was not recorded, and in every part but the first.
-    forks: the oldest first."""
+    forks, resumptions: the oldest first."""
 
     addresses: tuple[Address, ...] = ()
     task: str = ""
     forks: tuple[Fork, ...] = ()
+    resumptions: tuple[Resumption, ...] = ()
 
     def since(self, before: Self) -> Self | None:
         part = super().since(before)
@@ -218,7 +226,13 @@ class Record(History[Entry]):
 
     def then(self, part: Self) -> Self:
         whole, task = super().then(part), self.task or part.task
-        return evolve(whole, addresses=part.addresses, task=task, forks=part.forks)
+        return evolve(
+            whole,
+            addresses=part.addresses,
+            task=task,
+            forks=part.forks,
+            resumptions=part.resumptions,
+        )
 
 
 class Journal:
@@ -233,6 +247,7 @@ class Journal:
         self._entries, self._events = list(record.entries), list(record.events)
         untrack(*record.entries, *[entry.outcome for entry in record.entries], *record.events)
         self.addresses, self.task, self.forks = record.addresses, record.task, record.forks
+        self.resumptions = record.resumptions
         self.heard = 0  # events that this run has heard again
         # Entries before the first model call under way, and which of them are finished model calls:
         # a turn must not look at all those before it.
@@ -317,6 +332,11 @@ class Journal:
         self.addresses += (address,)
         self.version = next(_VERSIONS)
 
+    def note_resumption(self, kind: str) -> None:
+        """Record that a run continues this history from its present turn."""
+        self.resumptions += (Resumption(kind, len(self.committed())),)
+        self.version = next(_VERSIONS)
+
     def _put(self, entry: Entry) -> None:
         untrack(entry, entry.outcome)
         self._entries[entry.number - 1] = entry
@@ -355,6 +375,7 @@ class Journal:
         return Record(
             self.beginning, entries, events, dict(self.reads),
             addresses=self.addresses, task=self.task, forks=self.forks,
+            resumptions=self.resumptions,
         )  # fmt: skip
 
     def committed(self) -> list[Entry]:

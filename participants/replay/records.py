@@ -19,6 +19,7 @@ from quiesce.participants.replay.journal import (
     Fork,
     Reads,
     Record,
+    Resumption,
 )
 
 VERSION = 2  # of a journal's form; 1 did not say in which order replies came
@@ -40,6 +41,7 @@ def record_of(record: Record) -> dict[str, Any]:
         "addresses": [tuple(address) for address in record.addresses],
         **({"task": record.task} if record.task else {}),
         **({"forks": [tuple(fork) for fork in record.forks]} if record.forks else {}),
+        **({"resumptions": list(map(tuple, record.resumptions))} if record.resumptions else {}),
     }
 
 
@@ -91,6 +93,7 @@ def journal_of(data: Any, kept: tuple[int, int] = (0, 0)) -> Record:
             saved.addresses,
             saved.task,
             saved.forks,
+            saved.resumptions,
         )
     except (msgspec.ValidationError, ValueError) as problem:
         raise ValueError(f"a journal: {problem}") from None
@@ -153,3 +156,4 @@ class _Journal(Struct, gc=False):
     addresses: tuple[Address, ...] = ()
     task: str = ""
     forks: tuple[Fork, ...] = ()
+    resumptions: tuple[Resumption, ...] = ()

@@ -20,8 +20,12 @@ def cut(record: Record, issued: int, heard: int) -> Record:
     entries = (evolve(e, abandoned=False) if e.abandoned else e for e in record.entries[:issued])
     turns = sum(entry.committed or entry.given for entry in record.entries[:issued])
     forks = tuple(fork._replace(turns=min(fork.turns, turns)) for fork in record.forks)
-    events = record.events[:heard]
-    return evolve(record, entries=tuple(entries), events=events, reads=reads, forks=forks)
+    committed = sum(entry.committed for entry in record.entries[:issued])
+    resumptions = tuple(one for one in record.resumptions if one.turns <= committed)
+    return evolve(
+        record, entries=tuple(entries), events=record.events[:heard], reads=reads, forks=forks,
+        resumptions=resumptions,
+    )  # fmt: skip
 
 
 def rewound(record: Record, number: int) -> Record:

@@ -58,7 +58,7 @@ MAY_IMPORT = {
     ),
     f"{SERVERS}/policy": (
         *("fsm/ports", "participants/trouble", "participants/data_plane"),
-        *("participants/gym/client", "participants/gym/protocol"),
+        *("participants/gym/client", "participants/gym/protocol", "storage/disk"),
         *(f"{SERVERS}/http", f"{SERVERS}/hold"),
     ),
     f"{SERVERS}/program": (
@@ -84,7 +84,9 @@ MAY_IMPORT = {
         *("fsm/ports", "participants/data_plane", "participants/replay", "participants/gym"),
     ),
     SERVERS: ("fsm/ports", "participants/replay", "participants/gym/client/tls"),
-    "participants/gym": ("fsm/ports", "fsm/tables", "storage/format", "participants/data_plane"),
+    "participants/gym": (
+        *("fsm/ports", "fsm/tables", "storage/disk", "storage/format", "participants/data_plane"),
+    ),
     "participants/testing": ("fsm", "storage", "participants"),
     "quiesce": ("fsm", "storage", "participants"),
 }

@@ -96,6 +96,9 @@ class NemoGymActor(RolloutCalls, WeightUpdates):
             }
         )
         self._capabilities = found = {name: known[name] for name in servers}
+        modes = {placement.service_of(name): said.mode for name, said in found.items()}
+        if stateless := sorted(name for name, mode in modes.items() if mode == "stateless"):
+            self._client.context[wire.STATELESS] = ",".join(stateless)
         if problems := topology.problems(self._client.servers, found):
             raise Refused("not_checkpointable", "; ".join(problems))
         return found

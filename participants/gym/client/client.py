@@ -76,6 +76,7 @@ class GymClient:
         self.timings = Timings()
         self.heard: Callable[[str, str], None] = lambda _server, _instance: None
         self.unanswered: dict[str, wire.RunId] = {}  # runs that may have reached their servers
+        self.context: dict[str, str] = {}  # headers of every request
         self._pauses_s = (*retry_pauses_s, None)
         sockets = {
             server.url: os.path.expanduser(server.socket)
@@ -129,7 +130,9 @@ class GymClient:
         if self.unanswered.get(request.rollout_id) == request.run:
             ours[recovery.REPEAT] = "yes"  # a new process must not take it for a fresh run
         try:
-            answer = await self._runs.request("POST", f"{server.url}/run", body, **ours)
+            answer = await self._runs.request(
+                "POST", f"{server.url}/run", body, **ours, **self.context
+            )
         except httpx.RequestError as error:
             if not isinstance(error, NEVER_SENT):
                 self.unanswered[request.rollout_id] = request.run
@@ -162,7 +165,7 @@ class GymClient:
     ) -> httpx.Response:
         for pause_s in self._pauses_s:
             try:
-                return await self._control.request(method, server.url + route, body)
+                return await self._control.request(method, server.url + route, body, **self.context)
             except httpx.RequestError as error:
                 if pause_s is None:
                     raise _lost(server, route, error) from error

@@ -2,14 +2,32 @@
 
 from __future__ import annotations
 
+import msgspec
 from attrs import frozen
 
+from quiesce.fsm.ports.store import Fence
 from quiesce.participants.gym.protocol import wire
 
 STOP_CLOCKS = f"{wire.PREFIX}/stop_clocks"  # of agent servers; optional (U7)
 FREEZE = f"{wire.PREFIX}/freeze"  # of policy servers (U6)
 POLICY_VERSION = f"{wire.PREFIX}/policy_version"  # of policy servers (U8)
+# Optional routes of policy servers, just before the trainer's block and after the weights change.
+BEFORE_UPDATE, AFTER_UPDATE = f"{wire.PREFIX}/before_update", f"{wire.PREFIX}/after_update"
+HEADER = "x-quiesce-weights"  # a `WeightsState`
+UNKNOWN_VERSION = -1
+STATELESS_CALLS = "stateless_calls"  # in the counts of an agent server's drain
 CANNOT_FREEZE = "cannot_freeze"  # it knows no way to pause its model server, or that said no
+CACHE_NOT_RESET = "cache_not_reset"  # a prefix cache may still hold what older weights computed
+
+
+@frozen(kw_only=True)
+class BeforeUpdate(wire.Control):
+    """The trainer's block is about to run.
+
+    wait_for_tools: stateless tools are still working, and may be using the model (U6).
+    """
+
+    wait_for_tools: bool = False
 
 
 @frozen(kw_only=True)
@@ -17,3 +35,47 @@ class NewWeights(wire.Control):
     """Label the model calls that begin from now on with this version (U8)."""
 
     policy_version: int
+
+
+@frozen(kw_only=True)
+class WeightsState:
+    """What the trainer knows about the weights in the model servers (U9).
+
+    Every message of the trainer and every model call carries the newest one in a header, so a
+    restarted server has it before it labels a token.
+
+    Attributes:
+        fence: The pause or restore during which this state began.
+        change: Counts the states that have the same fence.
+        version: The version of the weights, UNKNOWN_VERSION, or None if the job never set one.
+        paused: The pause of `fence` holds the rollouts, so the weights may change at any moment.
+        checkpoint_version: After a restore, the version that the restored checkpoint has.
+    """
+
+    fence: Fence
+    change: int = 0
+    version: int | None = None
+    paused: bool = False
+    checkpoint_version: int | None = None
+
+    def encoded(self) -> str:
+        return msgspec.json.encode(self).decode()
+
+    @classmethod
+    def decoded(cls, text: str | bytes) -> WeightsState | None:
+        """Return None for anything that `encoded` cannot have returned."""
+        try:
+            state = msgspec.json.decode(text, type=cls)
+        except ValueError:
+            return None
+        return state if UNKNOWN_VERSION <= (state.version or 0) < 1 << 63 else None
+
+    def follows(self, other: WeightsState | None) -> bool:
+        if other is None or other.fence.root != self.fence.root:
+            return True
+        return (self.fence, self.change) > (other.fence, other.change)
+
+
+def pause_id(fence: Fence) -> str:
+    """Return the value of `RunRequest.during_pause` for the pause that has this fence."""
+    return f"{fence.incarnation}.{fence.sequence}"

@@ -33,6 +33,13 @@ REQUEST = "x-quiesce-request"  # one id per resource call; a repeat gets the rec
 EXPECT_REVISION = "x-quiesce-expect-revision"
 REVISION = "x-quiesce-revision"  # of the session, in a resource server's reply
 ROW = "x-quiesce-row"  # key of the token-capture row, in a policy server's reply
+MODEL_ERROR = "x-quiesce-model-error"  # in a policy server's reply: it failed despite its status
+DURING_PAUSE = "x-quiesce-during-pause"  # `RunRequest.during_pause` of the calling run
+STATELESS = "x-quiesce-stateless"  # from the trainer: the stateless services, comma-separated
+# A route of policy servers: the caller has stopped waiting for the call that its headers name.
+ABANDON = "/x-quiesce/abandon"
+
+NONFINITE_LOGPROB = -9999.0  # in a row, in place of a logprob that is not a finite number
 
 KINDS = ("policy", "agent", "resource")
 Kind = Literal["policy", "agent", "resource"]
@@ -50,6 +57,8 @@ REVISION_MISMATCH, NO_CONTINUATION = "revision_mismatch", "no_continuation"
 UNKNOWN_DELTA = "unknown_delta"  # relative to what this server was never told, or forgot
 REPLAY_MISMATCH, UNCERTAIN, BUSY = "replay_mismatch", "uncertain", "busy"
 TOKENS_MISSING = "tokens_missing"  # 422: the reply has no token ids, and they are required
+# 503 and 502: the model server answered with a good status, but did not finish the generation.
+GENERATION_ABORTED, GENERATION_FAILED = "generation_aborted", "generation_failed"
 NOT_PARKED, RESTART_ONLY, TWO_OWNERS = "not_parked", "restart_only", "two_owners"  # in no refusal
 SERVER_LOST, SERVER_AWAY = "server_lost", "server_away"  # the run may be recovered
 GIVEN_UP = "given_up"  # said by the actor of an agent server
@@ -62,7 +71,10 @@ NO_ROUTE, TOO_LARGE, UNREACHABLE = "no_route", "too_large", "upstream_unreachabl
 FOREIGN, NOT_JSON = "foreign", "not_json"  # 403: a web page calls; 415: another content type
 # How `RunReply.error` begins where the loop ended well, with a result that cannot be sent (W39).
 UNSENDABLE = "the loop's result is not JSON"
-_OPTIONAL = frozenset({"with_journal", "past", "go_back", "journal"})  # keys of /run
+# Keys of /run that are sent only if they are set.
+_OPTIONAL = frozenset({"with_journal", "past", "go_back", "during_pause", "journal", "resumptions"})
+# The ways in which a run continues a history that an earlier run began.
+RESUMPTIONS = ("restored", "recovered", "went_back", "handed_off", "forked")
 
 # Why a rollout starts over (`Restart.reason`), for people who know neither the source nor the
 # protocol. Agent and resource servers decide in their `start_over_reason`.
@@ -316,7 +328,7 @@ class RunRequest:
 
     These are sent only if they are set. with_journal: the reply is to have the run's journal. past:
     with `fresh`, the journal of a fork. go_back: a replay that diverges goes on from the last call
-    that agrees."""
+    that agrees. during_pause: the pause that lets this run play while it holds the others (U12)."""
 
     rollout_id: str
     attempt_index: int
@@ -328,6 +340,7 @@ class RunRequest:
     with_journal: bool = False
     past: dict[str, Any] | None = field(default=None, repr=False)
     go_back: bool = False
+    during_pause: str = ""
 
     @property
     def run(self) -> RunId:
@@ -338,7 +351,8 @@ class RunRequest:
 class RunReply:
     """Answer to /run. rows: keys of the token-capture rows of this history, in order of the
     calls. turns: model calls in it; replayed: how many of them came from the journal. journal:
-    sent only if it was asked for."""
+    sent only if it was asked for. resumptions: for each of RESUMPTIONS that happened to this
+    history, how many turns it had at those times; sent only if there are any."""
 
     rollout_id: str
     attempt_index: int
@@ -349,6 +363,7 @@ class RunReply:
     replayed: int
     error: str | None = None
     journal: dict[str, Any] | None = field(default=None, repr=False)
+    resumptions: dict[str, tuple[int, ...]] = field(factory=dict)
 
     @property
     def end(self) -> End:
@@ -385,4 +400,6 @@ def record_of(message: RunRequest | RunReply) -> dict[str, Any]:
     are not set: a reader that does not know a key refuses it."""
     said = asdict(message, recurse=False).items()
     plain = {key: list(value) if key == "rows" else value for key, value in said}
+    if isinstance(message, RunReply):
+        plain["resumptions"] = {kind: list(turns) for kind, turns in message.resumptions.items()}
     return {key: value for key, value in plain.items() if value or key not in _OPTIONAL}

@@ -21,7 +21,7 @@ PUBLIC = {
     "quiesce.controller": (
         "Barrier CAPTURE CaptureSink Controller DataPlane DataPlanePart Found ListLoader Loaded "
         "Loader MemoryDataPlane Records RlController RlCut RlState RolloutPump Row StepRollouts "
-        "TRAIN Trajectory Watched check_row trajectory"
+        "TRAIN Trajectory Watched check_row trajectories trajectory"
     ),
     "quiesce.gym": (
         "AgentServer Finished Gym GymServer HttpSink NemoGymActor PolicyServer ProgramServer "

@@ -18,6 +18,7 @@ import httpx
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import Refused
 from quiesce.participants.gym.protocol import wire
+from quiesce.participants.gym.protocol.model_errors import RETRY_PAUSES_S
 from quiesce.participants.gym.protocol.reply import UNCOMPRESSED, Reply
 from quiesce.participants.gym.servers.agent.branching import Branch
 from quiesce.participants.gym.servers.agent.rebuilding import (
@@ -28,11 +29,11 @@ from quiesce.participants.gym.servers.agent.rebuilding import (
 )
 from quiesce.participants.gym.servers.agent.runs import ALIGNING, LoopRun
 from quiesce.participants.gym.servers.agent.streams import NO_SUBSCRIPTION
-from quiesce.participants.gym.servers.agent.waiting import in_own_time
-from quiesce.participants.gym.servers.hold.gate import Gate
+from quiesce.participants.gym.servers.agent.waiting import in_own_time, within_read_timeout
+from quiesce.participants.gym.servers.hold.state import GateView
 from quiesce.participants.gym.servers.http.sse import subscribes
-from quiesce.participants.gym.servers.runs.calls import PAUSES_S, UNSENDABLE, Calls, Outcome
-from quiesce.participants.gym.servers.runs.known import RESOURCE, RETRY, STEP
+from quiesce.participants.gym.servers.runs.calls import DELAYED, UNSENDABLE, Calls, Outcome
+from quiesce.participants.gym.servers.runs.known import RESOURCE, RETRY, STATELESS, STEP
 from quiesce.participants.gym.servers.runs.neighbours import Neighbours
 from quiesce.participants.replay.journal import Entry, Failure
 
@@ -46,10 +47,11 @@ class OutgoingCalls(Calls):
 
     _run: LoopRun
 
-    def __init__(self, run: LoopRun, gate: Gate, neighbours: Neighbours) -> None:
+    def __init__(self, run: LoopRun, gate: GateView, neighbours: Neighbours) -> None:
         super().__init__(run, gate, neighbours)
         self._tasks: dict[int, asyncio.Task[None]] = {}
         self._sent: set[int] = set()  # calls to resource servers of which something was sent
+        self._stateless: set[int] = set()  # calls in flight to stateless servers
         self._locks = defaultdict[str, asyncio.Lock](asyncio.Lock)  # by resource server
         self._rebuilding = Rebuilding(run, self._until_known) if run.recovering else None
         self._live = run.scheduler.replayed  # calls are sent once this is set
@@ -85,7 +87,11 @@ class OutgoingCalls(Calls):
     def give_up(self, entry: Entry) -> None:
         """The loop does not wait for it any more. What a resource server may have applied goes on
         until that is known; everything else is cut off."""
-        self._run.journal.abandon(entry)
+        journal = self._run.journal
+        is_open = journal.entry(entry.number).outcome is None and not self._run.over
+        if is_open and entry.number in self._delayed:  # it would not have run out of time (W50)
+            self.settle(entry, Failure(DELAYED, ""))
+        journal.abandon(entry)
         task = self._tasks.get(entry.number)
         if task is not None and entry.number not in self._sent:
             task.cancel()
@@ -168,6 +174,8 @@ class OutgoingCalls(Calls):
         at_gate = partial(self._wait_at_gate, entry, lambda: not self._gate.closed)
         ask = partial(self.ask_model, entry, request)
         outcome, row = await in_own_time(self._run, request, at_gate, ask)
+        if isinstance(outcome, Failure) and outcome.kind == httpx.ReadTimeout.__name__:
+            self.abandon(entry)
         await self._wait_at_gate(entry, lambda: not self._gate.holds_replies)
         self.settle(entry, outcome, row=row)
         return outcome
@@ -180,6 +188,8 @@ class OutgoingCalls(Calls):
             return NO_SUBSCRIPTION
         try:
             async with self._in_turn(entry, request):
+                if entry.server in self._gate.stateless:
+                    return await self._stateless_call(entry, request)
                 await self._wait_at_gate(entry, lambda: not self._gate.still)
                 self._sent.add(entry.number)
                 outcome = await self._on_its_session(entry, request)
@@ -191,6 +201,26 @@ class OutgoingCalls(Calls):
             failure = Failure("PoolTimeout", f"an earlier call to {entry.server} is under way")
             self.settle(entry, failure)
             return failure
+
+    async def _stateless_call(self, entry: Entry, request: httpx.Request) -> Outcome:
+        """Make a call that no hold waits for, because it may be waiting for a held rollout (H21).
+
+        It begins and ends only while the gate is open. So the siblings that one judge answers
+        together are all saved before the call, or all after it.
+        """
+        await self._wait_at_gate(entry, lambda: not self._gate.closed)
+        self._stateless.add(entry.number)
+        try:
+            send = partial(self._until_known, entry, request, {})
+            outcome = await within_read_timeout(self._run, request, send)
+        finally:
+            self._stateless.discard(entry.number)
+        await self._wait_at_gate(entry, lambda: not self._gate.closed)
+        self.settle(entry, outcome)
+        return outcome
+
+    def _move(self, entry: Entry, place: str) -> None:
+        super()._move(entry, STATELESS if entry.number in self._stateless else place)
 
     async def _on_its_session(self, entry: Entry, request: httpx.Request) -> Outcome:
         if self._rebuilding is None:
@@ -231,7 +261,7 @@ class OutgoingCalls(Calls):
         maybe_applied, kind = False, ""
         if entry.number == ALIGNING:  # a hold does not wait for hundreds of such calls
             await self._wait_at_gate(entry, lambda: not self._gate.closed)
-        for pause_s in PAUSES_S:
+        for pause_s in RETRY_PAUSES_S:
             outcome, _, never_sent = await self._send(entry, RESOURCE, request, more)
             if isinstance(outcome, Reply) or outcome.kind == UNSENDABLE:
                 return outcome
@@ -239,6 +269,7 @@ class OutgoingCalls(Calls):
             if kind.endswith("Timeout") and not never_sent:
                 self._tell_of_time_out(entry, request, outcome)
             if pause_s is not None:
+                self._delayed.add(entry.number)
                 self._move(entry, RETRY)
                 await asyncio.sleep(pause_s)
         await self._check_away(entry)

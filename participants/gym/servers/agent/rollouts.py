@@ -5,14 +5,15 @@ from __future__ import annotations
 from collections.abc import Set
 from typing import Any
 
+from attrs import evolve
+
 from quiesce.fsm.ports.outcome import Refused
 from quiesce.participants.gym.protocol import weights, wire
-from quiesce.participants.gym.servers.agent.runs import LoopRun
+from quiesce.participants.gym.servers.agent.runs import PARKED_AT, LoopRun
 from quiesce.participants.gym.servers.agent.waiting import stand_still
 from quiesce.participants.gym.servers.hold.part import Export, Read
 from quiesce.participants.gym.servers.hold.routes import Route
 from quiesce.participants.gym.servers.runs.known import (
-    GATE,
     MODEL,
     KeptResult,
     SavedRun,
@@ -33,6 +34,7 @@ class Rollouts(RunServer[LoopRun]):
         self._left_out: dict[LoopRun, Set[int]] = {}  # and for which calls
         self._part = AgentPart(self._known, saves_runs=mode == "export")
         self.app.routes[weights.STOP_CLOCKS] = Route(wire.Control, self._stop_clocks)
+        self.app.routes[f"{wire.CHECKPOINT}/drain"] = Route(wire.Drain, self._drain)
 
     async def _stop_clocks(self, message: wire.Control) -> wire.Report:
         if self.gate.closed and self.gate.fence == message.fence:
@@ -55,6 +57,13 @@ class Rollouts(RunServer[LoopRun]):
             return []  # nothing of them is saved
         return self._moving()
 
+    async def _drain(self, message: wire.Drain) -> wire.Report:
+        """Also say whether stateless tools are still working, which a weight update must know."""
+        report, entries = await self.gate.drain(message), self._known.entries
+        runs = (entries.get(name) for name in self._restless)
+        calls = sum(isinstance(run, LoopRun) and run.waits_for_stateless_call for run in runs)
+        return evolve(report, counts={weights.STATELESS_CALLS: calls}) if calls else report
+
     def _moving(self) -> list[str]:
         moving, replies_held = list[LoopRun](), self.gate.holds_replies
         for name in list(self._restless):
@@ -64,6 +73,8 @@ class Rollouts(RunServer[LoopRun]):
                 continue  # H5: the drain found it parked, and nothing reaches its journal since
             if isinstance(run, LoopRun) and not run.parked(replies_held=replies_held):
                 moving.append(run)
+            elif isinstance(run, LoopRun) and run.waits_for_stateless_call:
+                run.stand_still_if_parked()  # it stays listed, since every hold must stop its clock
             elif not threaded:  # threads stir nobody
                 del self._restless[name]
                 self._at_model = self._at_model or replies_held
@@ -77,7 +88,7 @@ class Rollouts(RunServer[LoopRun]):
                 self._leave_out(known, left_out=True)
                 # A model call stands at a turn end: it is no reason to be left out again.
                 places = known.under_way.items()
-                self._left_out[known] = {n for n, at in places if at not in (GATE, MODEL)}
+                self._left_out[known] = {n for n, at in places if at not in (*PARKED_AT, MODEL)}
 
     def _succeeds(self, run: LoopRun, successor: LoopRun) -> None:
         """A snapshot that is without the one is without the other."""

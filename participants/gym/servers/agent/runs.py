@@ -12,14 +12,15 @@ from quiesce.fsm.ports.outcome import Refused
 from quiesce.fsm.tables.run import CANCEL, FINISH
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.servers.agent.branching import NO_BRANCH, Branch
-from quiesce.participants.gym.servers.hold.gate import Gate
-from quiesce.participants.gym.servers.runs.known import GATE, MODEL, RESOURCE, STEP, Run
+from quiesce.participants.gym.servers.hold.state import GateView
+from quiesce.participants.gym.servers.runs.known import GATE, MODEL, RESOURCE, STATELESS, STEP, Run
 from quiesce.participants.gym.servers.runs.write_ahead import WriteAhead
 from quiesce.participants.replay.event_loop import parking
 from quiesce.participants.replay.journal import Entry, Journal, Record
 from quiesce.participants.replay.scheduler import Scheduler
 
 ALIGNING = -1  # the number of no call: a branch is under way until its sessions match it
+PARKED_AT = (GATE, STATELESS)
 REST_PAUSES_S = (0.0, *[0.01] * 100, *[1.0] * 30)
 
 
@@ -33,7 +34,7 @@ class LoopRun(Run):
         self,
         request: wire.RunRequest,
         record: Record | None,
-        gate: Gate,
+        gate: GateView,
         stir: Callable[[str], None],
         *,
         sources: bool = True,
@@ -107,9 +108,13 @@ class LoopRun(Run):
         if self.kept is not None:
             return True
         for place in self.under_way.values():  # asked of thousands in the pause: no generator
-            if place != GATE and not (replies_held and place == MODEL):
+            if place not in PARKED_AT and not (replies_held and place == MODEL):
                 return False
         return self.scheduler.at_rest and bool(self.under_way or self.scheduler.clock.timers)
+
+    @property
+    def waits_for_stateless_call(self) -> bool:
+        return STATELESS in self.under_way.values()
 
     def longest_call(self, *, replies_held: bool) -> tuple[Entry, str, float] | None:
         """Of those that keep it from being parked: the call, where it is, and for how many seconds.
@@ -117,7 +122,8 @@ class LoopRun(Run):
         moving = [
             (since_s, number)
             for number, since_s in self._since_s.items()
-            if (place := self.under_way[number]) != GATE and not (replies_held and place == MODEL)
+            if (place := self.under_way[number]) not in PARKED_AT
+            and not (replies_held and place == MODEL)
         ]
         if not moving:
             return None

@@ -149,7 +149,7 @@ class AgentServer(Rollouts):
         if self._sources:
             clocks.install()
         run = LoopRun(
-            request, record, self.gate, self._known.stir,
+            request, record, self.gate.seen_by(request.during_pause), self._known.stir,
             sources=self._sources, ahead=self._ahead, branch=branch,
         )  # fmt: skip
         if request.go_back and record and (branch or NO_BRANCH).went_back < MAX_GO_BACKS:
@@ -166,6 +166,7 @@ class AgentServer(Rollouts):
         agreed = cut(run.record(), whole.issued, whole.heard)
         branch = (run.branch or NO_BRANCH).back(whole, Journal(agreed))
         successor = self._run_of(request, agreed, branch)
+        successor.journal.note_resumption("went_back")
         successor.reply, run.reply = run.reply, successor.reply
         run.scheduler.superseded = True
         self._succeeds(run, successor)
@@ -176,7 +177,7 @@ class AgentServer(Rollouts):
     async def _play(self, run: LoopRun) -> tuple[Any, str | None]:
         """An outage outweighs whatever the loop made of it (W50)."""
         result, error = await self._call_loop(run)
-        return result, outages.verdict(run.journal.record().entries, error)
+        return result, outages.verdict(run.journal.record(), error)
 
     async def _call_loop(self, run: LoopRun) -> tuple[Any, str | None]:
         """The loop's result, or what it raised. A loop that cancels itself has failed too."""
@@ -198,4 +199,4 @@ class AgentServer(Rollouts):
             transport.calls.close()
 
     def _transport_of(self, run: LoopRun, neighbours: Neighbours) -> JournalTransport:
-        return JournalTransport(run, self.gate, neighbours)
+        return JournalTransport(run, self.gate.seen_by(run.during_pause), neighbours)

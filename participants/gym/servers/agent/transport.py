@@ -19,9 +19,10 @@ from quiesce.participants.gym.protocol.reply import Reply, body_digest
 from quiesce.participants.gym.servers.agent import control_messages
 from quiesce.participants.gym.servers.agent.addresses import Addresses
 from quiesce.participants.gym.servers.agent.calls import OutgoingCalls
+from quiesce.participants.gym.servers.agent.cookies import for_service_name
 from quiesce.participants.gym.servers.agent.runs import LoopRun, error_of
 from quiesce.participants.gym.servers.agent.streams import response_of
-from quiesce.participants.gym.servers.hold.gate import Gate
+from quiesce.participants.gym.servers.hold.state import GateView
 from quiesce.participants.gym.servers.runs.neighbours import Neighbours
 from quiesce.participants.replay.context import CURRENT, JOB
 from quiesce.participants.replay.journal import STEP, Entry, Failure, ReplayMismatch
@@ -34,7 +35,7 @@ class JournalTransport(httpx.AsyncBaseTransport):
 
     records_requests = True
 
-    def __init__(self, run: LoopRun, gate: Gate, neighbours: Neighbours) -> None:
+    def __init__(self, run: LoopRun, gate: GateView, neighbours: Neighbours) -> None:
         self._run, self._neighbours = run, neighbours
         self._addresses = Addresses(run, neighbours)
         self._bodies = Patcher()
@@ -68,6 +69,10 @@ class JournalTransport(httpx.AsyncBaseTransport):
         outcome = await self._outcome_of(entry, begin)
         if isinstance(outcome, Failure):
             raise error_of(outcome.kind, outcome.message, request)
+        if request.url.host == server:  # by its name, and not by its real address
+            outcome = for_service_name(
+                outcome, self._neighbours.url_for(server, self._run.rollout_id, b"/")
+            )
         return response_of(outcome)
 
     def _find(self, request: httpx.Request) -> tuple[str, bytes]:

@@ -1,7 +1,8 @@
-"""A loop that waits for a frozen model server hears no time-out because of it (U7)."""
+"""Keeps the time that a loop is held out of the timeouts of its calls (U7, H21)."""
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Awaitable, Callable, Iterable
 
 import httpx
@@ -52,3 +53,21 @@ async def in_own_time(
         timed_out = isinstance(outcome, Failure) and outcome.kind == httpx.ReadTimeout.__name__
         if not timed_out or silent_s >= limit_s - SLACK_S:
             return outcome, row
+
+
+async def within_read_timeout(
+    run: LoopRun, request: httpx.Request, send: Callable[[], Awaitable[Outcome]]
+) -> Outcome:
+    """Send a request once, and measure its read timeout on the run's clock, which a hold stops."""
+    timeouts = request.extensions.get("timeout", {})
+    if (limit_s := timeouts.get("read")) is None:
+        return await send()
+    request.extensions["timeout"] = {**timeouts, "read": None}
+    clock, sending = run.scheduler.clock, asyncio.ensure_future(send())
+    end_s = clock.elapsed_us() / 1e6 + limit_s
+    try:
+        while not sending.done() and (left_s := end_s - clock.elapsed_us() / 1e6) > 0:
+            await asyncio.wait([sending], timeout=max(left_s, SLACK_S))
+        return sending.result() if sending.done() else Failure(httpx.ReadTimeout.__name__, "")
+    finally:
+        sending.cancel()

@@ -7,8 +7,8 @@ from __future__ import annotations
 
 import asyncio
 import threading
-from collections.abc import Callable
-from typing import Any, Literal
+from collections.abc import Callable, Mapping
+from typing import Any, Literal, Protocol
 
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import Refused
@@ -18,17 +18,44 @@ from quiesce.fsm.running.machine import Machine
 from quiesce.fsm.tables import hold
 from quiesce.fsm.tables.hold import HOLD
 from quiesce.participants.gym.protocol import wire
+from quiesce.participants.gym.protocol.weights import HEADER as WEIGHTS_HEADER
+from quiesce.participants.gym.protocol.weights import WeightsState, pause_id
 from quiesce.participants.gym.servers.hold.part import Part
 
 log = logger("quiesce.gym.gate")
 
 
+class GateView(Protocol):
+    """A server's gate as one run sees it. `Hold` documents the members."""
+
+    @property
+    def closed(self) -> bool: ...
+    @property
+    def still(self) -> bool: ...
+    @property
+    def holds_replies(self) -> bool: ...
+    @property
+    def weights(self) -> WeightsState | None: ...
+    @property
+    def stateless(self) -> frozenset[str]: ...
+    async def until(self, condition: Callable[[], bool]) -> None: ...
+    async def until_open(self) -> None: ...
+    def stir(self) -> None: ...
+    def touch(self, *, included: bool = True) -> None: ...
+
+
 class Hold:
+    """weights: the newest state that this server has received. on_weights: called with the state
+    before and the new one. stateless: the services that keep nothing between calls."""
+
     def __init__(self, part: Part[Any]) -> None:
         self.part = part
         self.drain_mode: Literal["calls", "none"] = "calls"
         self.fence: Fence | None = None
         self.moved = False
+        self.weights: WeightsState | None = None
+        self.on_weights: Callable[[WeightsState | None, WeightsState], None] = lambda _, __: None
+        self.stateless = frozenset[str]()
         self._machine = Machine(HOLD)
         self._lease_end_s = 0.0
         self._ended_by = ""  # the event of HOLD that ended the hold of the present fence
@@ -57,6 +84,33 @@ class Hold:
     def holds_replies(self) -> bool:
         """No reply of a model call is handed on (drain="none": from close on; H5)."""
         return self.still or (self.closed and self.drain_mode == "none")
+
+    def seen_by(self, during_pause: str) -> GateView:
+        """Return this gate as it applies to a run with this `RunRequest.during_pause` (U12)."""
+        return _EvaluationGate(self, during_pause) if during_pause else self
+
+    def is_held_by(self, pause: str) -> bool:
+        """Return whether the pause with this id holds the server. A save's fence never matches."""
+        state = self.weights
+        if state is None or not (self.closed and state.paused and state.fence == self.fence):
+            return False
+        return pause_id(state.fence) == pause
+
+    def receive_context(self, headers: Mapping[str, str]) -> None:
+        """Keep what the trainer says in the headers of each of its requests."""
+        self.receive_weights(headers.get(WEIGHTS_HEADER))
+        if (services := headers.get(wire.STATELESS)) is not None:
+            self.stateless = frozenset(filter(None, services.split(",")))
+
+    def receive_weights(self, header: str | None) -> None:
+        """Keep the state in a request's header, if it is the newest one of this job (U9)."""
+        state = None if header is None else WeightsState.decoded(header)
+        if state is None or (self.fence is not None and self.fence.root != state.fence.root):
+            return
+        if state.follows(before := self.weights):
+            self.weights = state
+            self.on_weights(before, state)
+            self._turn()
 
     async def until(self, condition: Callable[[], bool]) -> None:
         """Wait for a condition of this gate: it is looked at again whenever the gate changes."""
@@ -157,6 +211,37 @@ class Hold:
         self._turned.set()
         self._turned = asyncio.Event()
         self.stir()
+
+
+class _EvaluationGate:
+    """The gate for a run that began inside a pause: open during that pause, and no other hold."""
+
+    def __init__(self, hold: Hold, pause: str) -> None:
+        self._hold, self._pause = hold, pause
+        self.until, self.stir, self.touch = hold.until, hold.stir, hold.touch
+
+    @property
+    def closed(self) -> bool:
+        return self._hold.closed and not self._hold.is_held_by(self._pause)
+
+    @property
+    def still(self) -> bool:
+        return self._hold.still and self.closed
+
+    @property
+    def holds_replies(self) -> bool:
+        return self._hold.holds_replies and self.closed
+
+    @property
+    def weights(self) -> WeightsState | None:
+        return self._hold.weights
+
+    @property
+    def stateless(self) -> frozenset[str]:
+        return self._hold.stateless
+
+    async def until_open(self) -> None:
+        await self.until(lambda: not self.closed)
 
 
 def now_s() -> float:

@@ -39,6 +39,8 @@ STATUS = {
     wire.NOT_JSON: 415,
     wire.IO_ERROR: 500,
     wire.UNREACHABLE: 502,
+    wire.GENERATION_FAILED: 502,
+    wire.GENERATION_ABORTED: 503,
     wire.TOKENS_MISSING: 422,
 }
 _ROLLOUT_ID = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,199}")

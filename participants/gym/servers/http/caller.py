@@ -14,12 +14,13 @@ from quiesce.participants.gym.servers.http.asgi import check_rollout_id
 @frozen
 class Caller:
     """Who makes a model or resource call, by its headers. recovering: an earlier run of its history
-    may have made it."""
+    may have made it. during_pause: as in its `RunRequest`."""
 
     rollout_id: str
     run: wire.RunId
     lineage: int
     recovering: bool = False
+    during_pause: str = ""
 
     @property
     def capture_key(self) -> str:
@@ -46,7 +47,8 @@ def caller_of(headers: Headers) -> Caller:
     lineage = number_in(headers, wire.LINEAGE)
     if lineage is None or lineage > run.attempt_index:
         raise Refused(wire.BAD_REQUEST, f"header {wire.LINEAGE} is missing or later than the run")
-    return Caller(rollout_id, run, lineage, recovery.RECOVERING in headers)
+    during_pause = headers.get(wire.DURING_PAUSE, "")
+    return Caller(rollout_id, run, lineage, recovery.RECOVERING in headers, during_pause)
 
 
 def call_in(headers: Headers, name: str) -> int | None:

@@ -7,8 +7,10 @@ takes: lists of whole or finite numbers, numbers, texts.
 from __future__ import annotations
 
 import asyncio
+import json
 import math
-from collections.abc import Mapping, Sequence
+from collections import Counter
+from collections.abc import Container, Iterable, Mapping, Sequence
 from typing import Any
 
 from attrs import evolve
@@ -19,65 +21,82 @@ from quiesce.participants.data_plane.participant import CaptureSink, Row
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.protocol.loose_json import json_of, mapping
 from quiesce.participants.gym.protocol.offload import offload_if_long
-from quiesce.participants.gym.protocol.reply import whole_number
+from quiesce.participants.gym.protocol.weights import UNKNOWN_VERSION
+from quiesce.participants.gym.servers.policy import model_inputs
 from quiesce.participants.gym.servers.policy.asking import beside
 from quiesce.participants.gym.servers.policy.formats import gaps
 from quiesce.participants.gym.servers.policy.formats.fields import first_ids, text_length
 from quiesce.participants.gym.servers.policy.formats.reply_format import Output, ReplyFormat
+from quiesce.participants.gym.servers.policy.labels import CallVersions, version_columns
 from quiesce.participants.gym.servers.policy.reading import ModelReply
 from quiesce.participants.trouble import Trouble
 
 log = logger("quiesce.gym.policy")
 
 ROWS, WITHOUT_TOKENS = "rows", "rows_without_tokens"  # counts in status and commit, since the start
+WITHOUT_VERSION = "rows_without_version"
 ROW_PAUSES_S = (0.05, 0.5, None)  # tries to write a row, and the pause after each
 NO_IDS, NO_LOGPROBS, NO_PROMPT = "token_ids", "logprobs", "prompt_token_ids"
-NO_END = "end"
 POLICY_VERSION = "x-policy-version"  # reply header of an upstream that knows which weights it has
-STAND_IN = -9999.0  # in place of a logprob that is no finite number
 # Of a request that has token ids itself.
 _PROMPTS = ("prompt_token_ids", "input_ids", "token_ids", "prompt")
 
 
 class Capture:
-    """Puts a row for each model call into the sink. required: a reply without tokens is refused.
-    name: of the policy server."""
+    """Makes a row of each model call, and puts it into the sink.
 
-    def __init__(self, name: str, sink: CaptureSink, *, required: bool) -> None:
-        self.required, self.counts = required, {ROWS: 0, WITHOUT_TOKENS: 0}
+    name: of the policy server. required: a reply without tokens is refused. keep_fields: paths of
+    further fields to keep.
+    """
+
+    def __init__(
+        self, name: str, sink: CaptureSink, *, required: bool, keep_fields: Iterable[str] = ()
+    ) -> None:
+        self.required, self.counts = required, Counter({ROWS: 0, WITHOUT_TOKENS: 0})
         self._name, self._sink = name, sink
+        self._paths = model_inputs.checked_paths(keep_fields)
         self._warned: set[tuple[str, str]] = set()
         self._writing = Trouble(log)
 
-    async def row(self, path: str, request: bytes, answer: ModelReply, version: int) -> Row:
-        """Counted; what it lacks is said once for each format. version: of the policy, if the reply
-        says none. Raises Refused(tokens_missing)."""
-        reply_format, headers = answer.format, dict(answer.reply.headers)
-        said = whole_number(headers.get(POLICY_VERSION, ""))
-        version = version if said is None else said
+    async def row(
+        self,
+        request: bytes,
+        answer: ModelReply,
+        versions: CallVersions,
+        stored_images: Container[str],
+    ) -> Row:
+        """Return the call's row. stored_images: those that an earlier row of its rollout has."""
+        versions = versions.reported_as(dict(answer.reply.headers).get(POLICY_VERSION, ""))
 
-        def read() -> tuple[Row, str]:
-            holed = bool(beside(lambda: gaps.has_gaps(answer.data, headers)))
-            row = row_of(reply_format, request, answer.data, version, has_gaps=holed)
-            return row, gaps.HINT if holed else reply_format.hint
+        def read() -> Row:
+            row = row_of(
+                answer.format, request, answer.data, versions,
+                has_gaps=_has_gaps(answer), stored_images=stored_images,
+            )  # fmt: skip
+            if not self._paths:
+                return row
+            kept = (self._paths, json_of(request), answer.data, answer.events)
+            return {**row, "fields": json.dumps(model_inputs.named_fields(*kept))}
 
-        row, hint = await offload_if_long({"asked": request, "said": answer.reply.body}, read)
-        if answer.unfinished:
-            row = {**row, "missing": f"{row['missing']} {NO_END}".lstrip()}
-            hint = "the model server, or a gateway before it, ended the stream early; see its log"
-        captured = is_captured(row)
+        return await offload_if_long({"asked": request, "said": answer.reply.body}, read)
+
+    def check(self, path: str, answer: ModelReply, row: Row) -> None:
+        """Count a row, and warn once for each API about what it lacks.
+
+        Raises Refused(tokens_missing).
+        """
         self.counts[ROWS] += 1
-        self.counts[WITHOUT_TOKENS] += not captured
-        if captured:
-            return row
+        if is_captured(row):
+            return
+        self.counts[WITHOUT_TOKENS] += 1
+        hint = gaps.HINT if _has_gaps(answer) else answer.format.hint
         missing = row["missing"].replace(" ", ", no ")
         problem = f"{path}: the reply has no {missing}: {hint}"
         if self.required:
             raise Refused(wire.TOKENS_MISSING, problem)
-        if (reply_format.name, hint) not in self._warned:
-            self._warned.add((reply_format.name, hint))
+        if (answer.format.name, hint) not in self._warned:
+            self._warned.add((answer.format.name, hint))
             log.warning("%s: %s; such rows are marked, this is said once", self._name, problem)
-        return row
 
     async def put(self, key: str, row: Row) -> None:
         """The row is in the sink when this returns. Raises Refused(io_error)."""
@@ -91,25 +110,28 @@ class Capture:
                 await asyncio.sleep(pause_s)
             else:
                 self._writing.over()
+                if UNKNOWN_VERSION in row["span_versions"]:
+                    self.counts[WITHOUT_VERSION] += 1
                 return
+
+
+def _has_gaps(answer: ModelReply) -> bool:
+    return bool(beside(lambda: gaps.has_gaps(answer.data, dict(answer.reply.headers))))
 
 
 def row_of(
     reply_format: ReplyFormat,
     request: bytes,
     reply: Any,
-    policy_version: int,
+    versions: CallVersions,
     *,
     has_gaps: bool = False,
+    stored_images: Container[str] = (),
 ) -> Row:
-    """Columns of the row. reply: as JSON; a stream folded into one. has_gaps: its tokens are
-    not all that were generated, and are left out.
+    """Return the columns of a capture row, which specs/wire.md lists.
 
-    token_ids, logprobs: of all choices, one after the other; choice_lengths: how many tokens each
-    has. prompt_token_ids: of the prompt that all choices share (one prompt_lengths), or one prompt
-    for each choice. logprobs that are not finite: STAND_IN, their positions in nonfinite_at, what
-    they were in nonfinite. missing: which of these columns the reply does not give, "" if none.
-    policy_version, prompt_chars, completion_chars.
+    reply: as JSON, with a stream folded into one. has_gaps: its tokens are not all that were
+    generated, so they are left out.
     """
     asked, outputs = mapping(json_of(request)), beside(lambda: reply_format.outputs(reply)) or []
     if has_gaps:
@@ -129,15 +151,26 @@ def row_of(
         "choice_lengths": list(map(len, ids)),
         **_finite(logprobs),
         "missing": " ".join(name for name, is_missing in missing.items() if is_missing),
-        "policy_version": policy_version,
+        "finish_reason": " ".join(reply_format.finish_reasons(reply)).strip(),
+        **version_columns(outputs, versions),
+        "routed_experts": json.dumps([output.routed_experts for output in outputs]),
+        **_image_columns(model_inputs.images_in(asked, reply_format.prompt), stored_images),
+        "fields": "{}",
         "prompt_chars": text_length(asked.get(reply_format.prompt)),
         "completion_chars": sum(output.chars for output in outputs),
     }
 
 
+def _image_columns(images: Sequence[Any], stored: Container[str]) -> dict[str, str]:
+    """Each prompt repeats the images of the one before, so only the new ones are stored."""
+    ids = list(map(model_inputs.image_id, images))
+    new = {name: image for name, image in zip(ids, images, strict=True) if name not in stored}
+    return {"image_ids": " ".join(ids), "new_images": json.dumps(new)}
+
+
 def is_captured(row: Row) -> bool:
     """Can it be trained on? The prompt's ids can be made again from its text; these cannot."""
-    return not {NO_IDS, NO_LOGPROBS, NO_END} & set(row["missing"].split())
+    return not {NO_IDS, NO_LOGPROBS} & set(row["missing"].split())
 
 
 def _lacks_ids(output: Output) -> bool:
@@ -172,5 +205,5 @@ def _finite(logprobs: Sequence[float | None]) -> dict[str, Any]:
         for position, logprob in enumerate(logprobs)
         if logprob is None or not math.isfinite(logprob)
     }
-    kept = [STAND_IN if position in odd else logprob for position, logprob in enumerate(logprobs)]
+    kept = [wire.NONFINITE_LOGPROB if at in odd else logprob for at, logprob in enumerate(logprobs)]
     return {"logprobs": kept, "nonfinite_at": list(odd), "nonfinite": " ".join(odd.values())}

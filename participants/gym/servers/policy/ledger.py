@@ -29,13 +29,14 @@ from quiesce.participants.gym.servers.policy.reply_stream import ReplyStream
 class Call:
     """One model call. moving: what a drain waits for: `upstream`, then `row`; empty when it is
     recorded. task: has the reply; None when the caller is known to have it. stream: of a reply that
-    is streamed; without a head for others."""
+    is streamed; without a head for others. image_ids: of its prompt, once it is recorded."""
 
     digest: str
     row: str
     moving: str = "upstream"
     task: asyncio.Task[Reply] | None = None
     stream: ReplyStream = field(factory=ReplyStream)
+    image_ids: frozenset[str] = frozenset()
 
 
 @define(eq=False)
@@ -72,6 +73,13 @@ class Ledger:
         for number in [number for number, known in self.recent.items() if known is call]:
             del self.calls[number], self.recent[number]
 
+    def abandon(self, number: int) -> None:
+        """Cancel this call if it is still being generated."""
+        call = self.calls.get(number)
+        if call is not None and call.moving == "upstream" and call.task is not None:
+            call.task.cancel()
+            self.drop(call)
+
     def forget_replies(self, after: int) -> None:
         """The caller has the replies up to `after`: it will not ask for them again."""
         for number, call in list(self.recent.items()):
@@ -79,6 +87,11 @@ class Ledger:
                 call.task = None
                 call.stream = ReplyStream()
                 del self.recent[number]
+
+    def images_up_to(self, after: int | None, row: str) -> frozenset[str]:
+        """Return the images that the caller's history holds for certain, given its last row."""
+        call = None if after is None else self.calls.get(after)
+        return call.image_ids if call is not None and call.row == row else frozenset()
 
     def rows(self) -> tuple[str, ...]:
         return tuple(self.calls[number].row for number in sorted(self.calls))

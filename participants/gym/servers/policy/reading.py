@@ -4,22 +4,26 @@ from __future__ import annotations
 
 import asyncio
 import json
-from collections.abc import Callable
+from collections.abc import AsyncIterator, Callable, Sequence
 from functools import partial
 from typing import Any
 
 import httpx
 from attrs import evolve, frozen
 
+from quiesce.fsm.ports.outcome import Refused
+from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.protocol.loose_json import json_of, mapping
+from quiesce.participants.gym.protocol.model_errors import caused_by_request
 from quiesce.participants.gym.protocol.offload import offload_if_long
 from quiesce.participants.gym.protocol.reply import Reply
 from quiesce.participants.gym.servers.http import sse
 from quiesce.participants.gym.servers.policy.asking import ModelRequest, beside, decodable
 from quiesce.participants.gym.servers.policy.formats import UNKNOWN
-from quiesce.participants.gym.servers.policy.formats.reply_format import ReplyFormat
+from quiesce.participants.gym.servers.policy.formats.reply_format import ABORT, ERROR, ReplyFormat
 from quiesce.participants.gym.servers.policy.reply_stream import ReplyStream
 
+ABORTED = "the model server aborted the generation"
 LINGER_S = 2.0  # for a stream to end after its last event: clients stop reading there
 
 
@@ -27,17 +31,56 @@ LINGER_S = 2.0  # for a stream to end after its last event: clients stop reading
 class ModelReply:
     """reply: for the loop. data: all that the model server said, as JSON; a stream folded into one.
     error: the server's words, if that is what it answered, with whatever status. unfinished: a
-    stream that its server ended before the generation's end."""
+    stream that its server ended before the generation's end. events: the data of a stream's events,
+    or None for a reply that was not streamed."""
 
     reply: Reply
     format: ReplyFormat
     data: Any = None
     error: str | None = None
     unfinished: bool = False
+    events: Sequence[Any] | None = None
 
     @property
     def succeeded(self) -> bool:
         return self.error is None and httpx.codes.is_success(self.reply.status)
+
+    @property
+    def finish_reasons(self) -> list[str]:
+        return self.format.finish_reasons(self.data)
+
+    def check_finished(self) -> None:
+        """Raise Refused for a generation that was cut short, and would look finished (W53)."""
+        if not self.succeeded:
+            return
+        if ABORT in (reasons := self.finish_reasons):
+            raise Refused(wire.GENERATION_ABORTED, ABORTED)
+        if ERROR in reasons:
+            raise _failed("ended the generation with an error")
+        if self.unfinished and (reasons or not self.events):
+            raise _failed("closed the stream before the generation ended")
+        if self._is_empty():
+            raise _failed("sent a reply without a generation")
+
+    def _is_empty(self) -> bool:
+        """Paths such as /generate are shared with APIs that we cannot read, so little is sure."""
+        encoded = "content-encoding" in dict(self.reply.headers)
+        if self.format is UNKNOWN or self.unfinished or encoded:
+            return False
+        if self.data is None:  # such as a gateway's HTML page, or JSON that breaks off
+            return not self.reply.body.rstrip().endswith((b"}", b"]"))
+        return not mapping(self.data).get("choices", True)
+
+    def for_the_caller(self) -> Reply:
+        """Return the reply, with a header if it hides a server's error behind a good status."""
+        status = self.reply.status
+        if self.error is None or not self.reply.good or caused_by_request(status, self.error):
+            return self.reply
+        return evolve(self.reply, headers=(*self.reply.headers, (wire.MODEL_ERROR, "yes")))
+
+
+def _failed(what: str) -> Refused:
+    return Refused(wire.GENERATION_FAILED, f"the model server {what}")
 
 
 async def read(
@@ -58,6 +101,28 @@ async def read(
     if answer.unfinished and not {"content-length", "transfer-encoding"} & set(response.headers):
         raise httpx.RemoteProtocolError("the stream ended half-way")
     return answer
+
+
+def is_aborted(known: ReplyFormat, body: bytes) -> bool:
+    return ABORT in known.finish_reasons(json_of(decodable(body)))
+
+
+async def unless_aborted(known: ReplyFormat, pieces: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
+    """Pass a stream on, but end it with an error if its generation was aborted."""
+    cutter, said = sse.Cutter(), list[Any]()
+    async for piece in pieces:
+        for event in cutter.feed(piece):
+            said.append(sse.data_of(decodable(event)))
+            if known.is_last(said[-1]) and _was_aborted(known, said):
+                error = {"code": wire.GENERATION_ABORTED, "message": ABORTED}
+                yield sse.event_of({"type": "error", "error": error})
+                return
+            yield event
+    yield cutter.rest()
+
+
+def _was_aborted(known: ReplyFormat, events: Sequence[Any]) -> bool:
+    return ABORT in known.finish_reasons(beside(partial(known.fold, events)))
 
 
 def _whole(reply: Reply, asked: ModelRequest) -> ModelReply:
@@ -129,8 +194,9 @@ class _Events:
     def answer(self, head: Reply) -> ModelReply:
         known = self._asked.format
         folded = beside(partial(known.fold, self.said))
-        finished = self.ended or known is UNKNOWN or known.finished(folded)
-        return ModelReply(evolve(head, body=self.body()), known, folded, self._error, not finished)
+        finished = self.ended or known is UNKNOWN or all(known.finish_reasons(folded) or [""])
+        reply = evolve(head, body=self.body())
+        return ModelReply(reply, known, folded, self._error, not finished, self.said)
 
 
 def _words_of(failed: Any) -> str:

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import re
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Awaitable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any, Literal
@@ -27,6 +28,7 @@ from quiesce.participants.gym.servers.hold.gate import Gate
 from quiesce.participants.gym.servers.hold.part import Export, Part, Read
 from quiesce.participants.gym.servers.hold.routes import ControlPlane, Route
 from quiesce.participants.gym.servers.hold.spares import Spares
+from quiesce.participants.gym.servers.hold.state import GateView
 from quiesce.participants.gym.servers.http import correction, limits
 from quiesce.participants.gym.servers.http.asgi import (
     answered,
@@ -41,9 +43,18 @@ from quiesce.participants.gym.servers.http.kept import KeptReplies
 from quiesce.participants.gym.servers.policy import ledger as ledgers
 from quiesce.participants.gym.servers.policy.asking import generates
 from quiesce.participants.gym.servers.policy.capture import Capture
-from quiesce.participants.gym.servers.policy.freezing import Freezer, Known, PauseRoutes
+from quiesce.participants.gym.servers.policy.freezing import Freezer
+from quiesce.participants.gym.servers.policy.labels import CallVersions
 from quiesce.participants.gym.servers.policy.ledger import Call, Ledger
+from quiesce.participants.gym.servers.policy.model_servers import (
+    Known,
+    PauseRoutes,
+    model_servers_at,
+    routes_of,
+)
+from quiesce.participants.gym.servers.policy.reading import ModelReply
 from quiesce.participants.gym.servers.policy.reply_stream import ReplyStream
+from quiesce.participants.gym.servers.policy.updates import Updates
 from quiesce.participants.gym.servers.policy.upstream import Upstream
 
 log = logger("quiesce.gym.policy")
@@ -52,15 +63,28 @@ Tokens = Literal["wanted", "required", "given"]
 
 
 class PolicyServer(Part[Ledger]):
-    """Passes requests on to `upstream`, any OpenAI-compatible server; `app` is the ASGI app.
+    """Passes model calls on to an OpenAI-compatible server, and captures their tokens.
 
-    sink: where each call's token-capture row is before the reply goes out. policy_version: of
-    the weights that the upstream has, unless its replies say so; may be set at any time.
-    tokens: "wanted" hands on replies without token ids or logprobs, their rows marked; "required"
-    refuses them (tokens_missing); "given" asks the upstream for nothing that the loop did not ask
-    for, and captures what is there. pause_routes: how the upstream is paused in place, for
-    `engine.paused(generations="freeze")`. root: the snapshot root. inner: a transport in place of
-    the network.
+    `app` is the ASGI app.
+
+    Args:
+        name: The server's name in the trainer's list, such as "policy" or "policy/0".
+        upstream: The URL of the model server, or of a router in front of several.
+        sink: Gets each call's token-capture row before the reply goes out.
+        root: The snapshot root.
+        token: The bearer token of the control routes.
+        policy_version: The version of the weights until the trainer sets one. The attribute of
+            this name may be set at any time.
+        tokens: "wanted" passes on replies without token ids or logprobs, and marks their rows.
+            "required" refuses them. "given" adds nothing to requests, and captures what is there.
+        pause_routes: How to pause the model servers for `engine.paused(generations="freeze")`.
+        model_servers: If `upstream` is a router, the URLs of the model servers behind it. Each of
+            them is paused, and has its cache reset.
+        reset_cache: Whether to reset the model servers' prefix caches after a weight update.
+        versioned_fields: Fields to set in each request at the moment it is sent, such as
+            `{"model": "adapter-{version}"}` or `{"cache_salt": "{version}"}`.
+        keep_fields: Further fields to capture, such as "request.temperature" or "reply.usage".
+        inner: A transport in place of the network.
     """
 
     kind: wire.Kind = "policy"
@@ -76,11 +100,15 @@ class PolicyServer(Part[Ledger]):
         policy_version: int = 0,
         tokens: Tokens = "wanted",
         pause_routes: Known | PauseRoutes | None = None,
+        model_servers: Sequence[str] = (),
+        reset_cache: bool = True,
+        versioned_fields: Mapping[str, str] | None = None,
+        keep_fields: Iterable[str] = (),
         inner: httpx.AsyncBaseTransport | None = None,
     ) -> None:
         check_choice("tokens", tokens, Tokens)
-        self.name, self.policy_version = name, policy_version
-        self._capture = Capture(name, sink, required=tokens == "required")
+        self.name = name
+        self._capture = Capture(name, sink, required=tokens == "required", keep_fields=keep_fields)
         self._upstream = Upstream(upstream, asks=tokens != "given", inner=inner)
         self._ledgers = TrackedDict[Ledger]()
         self._staged = {}
@@ -88,17 +116,34 @@ class PolicyServer(Part[Ledger]):
         self._oldest_incarnation = 0
         self._heard = DeltaReceiver()
         self._part = ledgers.LedgerPart(self._ledgers, self._heard.books["continuations"])
-        self.gate = Gate(self, root)
-        self._kept, self._freezer = KeptReplies(), Freezer(self.gate, self._upstream, pause_routes)
+        self.gate, self._kept = Gate(self, root), KeptReplies()
+        routes = routes_of(pause_routes)
+        servers = model_servers_at(model_servers, self._upstream.client, routes)
+        self._freezer = Freezer(self.gate, servers, routes)
+        self._updates = Updates(
+            self.gate, servers, policy_version, versioned_fields or {}, reset_cache=reset_cache
+        )
+        self.gate.on_weights = self._follow_weights
         extra = {
             recovery.RECALL: Spares[Ledger](self.gate, self._heed).route,
             f"{wire.CHECKPOINT}/resume": Route(wire.Release, self._freezer.resume),
             weights.FREEZE: Route(wire.Control, self._freezer.freeze),
+            weights.BEFORE_UPDATE: Route(weights.BeforeUpdate, self._before_update),
+            weights.AFTER_UPDATE: Route(wire.Control, self._updates.after_update),
             weights.POLICY_VERSION: Route(weights.NewWeights, self._new_weights),
             f"{wire.CHECKPOINT}/status": Route(wire.Control, self._status),
             wire.RETIRE: Route(wire.Retire, self._retire, limits.LISTS_BYTES),
         }
         self.app = ControlPlane(self._serve, self.gate, self.capabilities, token, extra)
+
+    @property
+    def policy_version(self) -> int:
+        """The version of the weights that the model servers have, or -1 if it is unknown."""
+        return self._updates.version
+
+    @policy_version.setter
+    def policy_version(self, version: int) -> None:
+        self._updates.version = version
 
     def capabilities(self) -> wire.Capabilities:
         return self.gate.capabilities("export", "per_session")
@@ -114,10 +159,15 @@ class PolicyServer(Part[Ledger]):
             return
         request = Request(scope, receive)
         numbered = request.method == "POST" or wire.CALL in request.headers
-        marked = numbered and wire.ROLLOUT in request.headers
-        # A caller that we know nothing of may be a tool that asks for a turn under way. Nothing of
-        # its call is in a snapshot: no hold concerns it (H7).
-        response = await answered(self._marked(request) if marked else self._forwarded(request))
+        if scope["path"] == wire.ABANDON:
+            work = self._abandon(request)
+        elif numbered and wire.ROLLOUT in request.headers:
+            work = self._marked(request)
+        else:
+            # A caller that we know nothing of may be a tool that asks for a turn under way. Nothing
+            # of its call is in a snapshot: no hold concerns it (H7).
+            work = self._forwarded(request)
+        response = await answered(work)
         await response(scope, receive, send)
 
     async def _forwarded(self, request: Request) -> Response:
@@ -132,21 +182,24 @@ class PolicyServer(Part[Ledger]):
             raise Refused(wire.BAD_REQUEST, f"header {wire.CALL} is missing")
         body = await body_of(request, limits.CALL_BYTES)
         digest = body_digest(request.scope["path"].encode() + b"\n" + body)
-        ledger = self._ledger_of(caller)
+        self.gate.receive_weights(request.headers.get(weights.HEADER))
+        ledger, gate = self._ledger_of(caller), self.gate.seen_by(caller.during_pause)
         call = ledger.calls.get(number)
         if call is not None and caller.recovering and (call.task is None or call.digest != digest):
             ledger.run = caller.run
             if kept := self._kept.get(caller.rollout_id, call.row, digest):  # L4
-                self._check_repeat(call, number, digest)
+                self._check_repeat(gate, call, number, digest)
                 return _answer(kept)
             call = None  # its history has taken another way, or the reply is gone
         if call is not None:
-            self._check_repeat(call, number, digest)
+            self._check_repeat(gate, call, number, digest)
         else:
+            if gate.closed:
+                raise self._parked()
             self._learn(caller, ledger, after, request.headers.get(wire.ROW, ""))
             call = self._begin(caller, ledger, number, digest, after)
             call.stream.correctable = correction.HEADER in request.headers
-            work = self._ask(caller.rollout_id, ledger, call, request, body)
+            work = self._ask(caller, ledger, call, request, body)
             call.task = asyncio.create_task(work)
             self._under_way[call] = None
             call.task.add_done_callback(partial(self._ended, call))
@@ -159,21 +212,13 @@ class PolicyServer(Part[Ledger]):
         head = call.stream.head
         if head is None:  # not streamed
             return _answer(await _of(call.task))
-        return _StreamedResponse(call.stream, _with_row(head, call), self._pieces(call.stream))
+        return _StreamedResponse(call.stream, _with_row(head, call), _pieces(call.stream, gate))
 
     def _ended(self, call: Call, task: asyncio.Task[Reply]) -> None:
         del self._under_way[call]
         self.gate.stir()
         if not task.cancelled():
             task.exception()  # seen: its caller may be gone
-
-    async def _pieces(self, stream: ReplyStream) -> AsyncIterator[bytes]:
-        """As they come. While replies are held, only those of a reply that is over."""
-        async for piece in stream.read():
-            await self.gate.until(lambda: stream.over or not self.gate.holds_replies)
-            if stream.broken:
-                return
-            yield piece
 
     def _ledger_of(self, caller: Caller) -> Ledger:
         """A new one where a history begins. Raises Refused(stale_attempt)."""
@@ -185,16 +230,16 @@ class PolicyServer(Part[Ledger]):
             return Ledger(caller.run, caller.lineage)
         return known
 
-    def _check_repeat(self, call: Call, number: int, digest: str) -> None:
+    def _check_repeat(self, gate: GateView, call: Call, number: int, digest: str) -> None:
         """It gets the recorded or the running answer, as long as answers go out."""
         if call.digest != digest:
             raise Refused(wire.CONFLICT, f"{call_id(number)} was sent before with another body")
-        if self.gate.holds_replies:
+        if gate.holds_replies:
             raise self._parked()
 
     def _learn(self, caller: Caller, ledger: Ledger, after: int | None, row: str) -> None:
         """L10: the caller's journal names the rows of turns that another process has captured."""
-        if after is not None and after not in ledger.calls and not self.gate.closed:
+        if after is not None and after not in ledger.calls:
             own = rf"{re.escape(caller.rollout_id)}(-a[0-9]+)?/{call_id(after)}"
             if re.fullmatch(own, row):
                 ledger.learn(after, row)
@@ -202,9 +247,7 @@ class PolicyServer(Part[Ledger]):
     def _begin(
         self, caller: Caller, ledger: Ledger, number: int, digest: str, after: int | None
     ) -> Call:
-        if self.gate.closed:
-            raise self._parked()
-        self._freezer.before_call()
+        self._freezer.recover()
         older = self._ledgers.entries.get(caller.rollout_id)
         if older is not None and older is not ledger:
             older.close()
@@ -223,15 +266,17 @@ class PolicyServer(Part[Ledger]):
         return Refused(wire.PARKED, f"policy server {self.name!r} is {self.gate.phase}")
 
     async def _ask(
-        self, rollout_id: str, ledger: Ledger, call: Call, request: Request, body: bytes
+        self, caller: Caller, ledger: Ledger, call: Call, request: Request, body: bytes
     ) -> Reply:
         """One call to its end. The row is in the sink before anybody sees the end of the reply."""
+        after = call_in(request.headers, wire.AFTER)
+        images = ledger.images_up_to(after, request.headers.get(wire.ROW, ""))
         try:
-            reply = await self._captured(call, request, body)
+            reply = await self._reply_to(call, self._captured(caller, call, request, body, images))
             if (wire.ROW, call.row) in reply.headers:
                 ledger.record(call)
-                self._ledgers.stir(rollout_id)
-                self._kept.put(rollout_id, call.row, call.digest, reply)
+                self._ledgers.stir(caller.rollout_id)
+                self._kept.put(caller.rollout_id, call.row, call.digest, reply)
             call.stream.finish(reply, (wire.ROW, call.row))
             return reply
         finally:
@@ -240,28 +285,100 @@ class PolicyServer(Part[Ledger]):
                 ledger.drop(call)
             self.gate.stir()
 
-    async def _captured(self, call: Call, request: Request, body: bytes) -> Reply:
-        """The reply, which names its row if it is a turn (W35)."""
-        version, stream = self.policy_version, call.stream
-        if self._capture.required and not stream.correctable:
-            stream = ReplyStream(correctable=True)  # nobody reads it: it may yet be refused
+    async def _reply_to(self, call: Call, work: Awaitable[Reply]) -> Reply:
         try:
-            answer = await self._upstream.ask(request, body, stream)
-            has_choices = request.method == "POST" and mapping(answer.data).get("choices")
-            if not (answer.succeeded and (has_choices or generates(request.scope))):
-                return answer.reply
-            row = await self._capture.row(request.scope["path"], body, answer, version)
-            await self.gate.until(lambda: not self.gate.holds_replies)
-            call.moving = "row"
-            await self._capture.put(call.row, row)
+            return await work
         except Refused as refusal:
+            if refusal.code in (wire.GENERATION_ABORTED, wire.GENERATION_FAILED):
+                self._count_failure(call, refusal)
             return _reply_of(refusal)
         except Exception as error:  # noqa: BLE001  a sink or a transport is somebody's code
             # A cut connection would have the agent server ask for 60 generations more.
             log_raised(log, f"the model call {call.row}", error)
             why = f"{call.row} raised {type(error).__name__}: see the log of {self.name}"
             return _reply_of(Refused(wire.IO_ERROR, why))
+
+    def _count_failure(self, call: Call, refusal: Refused) -> None:
+        if not self._capture.counts[refusal.code]:
+            log.warning(
+                "%s: %s (%s). Such calls are sent again, and counted as %s.",
+                self.name, refusal.detail, call.row, refusal.code,
+            )  # fmt: skip
+        self._capture.counts[refusal.code] += 1
+
+    async def _captured(
+        self, caller: Caller, call: Call, request: Request, body: bytes, images: frozenset[str]
+    ) -> Reply:
+        """The reply, which names its row if it is a turn (W35). images: see `Capture.row`."""
+        gate, version = self.gate.seen_by(caller.during_pause), self._updates.current()
+        if is_turn := generates(request.scope):
+            body = await self._updates.with_versioned_fields(body)
+        answer = await self._generate(caller, call, request, body, version)
+        if not (is_turn or (request.method == "POST" and mapping(answer.data).get("choices"))):
+            return answer.reply
+        answer.check_finished()
+        if not answer.succeeded:
+            return answer.for_the_caller()
+        if await self._updates.names_superseded_model(body):
+            version = weights.UNKNOWN_VERSION
+        row = await self._capture.row(body, answer, CallVersions(version, version), images)
+        self._capture.check(request.scope["path"], answer, row)
+        await gate.until(lambda: not gate.holds_replies)
+        call.moving = "row"
+        # Only now is it known whether a pause that this call overlapped has changed the weights.
+        if (last := self._updates.current()) != version:
+            row = await self._capture.row(body, answer, CallVersions(version, last), images)
+        row = {**row, "incarnation": caller.run.incarnation}
+        await self._capture.put(call.row, row)
+        call.image_ids = frozenset(row["image_ids"].split())
         return _with_row(answer.reply, call)
+
+    async def _generate(
+        self, caller: Caller, call: Call, request: Request, body: bytes, version: int
+    ) -> ModelReply:
+        gate, stream = self.gate.seen_by(caller.during_pause), call.stream
+        if self._capture.required and not stream.correctable:
+            stream = ReplyStream(correctable=True)  # nobody reads it: it may yet be refused
+
+        def before_send() -> None:
+            """Have the caller send it again, rather than retry during or after an update (U10)."""
+            updating = gate.still and gate.weights is not None and gate.weights.paused
+            if updating or self._updates.current() != version:
+                raise Refused(wire.PARKED, "the weights are being updated: send the call again")
+
+        evaluating = self.gate.is_held_by(caller.during_pause)
+        async with self._freezer.thawed() if evaluating else contextlib.nullcontext():
+            answer = await self._upstream.ask(request, body, stream, before_send)
+            # A paused model server finishes nothing, so this is an abort under another name.
+            if answer.format.hides_aborts and answer.succeeded and await self._freezer.is_paused():
+                raise Refused(wire.GENERATION_ABORTED, "a paused model server ended the generation")
+        return answer
+
+    async def _abandon(self, request: Request) -> Response:
+        """Cancel the generation of a call for which its caller no longer waits (W54)."""
+        caller, number = caller_of(request.headers), call_in(request.headers, wire.CALL)
+        ledger = self._ledgers.entries.get(caller.rollout_id)
+        if ledger is not None and number is not None and ledger.run == caller.run:
+            ledger.abandon(number)
+        return Response(status_code=httpx.codes.NO_CONTENT)
+
+    # -- the trainer's messages ----------------------------------------------------------------
+
+    def _follow_weights(
+        self, before: weights.WeightsState | None, now: weights.WeightsState
+    ) -> None:
+        self._updates.follow(before, now)
+        self._freezer.recover()
+
+    async def _before_update(self, message: weights.BeforeUpdate) -> wire.Report:
+        if message.wait_for_tools:
+            try:
+                async with asyncio.timeout(message.timeout_s / 2):
+                    await self._upstream.until_outside_calls_end()
+            except TimeoutError:
+                log.warning("%s: the update begins while tools still use the model.", self.name)
+        await self._updates.before_update()
+        return self.gate.status()
 
     async def _status(self, _: wire.Control) -> wire.Report:
         return evolve(self.gate.status(), counts=dict(self._capture.counts))
@@ -366,6 +483,15 @@ class _StreamedResponse(Response):
             await send({"type": body, "body": piece, "more_body": True})
         if not self._stream.broken:
             await send({"type": body, "body": b"", "more_body": False})
+
+
+async def _pieces(stream: ReplyStream, gate: GateView) -> AsyncIterator[bytes]:
+    """As they come. While replies are held, only those of a reply that is over."""
+    async for piece in stream.read():
+        await gate.until(lambda: stream.over or not gate.holds_replies)
+        if stream.broken:
+            return
+        yield piece
 
 
 async def _of(task: asyncio.Task[Reply]) -> Reply:

@@ -3,16 +3,17 @@ tokens too, of which the loop gets what it had asked for."""
 
 from __future__ import annotations
 
+import asyncio
 import functools
-from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import aclosing
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from contextlib import aclosing, contextmanager
 from functools import partial
 from typing import TypeVar
 from urllib.parse import quote, unquote
 
 import httpx
 from starlette.requests import Request
-from starlette.responses import StreamingResponse
+from starlette.responses import Response, StreamingResponse
 
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import Refused
@@ -23,17 +24,24 @@ from quiesce.participants.gym.client.connections import (
     no_cookies,
 )
 from quiesce.participants.gym.client.urls import base_url
-from quiesce.participants.gym.protocol import wire
+from quiesce.participants.gym.protocol import weights, wire
 from quiesce.participants.gym.protocol.loose_json import json_of, mapping
+from quiesce.participants.gym.protocol.model_errors import RETRY_PAUSES_S
 from quiesce.participants.gym.protocol.offload import offload_if_long
 from quiesce.participants.gym.protocol.reply import UNCOMPRESSED, Reply, headers_of
-from quiesce.participants.gym.servers.http import correction
+from quiesce.participants.gym.servers.http import correction, sse
 from quiesce.participants.gym.servers.http.asgi import encoded
 from quiesce.participants.gym.servers.http.paths import below
 from quiesce.participants.gym.servers.policy import refusals
 from quiesce.participants.gym.servers.policy.asking import ModelRequest, asked_for, generates
 from quiesce.participants.gym.servers.policy.formats import UNKNOWN, format_of
-from quiesce.participants.gym.servers.policy.reading import ModelReply, read
+from quiesce.participants.gym.servers.policy.formats.reply_format import ReplyFormat
+from quiesce.participants.gym.servers.policy.reading import (
+    ModelReply,
+    is_aborted,
+    read,
+    unless_aborted,
+)
 from quiesce.participants.gym.servers.policy.reply_stream import ReplyStream
 from quiesce.participants.trouble import Trouble
 
@@ -41,11 +49,13 @@ log = logger("quiesce.gym.policy")
 
 T = TypeVar("T")
 TRIES = 3  # of a request whose connection is lost
+IDLE_S = 0.25  # a tool that asks the model several times leaves shorter gaps between its calls
 MAX_KINDS = 1024  # of requests, of which something is remembered
 _LOST = (httpx.ReadError, httpx.WriteError, httpx.RemoteProtocolError)
 _OURS = frozenset(
     {
         wire.ROLLOUT, wire.RUN, wire.LINEAGE, wire.CALL, wire.AFTER, correction.HEADER,
+        wire.DURING_PAUSE, weights.HEADER,
         "x-quiesce-within",  # other releases send it
         "host", "content-length", "keep-alive", *UNCOMPRESSED,
         "connection", "expect", "te", "trailer", "transfer-encoding", "upgrade",  # sent whole
@@ -69,30 +79,83 @@ class Upstream:
         self._asks = asks
         self._learned = functools.lru_cache(MAX_KINDS)(lambda *_: refusals.Learned())
         self._losing = Trouble(log)
+        self._outside_calls = self._outside_calls_ended = 0  # of callers without a rollout
 
-    async def pass_on(self, request: Request, body: bytes) -> StreamingResponse:
-        """The answer as it is, piece by piece. Raises Refused(upstream_unreachable)."""
+    async def pass_on(self, request: Request, body: bytes) -> Response:
+        """Answer a caller without a rollout as the model server does, piece by piece.
+
+        Such a caller may be a judge, so it does not get an aborted generation either (W53).
+        Raises Refused(upstream_unreachable) or Refused(generation_aborted).
+        """
+        known = format_of(request.scope["path"]) if generates(request.scope) else UNKNOWN
+        if known is UNKNOWN:
+            response = await self._open(request, body)
+            return self._streamed(response, response.aiter_bytes())
+        known = await offload_if_long(body, lambda: format_of(request.scope["path"], json_of(body)))
+        with self._counted():
+            for pause_s in RETRY_PAUSES_S:
+                response = await self._open(request, body)
+                if response.is_success and sse.is_stream(response.headers):
+                    return self._streamed(response, self._counted_events(response, known))
+                if "ndjson" in response.headers.get("content-type", ""):
+                    return self._streamed(response, response.aiter_bytes())
+                content = await _content_of(response)
+                if not await offload_if_long(content, partial(is_aborted, known, content)):
+                    answer = Response(content, response.status_code)
+                    answer.raw_headers += encoded(self._head_of(response).headers)
+                    return answer
+                await asyncio.sleep(pause_s or 0)
+        raise Refused(wire.GENERATION_ABORTED, f"{self.name} aborts every generation")
+
+    async def until_outside_calls_end(self) -> None:
+        """Wait until no caller without a rollout has been generating for a moment."""
+        ended = 0
+        while self._outside_calls or ended != self._outside_calls_ended:
+            ended = self._outside_calls_ended
+            await asyncio.sleep(IDLE_S)
+
+    @contextmanager
+    def _counted(self) -> Iterator[None]:
+        self._outside_calls += 1
+        try:
+            yield
+        finally:
+            self._outside_calls -= 1
+            self._outside_calls_ended += 1
+
+    async def _counted_events(
+        self, response: httpx.Response, known: ReplyFormat
+    ) -> AsyncIterator[bytes]:
+        with self._counted():
+            async for event in unless_aborted(known, response.aiter_bytes()):
+                yield event
+
+    async def _open(self, request: Request, body: bytes) -> httpx.Response:
         send = partial(self._send, request, body)
         # Others may load weights, say: they are sent once, on a connection that was never idle.
         harmless = request.method == "GET" or format_of(request.scope["path"]) is not UNKNOWN
         try:
-            response = await (self._repeated(send, lambda: True) if harmless else send(True))
+            return await (self._repeated(send, lambda: True) if harmless else send(True))
         except httpx.RequestError as error:
             raise _unreachable(error) from error
 
-        async def pieces() -> AsyncIterator[bytes]:
+    def _streamed(self, response: httpx.Response, pieces: AsyncIterator[bytes]) -> Response:
+        async def then_closed() -> AsyncIterator[bytes]:
             async with aclosing(response):
-                async for piece in response.aiter_bytes():
+                async for piece in pieces:
                     yield piece
 
-        answer = StreamingResponse(pieces(), response.status_code)
+        answer = StreamingResponse(then_closed(), response.status_code)
         answer.raw_headers = encoded(self._head_of(response).headers)
         return answer
 
-    async def ask(self, request: Request, body: bytes, stream: ReplyStream) -> ModelReply:
+    async def ask(
+        self, request: Request, body: bytes, stream: ReplyStream, before_send: Callable[[], None]
+    ) -> ModelReply:
         """One call to its end, with the first of its format's asks that the upstream takes; the
         last is the loop's own request (W12). stream: gets a streamed reply as it comes, but for its
-        end. Raises Refused(upstream_unreachable)."""
+        end. before_send: raises if the request may no longer be sent. Raises
+        Refused(upstream_unreachable)."""
         own = mapping(await offload_if_long(body, partial(json_of, body)))
         known = format_of(request.scope["path"], own) if generates(request.scope) else UNKNOWN
         asks = known.asks_for(own) if self._asks else [{}]
@@ -101,10 +164,9 @@ class Upstream:
         level, refused, doubted = learned.first_level(), False, False
         while True:
             asked = await offload_if_long(body, partial(asked_for, body, known, asks[level]))
+            send = partial(self._answer, request, asked, stream, before_send)
             try:
-                answer = await self._repeated(
-                    partial(self._answer, request, asked, stream), stream.may_start_over
-                )
+                answer = await self._repeated(send, stream.may_start_over)
             except httpx.RequestError as error:
                 if not (isinstance(error, _LOST) and asked.added and stream.may_start_over()):
                     raise _unreachable(error) from error
@@ -144,8 +206,14 @@ class Upstream:
                 return answer
 
     async def _answer(
-        self, request: Request, asked: ModelRequest, stream: ReplyStream, new_connection: bool
+        self,
+        request: Request,
+        asked: ModelRequest,
+        stream: ReplyStream,
+        before_send: Callable[[], None],
+        new_connection: bool,
     ) -> ModelReply:
+        before_send()
         async with aclosing(await self._send(request, asked.body, new_connection)) as response:
             return await read(response, self._head_of(response), asked, stream)
 
@@ -185,6 +253,14 @@ class Upstream:
             for name, value in headers_of(response.headers.raw)
         ]
         return Reply(response.status_code, tuple(headers), b"")
+
+
+async def _content_of(response: httpx.Response) -> bytes:
+    try:
+        async with aclosing(response):
+            return await response.aread()
+    except httpx.RequestError as error:
+        raise _unreachable(error) from error
 
 
 def _unreachable(error: httpx.RequestError) -> Refused:

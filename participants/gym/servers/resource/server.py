@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterable
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -20,6 +21,7 @@ from quiesce.fsm.ports.spelling import check_choice
 from quiesce.participants.gym.protocol import branching, recovery, wire
 from quiesce.participants.gym.protocol.reply import Reply
 from quiesce.participants.gym.servers.hold.routes import ControlPlane, Route
+from quiesce.participants.gym.servers.hold.state import GateView
 from quiesce.participants.gym.servers.http import limits
 from quiesce.participants.gym.servers.http.asgi import (
     App,
@@ -123,7 +125,7 @@ class ResourceServer(HeldSessions):
         """For anybody, or a tool that asks for a turn under way, which ends after this call: a hold
         concerns it only where it may change what is saved of all (H7)."""
         if self._shared:
-            await self.gate.until(self._lets_turns)
+            await self.gate.until(partial(self._lets_turns, self.gate))
         self._unmarked += 1
         try:
             await self.inner(scope, receive, send)
@@ -132,9 +134,9 @@ class ResourceServer(HeldSessions):
             self._part.others += 1
             self.gate.stir()
 
-    def _lets_turns(self) -> bool:
+    def _lets_turns(self, gate: GateView) -> bool:
         """Calls on behalf of a turn under way pass until the server freezes (H7)."""
-        return not (self.gate.still or (self.gate.closed and self._frozen))
+        return not (gate.still or (gate.closed and self._frozen))
 
     # -- a rollout's call ----------------------------------------------------------------------
 
@@ -151,10 +153,11 @@ class ResourceServer(HeldSessions):
 
     async def _in_turn(self, caller: Caller, request: Request, body: bytes) -> Response:
         turn = self._calls.turn_of(caller.rollout_id)
+        may_pass = partial(self._lets_turns, self.gate.seen_by(caller.during_pause))
         while True:
-            await self.gate.until(self._lets_turns)
+            await self.gate.until(may_pass)
             async with turn:
-                if self._lets_turns():  # it may have frozen while this call waited
+                if may_pass():  # it may have frozen while this call waited
                     return await self._alone(caller, request, body)
 
     async def _alone(self, caller: Caller, request: Request, body: bytes) -> Response:

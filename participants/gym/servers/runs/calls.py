@@ -11,20 +11,22 @@ from typing import Any
 import httpx
 
 from quiesce.participants.gym.client.client import NEVER_SENT
-from quiesce.participants.gym.protocol import branching, recovery, wire
+from quiesce.participants.gym.protocol import branching, recovery, weights, wire
 from quiesce.participants.gym.protocol.loose_json import json_of, mapping
+from quiesce.participants.gym.protocol.model_errors import RETRY_PAUSES_S
 from quiesce.participants.gym.protocol.reply import Reply, headers_of
-from quiesce.participants.gym.servers.hold.gate import Gate
+from quiesce.participants.gym.servers.hold.state import GateView
 from quiesce.participants.gym.servers.http import correction
 from quiesce.participants.gym.servers.http.sse import is_stream
 from quiesce.participants.gym.servers.runs.known import GATE, MODEL, RETRY, Run
 from quiesce.participants.gym.servers.runs.neighbours import Neighbours
 from quiesce.participants.replay.journal import Entry, Failure
 
-# After each try, for about a minute: a neighbour that is started again takes that long.
-PAUSES_S = (0.05, 0.1, 0.2, 0.5, *[1.0] * 55, None)
+FAILED_GENERATIONS = 3  # of one call, before its agent gets the error
 UNSENDABLE = httpx.LocalProtocolError.__name__  # such as a header with a line break: it stays so
+DELAYED = "DelayedByOutage"  # the failure of a call that the loop gave up while we repeated it
 _FINAL = ("Timeout", UNSENDABLE)
+_NOT_GENERATED = frozenset({wire.PARKED, wire.GENERATION_ABORTED, wire.GENERATION_FAILED})
 _QUOTED_HEADER = re.compile("(?<=^Illegal header value).*")  # may be a key, which no journal keeps
 Outcome = Reply | Failure
 
@@ -32,25 +34,48 @@ Outcome = Reply | Failure
 class Calls:
     """Of one run."""
 
-    def __init__(self, run: Run, gate: Gate, neighbours: Neighbours) -> None:
+    def __init__(self, run: Run, gate: GateView, neighbours: Neighbours) -> None:
         self._run, self._gate, self._neighbours = run, gate, neighbours
+        self._delayed = set[int]()  # calls that a failure of their server has made us repeat
 
     async def ask_model(self, entry: Entry, request: httpx.Request) -> tuple[Outcome, str | None]:
         """The outcome, and the key of its token-capture row. Parks at the gate while it is closed.
         A repeat is safe: the policy server knows calls by their number."""
-        reached = set[str]()
-        for pause_s in PAUSES_S:
+        try:
+            return await self._ask_until_answered(entry, request)
+        except asyncio.CancelledError:
+            self.abandon(entry)
+            raise
+
+    def abandon(self, entry: Entry) -> None:
+        """Have the policy server cancel a generation that nobody will read (W54)."""
+        if self._run.under_way.get(entry.number) == MODEL and not self._run.over:
+            neighbours, rollout_id = self._neighbours, self._run.rollout_id
+            url = neighbours.url_for(entry.server, rollout_id, wire.ABANDON.encode())
+            request = httpx.Request("DELETE", url, headers=self._identity(entry))
+            neighbours.notify(neighbours.server_for(entry.server, rollout_id), request)
+
+    async def _ask_until_answered(
+        self, entry: Entry, request: httpx.Request
+    ) -> tuple[Outcome, str | None]:
+        reached, failures = set[str](), 0
+        for pause_s in RETRY_PAUSES_S:
             await self._wait_at_gate(entry, lambda: not self._gate.closed)
             server = self._neighbours.server_for(entry.server, self._run.rollout_id)
             if reached - {server}:  # L10: that one may yet write this call's row
                 raise await self._run.suspend(wire.SERVER_LOST, f"{min(reached)} is given up")
             outcome, headers, never_sent = await self._send(entry, MODEL, request)
-            code = await self._check_refusal(outcome)
-            reached |= set() if never_sent or code == wire.PARKED else {server}
+            await self._check_refusal(outcome)
+            code = error_code_of(outcome)
+            failures += code == wire.GENERATION_FAILED
+            repeats = code in _NOT_GENERATED and failures < FAILED_GENERATIONS  # W53
+            reached |= set() if never_sent or code in _NOT_GENERATED else {server}
             lost = isinstance(outcome, Failure) and not outcome.kind.endswith(_FINAL)
             lost = lost or (never_sent and self._was_there(entry))
-            if pause_s is None or not (code == wire.PARKED or lost):
+            if pause_s is None or not (repeats or lost):
                 break
+            if code != wire.PARKED:
+                self._delayed.add(entry.number)
             # H5: between two tries it is not parked; when our own gate closes it parks at once.
             await self._pause(entry, pause_s)
         if lost:
@@ -67,6 +92,8 @@ class Calls:
         return entry.server in self._neighbours.reached or self._run.recovering
 
     async def _pause(self, entry: Entry, pause_s: float) -> None:
+        if self._gate.closed:
+            return  # a commit at this instant must find the run parked
         self._move(entry, RETRY)
         with contextlib.suppress(TimeoutError):
             await asyncio.wait_for(self._gate.until(lambda: self._gate.closed), pause_s)
@@ -110,6 +137,8 @@ class Calls:
         }
         if entry.call is not None:
             headers |= {wire.CALL: entry.call, correction.HEADER: "yes"}
+            if self._gate.weights is not None:
+                headers[weights.HEADER] = self._gate.weights.encoded()
             if (after := journal.after()) is not None:
                 headers[wire.AFTER] = after
                 headers[wire.ROW] = journal.row_of(after)  # for a new policy server (L10)
@@ -121,6 +150,8 @@ class Calls:
                 headers[branching.FORK] = "yes"
         if run.recovering:
             headers[recovery.RECOVERING] = "yes"
+        if run.during_pause:
+            headers[wire.DURING_PAUSE] = run.during_pause
         return headers
 
     def _chain(self, server: str) -> str:
@@ -148,8 +179,8 @@ class Calls:
         run.journal.settle(entry, outcome, run.run.attempt_index, **named)
         self._gate.touch()
 
-    async def _check_refusal(self, outcome: Outcome) -> str | None:
-        """The code of a refusal by one of our servers. Raises if this run cannot go on."""
+    async def _check_refusal(self, outcome: Outcome) -> None:
+        """Raise if one of our servers refused the call so that this run cannot continue."""
         code = code_of(outcome)
         if code == wire.REVISION_MISMATCH:
             raise await self._run.suspend(code, "a server does not have its session")
@@ -157,7 +188,6 @@ class Calls:
             raise self._run.cancel(code, detail_of(outcome))
         if code in wire.LOST or (code == wire.RESTART_ONLY and self._run.recovering):
             raise self._run.cancel(code, "a server refused to go on with this history")
-        return code
 
 
 def request_id(lineage: int, entry: Entry) -> str:
@@ -174,11 +204,22 @@ def code_of(outcome: Outcome) -> str | None:
     return code if isinstance(code, str) else None
 
 
+def error_code_of(outcome: Outcome) -> str | None:
+    """Return the code in an error body of the policy server, whatever its status."""
+    is_error = isinstance(outcome, Reply) and not outcome.good
+    code = _error_in(outcome).get("code") if is_error else None
+    return code if isinstance(code, str) else None
+
+
 def detail_of(outcome: Outcome) -> str:
     return str(_refusal(outcome).get("detail", ""))
 
 
 def _refusal(outcome: Outcome) -> Mapping[str, Any]:
-    if isinstance(outcome, Failure) or outcome.status != httpx.codes.CONFLICT:
-        return {}
-    return mapping(mapping(json_of(outcome.body)).get("error"))
+    is_refusal = isinstance(outcome, Reply) and outcome.status == httpx.codes.CONFLICT
+    return _error_in(outcome) if is_refusal else {}
+
+
+def _error_in(outcome: Outcome) -> Mapping[str, Any]:
+    body = json_of(outcome.body) if isinstance(outcome, Reply) else None
+    return mapping(mapping(body).get("error"))

@@ -21,6 +21,7 @@ from quiesce.storage.format.jsontext import canonical
 
 # Where a call is. A model call's place may be the gate; only the gate counts as parked (H5).
 GATE, MODEL, RESOURCE, RETRY, STEP = "gate", "model", "resource", "retry", "step"
+STATELESS = "stateless"  # counts as parked too, because a restore can make the call again (H21)
 RESULT = 0  # the number of no call: a loop's result waits at the gate like one (H6)
 
 
@@ -37,6 +38,7 @@ class Run:
         self.under_way: dict[int, str] = {}  # number of a call under way: where it is
         self.refusal: Refused | None = None  # why it was cancelled, if it was
         self.recovering, self.with_journal = request.expect == "recovery", request.with_journal
+        self.during_pause = request.during_pause
         self.aligned = True  # are its sessions where its journal says? (B3)
         self.kept: SavedRun | None = None  # from where it can be recovered, once it is suspended
         self.work: asyncio.Task[Any] | None = None  # plays it
@@ -169,6 +171,9 @@ def result_of(run: Run, result: Any, error: str | None) -> wire.RunReply:
         result = json.loads(canonical(as_json(result, "result", wire.UNSENDABLE)))
     except BadValue as problem:
         result, error = None, error or str(problem)
+    resumptions: dict[str, tuple[int, ...]] = {}
+    for kind, turns in run.journal.resumptions:
+        resumptions[kind] = (*resumptions.get(kind, ()), turns)
     return wire.RunReply(
         rollout_id=run.rollout_id,
         attempt_index=run.run.attempt_index,
@@ -179,6 +184,7 @@ def result_of(run: Run, result: Any, error: str | None) -> wire.RunReply:
         replayed=run.journal.replayed_turns,
         error=error,
         journal=record_of(run.record()) if run.with_journal else None,
+        resumptions=resumptions,
     )
 
 

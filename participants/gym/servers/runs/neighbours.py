@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
 from collections.abc import Iterable, Mapping
+from contextvars import Context
 
 import httpx
 
@@ -12,6 +15,8 @@ from quiesce.participants.gym.client.urls import base_url
 from quiesce.participants.gym.protocol import placement
 from quiesce.participants.gym.servers.http.asgi import App
 from quiesce.participants.gym.servers.http.paths import below
+
+NOTIFY_DELAY_S, NOTIFY_TIMEOUT_S = 0.1, 30.0
 
 
 class Neighbours:
@@ -42,6 +47,7 @@ class Neighbours:
         self.reached, self.cutoff = set[str](), Cutoff()
         self._lost = frozenset[str]()
         self._displaced: dict[str, dict[str, str]] = {}  # by rollout, then by service
+        self._notifying = set[asyncio.Task[None]]()
         self.itself: str | None = None
         if itself is not None:
             self.itself, app = itself
@@ -76,6 +82,23 @@ class Neighbours:
         if replicated and self._displaced and (found := self._at_address(request.url)) is not None:
             request.url = below(self.urls[server], found[1])
             request.headers["host"] = request.url.netloc.decode("ascii")
+
+    def notify(self, server: str, request: httpx.Request) -> None:
+        """Send a request in the background, once, and ignore what becomes of it."""
+
+        async def send() -> None:
+            with contextlib.suppress(httpx.TransportError, TimeoutError):
+                async with asyncio.timeout(NOTIFY_TIMEOUT_S):
+                    response = await self.transports[server].handle_async_request(request)
+                    await response.aread()
+
+        def start() -> None:
+            task = asyncio.create_task(send())
+            self._notifying.add(task)
+            task.add_done_callback(self._notifying.discard)
+
+        # Every call is cancelled when the process ends, and no task should be started then.
+        Context().run(asyncio.get_running_loop().call_later, NOTIFY_DELAY_S, start)
 
     def go_without(self, lost: Iterable[str]) -> None:
         self._lost = frozenset(lost)

@@ -2,24 +2,38 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
+from itertools import starmap
 
-from quiesce.participants.gym.protocol import ends
+from quiesce.participants.gym.protocol import ends, wire
 from quiesce.participants.gym.protocol.ends import Outage
+from quiesce.participants.gym.protocol.model_errors import caused_by_request
 from quiesce.participants.gym.protocol.reply import Reply
-from quiesce.participants.gym.servers.runs.calls import UNSENDABLE, Outcome
-from quiesce.participants.replay.journal import STEP, Entry, Failure
+from quiesce.participants.gym.servers.runs.calls import DELAYED, UNSENDABLE, Outcome, error_code_of
+from quiesce.participants.replay.journal import REPLY, STEP, Entry, Failure, Record
 
 # Not 500: a tool raises on an agent's bad arguments too.
 _AWAY = frozenset({429, 502, 503, 504})
+_UNSUPPORTED = frozenset({401, 403, 404, 405, 501})  # of a route that has never worked
+_POLICY_FAILURES = frozenset({wire.TOKENS_MISSING, wire.GENERATION_FAILED, wire.UNREACHABLE})
 
 
 def failure_of(outcome: Outcome, *, model: bool) -> str:
     """How a call failed through no fault of its caller; "" if it did not."""
     if isinstance(outcome, Failure):
         return "" if outcome.kind == UNSENDABLE else outcome.kind
-    away = outcome.status in _AWAY or (model and outcome.status >= 500)
-    return f"status {outcome.status}" if away else ""
+    if model and wire.MODEL_ERROR in dict(outcome.headers):
+        return f"an error with status {outcome.status}"
+    failed = _is_model_failure(outcome) if model else outcome.status in _AWAY
+    return f"status {outcome.status}" if failed else ""
+
+
+def _is_model_failure(reply: Reply) -> bool:
+    if reply.good:
+        return False
+    if error_code_of(reply) in _POLICY_FAILURES:
+        return True
+    return not caused_by_request(reply.status, reply.body.decode(errors="replace"))
 
 
 def raised(error: BaseException) -> str | None:
@@ -36,33 +50,78 @@ def _inside(error: BaseException | None, seen: set[int]) -> Iterator[BaseExcepti
             yield from _inside(inner, seen)
 
 
-def verdict(entries: Sequence[Entry], error: str | None) -> str | None:
-    """`RunReply.error` of a loop that made these calls. error: what it raised."""
-    if ends.end_of(error) in ends.OUTAGES or (outage := _met(entries)) is None:
+def verdict(record: Record, error: str | None) -> str | None:
+    """Return `RunReply.error` for a loop with this journal. error: what the loop raised."""
+    if ends.end_of(error) in ends.OUTAGES:
+        return error
+    outage = _reported_outage(record) or model_outage(record, error) or _tool_outage(record)
+    if outage is None:
         return error
     return outage if error is None else f"{outage}; then the loop raised {error}"
 
 
-def _met(entries: Sequence[Entry]) -> str | None:
-    """An outage that a tool or a step reported, or a service whose last word was a failure."""
-    last: dict[str, tuple[Entry, Outcome]] = {}
-    for entry in entries:
-        if entry.outcome is None or entry.abandoned:
+def model_outage(record: Record, error: str | None = None) -> str | None:
+    """Describe a failed model call that has left a trace in the rollout, if there is one.
+
+    A failure leaves none if the agent sends the same request again, and gets an answer. Whatever
+    else it does, such as to skip a turn, it would not have done with a healthy model server.
+    """
+    calls = [(entry, outcome) for entry, outcome in _answered(record) if entry.call is not None]
+    issued = {event.number: event.issued for event in record.events if event.kind == REPLY}
+    failures = {entry.number: failure_of(outcome, model=True) for entry, outcome in calls}
+    healthy = [entry for entry, _ in calls if not failures[entry.number]]
+    last_answer = {(entry.route, entry.digest): entry.number for entry in healthy}
+    working_routes = {entry.route for entry in healthy}
+    for entry, outcome in calls:
+        if not (failure := failures[entry.number]):
             continue
-        if reported := _reported(entry, entry.outcome):
-            return reported
-        if entry.server != STEP and not entry.no_turn:  # counting tokens is no sign of health
-            last[entry.server] = entry, entry.outcome
-    for entry, outcome in last.values():
-        model = entry.call is not None
-        answered_late = isinstance(outcome, Failure) and entry.revision is not None
-        if (failure := failure_of(outcome, model=model)) and not answered_late:
-            cause: ends.Cause = ends.MODEL_SERVER if model else ends.TOOL_SERVER
-            return str(Outage(cause, f"{_call(entry)}, the last call to it: {failure}"))
+        # An equal request that was sent before this one failed is no retry of it.
+        if last_answer.get((entry.route, entry.digest), 0) > issued.get(entry.number, entry.number):
+            continue
+        # The agent has only probed for an API, or a wrong setup has made it raise.
+        never_worked = _is_unsupported(outcome) and entry.route not in working_routes
+        if never_worked and (error is not None or any(one.committed for one in healthy)):
+            continue
+        return str(Outage(ends.MODEL_SERVER, f"{_call(entry)} was not answered later: {failure}"))
     return None
 
 
+def _is_unsupported(outcome: Outcome) -> bool:
+    no_tokens = error_code_of(outcome) == wire.TOKENS_MISSING
+    return isinstance(outcome, Reply) and (outcome.status in _UNSUPPORTED or no_tokens)
+
+
+def _tool_outage(record: Record) -> str | None:
+    """Describe a tool server whose last call failed, if there is one."""
+    last = {
+        entry.server: (entry, outcome)
+        for entry, outcome in _answered(record)
+        if entry.call is None and entry.server != STEP
+    }
+    for entry, outcome in last.values():
+        answered_late = isinstance(outcome, Failure) and entry.revision is not None
+        if (failure := failure_of(outcome, model=False)) and not answered_late:
+            return str(Outage(ends.TOOL_SERVER, f"{_call(entry)}, the last call to it: {failure}"))
+    return None
+
+
+def _reported_outage(record: Record) -> str | None:
+    return next(filter(None, starmap(_reported, _answered(record))), None)
+
+
+def _answered(record: Record) -> Iterator[tuple[Entry, Outcome]]:
+    for entry in record.entries:
+        if entry.outcome is not None and (not entry.abandoned or _was_delayed(entry.outcome)):
+            yield entry, entry.outcome
+
+
+def _was_delayed(outcome: Outcome) -> bool:
+    return isinstance(outcome, Failure) and outcome.kind == DELAYED
+
+
 def _reported(entry: Entry, outcome: Outcome) -> str | None:
+    if _was_delayed(outcome) and entry.call is None:
+        return str(Outage(ends.TOOL_SERVER, f"{_call(entry)} timed out while it was unreachable"))
     if not isinstance(outcome, Reply):
         is_ours = outcome.kind == Outage.__name__ and ends.end_of(outcome.message) in ends.OUTAGES
         return outcome.message if is_ours else None

@@ -52,6 +52,7 @@ NO_RUN_TOKEN = (
     "POST /run has no token, so that only this host may start rollouts: give the agent server and "
     "the NeMo Gym actor a run_token"
 )
+RESUMED_AS = {"continuation": "restored", "recovery": "recovered"}  # by `RunRequest.expect`
 MAX_CLOSED = 65_536  # rollouts of which is remembered that they are over
 CLOSE_TIMEOUT_S = 30.0  # for a cancelled run to end before the next run of its rollout begins
 
@@ -129,6 +130,7 @@ class RunServer(Part[SavedRun | KeptResult], Generic[R]):
     async def _answer_run(self, request: Request) -> Response:
         self._run_admission.check(request, NO_RUN_TOKEN)  # W13
         what = "the body of /run"
+        self.gate.receive_context(request.headers)
         asked = await message_from(request, wire.RunRequest, what, limits.CALL_BYTES)
         if recovery.REPEAT in request.headers and asked.rollout_id not in self._known.entries:
             self._check_not_stale(asked)
@@ -146,6 +148,7 @@ class RunServer(Part[SavedRun | KeptResult], Generic[R]):
             raise Refused(wire.BAD_REQUEST, "attempt_index and lineage do not fit together")
         recovers = request.expect == "recovery"
         written = await self._ahead.read(request) if recovers and self._ahead else None
+        gate = self.gate.seen_by(request.during_pause)
         while True:
             self._check_not_stale(request)
             known = self._known.entries.get(request.rollout_id)
@@ -155,12 +158,12 @@ class RunServer(Part[SavedRun | KeptResult], Generic[R]):
                 return self._hand_out(known, request)
             if len(self._tasks) >= limits.RUNS:
                 raise Refused(wire.BUSY, f"{limits.RUNS} runs are under way; start another server")
-            if not self.gate.closed:
+            if not gate.closed:
                 found = self._found_for(request, known, written)
                 if isinstance(found, KeptResult):
                     return self._hand_out(found, request)
                 return await asyncio.shield(self._start(request, known, found).reply)
-            await self.gate.until_open()  # H6: it waits
+            await gate.until_open()  # H6: it waits
 
     def _check_not_stale(self, request: wire.RunRequest) -> None:
         known = self._known.entries.get(request.rollout_id)
@@ -188,6 +191,8 @@ class RunServer(Part[SavedRun | KeptResult], Generic[R]):
         run = self._new_fork(request) if is_fork else self._new_run(request, saved)
         if self._records_requests and not run.journal.task:
             run.journal.task = json.dumps(request.task)  # before its loop can change it
+        if kind := "forked" if is_fork else RESUMED_AS.get(request.expect):
+            run.journal.note_resumption(kind)
         return self._launch(run, older)
 
     def _launch(self, run: R, older: Run | None) -> R:
@@ -247,8 +252,9 @@ class RunServer(Part[SavedRun | KeptResult], Generic[R]):
         run.work = asyncio.create_task(self._play(run))
         await asyncio.wait([run.work])
         run.move(RESULT, GATE)
-        self.gate.stir()
-        await self.gate.until_open()  # H6: no finish is recorded while closed
+        gate = self.gate.seen_by(run.during_pause)
+        gate.stir()
+        await gate.until_open()  # H6: no finish is recorded while closed
         if run.over:
             return
         if run.journal.left:

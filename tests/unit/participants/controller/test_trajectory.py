@@ -1,63 +1,211 @@
-"""One sequence of tokens out of the captured calls of a rollout, or a refusal that says why not."""
+"""From a rollout's replies, through capture and assembly, to the sequences to train on (T2)."""
 
 from __future__ import annotations
 
-from typing import Any
+import itertools
+import json
+import math
 
 import pytest
+from attrs import frozen
+from hypothesis import given
+from hypothesis import strategies as st
 
-from quiesce.participants.controller.training_rows import assemble
-from quiesce.participants.controller.trajectory import Trajectory, trajectory
+from quiesce.controller import Trajectory, check_row, trajectories, trajectory
+from quiesce.participants.controller.training_rows import assemble, upgraded
 from quiesce.participants.gym.protocol.wire import RunReply
 from quiesce.participants.gym.servers.policy.capture import row_of
 from quiesce.participants.gym.servers.policy.formats import format_of
+from quiesce.participants.gym.servers.policy.labels import CallVersions
+from tests.samples.job import spans_of
+
+RELEASED_COLUMNS = {
+    "prompt_token_ids", "prompt_lengths", "token_ids", "choice_lengths", "logprobs", "missing",
+    "nonfinite_at", "nonfinite", "policy_version", "prompt_chars", "completion_chars",
+}  # fmt: skip
 
 
-def row(*calls: tuple[list[int], list[int]]) -> dict[str, Any]:
-    """The training row of these calls, as capture and controller make it: (prompt, said). Each
-    call has newer weights."""
-    completions = format_of("/v1/completions")
-    captured = []
-    for prompt, said in calls:
-        choice = {"prompt_token_ids": prompt, "token_ids": said, "text": "x" * len(said)}
-        logprobs = {"token_logprobs": [-token / 8 for token in said]}
-        reply = {"choices": [{**choice, "logprobs": logprobs}]}
-        captured.append(row_of(completions, b"{}", reply, 4 + len(captured)))
+@frozen
+class Call:
+    """lacks: what its reply leaves out. nan_at: a position in each choice."""
+
+    prompt: list[int]
+    choices: list[list[int]]
+    lacks: str | None = None
+    nan_at: int | None = None
+    has_spans: bool = False
+    images: tuple[str, ...] = ()
+
+    def logprob(self, number, choice, position):
+        """Each token of a rollout has its own."""
+        return math.nan if position == self.nan_at else -(1 + 100 * number + 10 * choice + position)
+
+    def version(self, number, position):
+        return 4 + number + (self.has_spans and position > 0)
+
+    def captured(self, number):
+        choices = []
+        for index, ids in enumerate(self.choices):
+            places = range(len(ids))
+            choice = {
+                "text": "x" * len(ids),
+                "prompt_token_ids": self.prompt,
+                "token_ids": ids,
+                "logprobs": [self.logprob(number, index, at) for at in places],
+                "weight_versions": spans_of([self.version(number, at) for at in places]),
+                "routed_experts": f"experts {number}.{index}",
+            }
+            choices.append({name: value for name, value in choice.items() if name != self.lacks})
+        request = json.dumps({"image_data": self.images}).encode()
+        versions = CallVersions(4 + number, 4 + number)
+        row = row_of(format_of("/v1/completions"), request, {"choices": choices}, versions)
+        return {**row, "incarnation": 1}
+
+
+def assembled(captured):
     reply = RunReply(
-        rollout_id="p0_g0",
-        attempt_index=0,
-        result={"reward": 1},
-        result_digest="",
-        rows=(),
-        turns=len(calls),
-        replayed=0,
+        rollout_id="p0_g0", attempt_index=0, result={"reward": 1}, result_digest="", rows=(),
+        turns=len(captured), replayed=0,
+    )  # fmt: skip
+    row = {**assemble(captured, reply), "rollout": "p0_g0"}
+    check_row("p0_g0", row)
+    return row
+
+
+def row(*calls):
+    """calls: each a Call, or a prompt and one choice."""
+    calls = [call if isinstance(call, Call) else Call(call[0], [call[1]]) for call in calls]
+    return assembled([call.captured(number) for number, call in enumerate(calls)])
+
+
+GROWING = ([1, 2], [8]), ([1, 2, 8, 3], [8, 16]), ([1, 2, 8, 3, 8, 16], [24])
+
+
+def test_what_the_environment_wrote_is_masked():
+    made = trajectory(row(*GROWING))
+    assert made == Trajectory([1, 2], [8, 3, 8, 16, 24], [-1, 0, -101, -102, -201], [1, 0, 1, 1, 1])
+    assert (made.policy_versions, made.calls) == ([4, 5, 5, 5, 6], [0, 1, 1, 1, 2])
+    assert trajectories(row(*GROWING)) == [made]
+
+
+def test_rows_of_the_last_release_give_the_same():
+    now = row(*GROWING)
+    then = {name: now[name] for name in (*RELEASED_COLUMNS, "turns")}
+    assert (trajectory(then), trajectory(then).policy_versions) == (
+        trajectory(now),
+        [4, 5, 5, 5, 6],
     )
-    return {**assemble(captured, reply), "rollout": "p0_g0"}
+    del then["policy_version"]
+    assert trajectory(then).policy_versions == []
 
 
-def test_what_the_environment_wrote_is_masked() -> None:
-    made = trajectory(row(([1, 2], [8]), ([1, 2, 8, 3], [8, 16]), ([1, 2, 8, 3, 8, 16], [24])))
-    assert made == Trajectory(
-        prompt_ids=[1, 2],
-        completion_ids=[8, 3, 8, 16, 24],
-        logprobs=[-1.0, 0.0, -1.0, -2.0, -3.0],
-        mask=[1, 0, 1, 1, 1],
-    )
+def test_a_restored_rollout_may_begin_with_rows_of_the_last_release():
+    captured = [Call(prompt, [ids]).captured(n) for n, (prompt, ids) in enumerate(GROWING)]
+    captured[0] = {name: captured[0][name] for name in RELEASED_COLUMNS}
+    made = trajectory(assembled(list(map(upgraded, captured))))
+    assert (made, made.policy_versions) == (trajectory(row(*GROWING)), [4, 5, 5, 5, 6])
 
 
-def test_each_token_has_the_version_of_its_call() -> None:
-    made = row(([1, 2], [8]), ([1, 2, 8, 3], [8, 16]), ([1, 2, 8, 3, 8, 16], [24]))
-    assert trajectory(made).policy_versions == [4, 5, 5, 5, 6]
-    del made["policy_version"]
-    assert trajectory(made).policy_versions == []
-
-
-def test_a_rewritten_history_is_refused() -> None:
-    """A chat template that leaves out what was said, tokens that were made again from text."""
-    with pytest.raises(ValueError, match="p0_g0: call 1 does not go on where the last ended"):
+def test_one_sequence_is_refused_for_a_rewritten_history():
+    with pytest.raises(ValueError, match=r"p0_g0: call 1 .* trajectories\(row\)"):
         trajectory(row(([1, 2], [8]), ([1, 2, 9, 3], [8])))
 
 
-def test_calls_without_prompt_ids_are_refused() -> None:
-    with pytest.raises(ValueError, match="not one prompt and one choice for each of its calls"):
-        trajectory(row(([], [8]), ([], [8])) | {"prompt_lengths": []})
+@pytest.mark.parametrize("function", [trajectory, trajectories])
+@pytest.mark.parametrize("lacks", ["prompt_token_ids", "token_ids"])
+def test_a_row_without_a_usable_call_is_refused(function, lacks):
+    with pytest.raises(ValueError, match="p0_g0: no call has both token ids and prompt ids"):
+        function(row(Call([1], [[8]], lacks)))
+
+
+def test_a_masked_row_has_no_sequences():
+    assert trajectories({"rollout": "p0_g0", "masked": "model_server"}) == []
+
+
+@pytest.mark.parametrize("released", [False, True])
+def test_a_reply_without_logprobs_shifts_no_others(released):
+    made = row(Call([1, 2], [[8]], "logprobs"), *GROWING[1:])
+    made = {name: made[name] for name in (*RELEASED_COLUMNS, "turns")} if released else made
+    assert trajectory(made).logprobs == [0, 0, -101, -102, -201]
+    assert trajectory(made).mask == [0, 0, 1, 1, 1]
+
+
+def test_a_trainer_may_compute_the_logprobs_itself():
+    made = row(Call([1], [[8]], "logprobs"))
+    with pytest.raises(ValueError, match="need_logprobs=False"):
+        trajectories(made)
+    for one in (trajectory(made), *trajectories(made, need_logprobs=False)):
+        assert (one.mask, list(map(math.isnan, one.logprobs))) == ([1], [True])
+
+
+def test_a_sub_agent_does_not_split_its_parents_sequence():
+    made = trajectories(row(([1], [8]), ([2], [9]), ([2, 9, 3], [9]), ([1, 8, 4], [8])))
+    assert [one.calls for one in made] == [[0, 3, 3], [1, 2, 2]]
+
+
+def test_equal_placeholders_of_different_images_are_different_contexts():
+    first = Call([1], [[8]], images=("cat",))
+    same, other = (Call([1, 8, 1], [[9]], images=(name, "owl")) for name in ("cat", "dog"))
+    assert [one.images for one in trajectories(row(first, same))] == [["cat", "owl"]]
+    assert [one.images for one in trajectories(row(first, other))] == [["cat"], ["dog", "owl"]]
+
+
+# -- any mix of replies ----------------------------------------------------------------------------
+
+IDS = st.lists(st.sampled_from([1, 2]), max_size=3)
+
+
+@st.composite
+def rollouts(draw, lacking):
+    """Few distinct tokens, so that prompts and choices often coincide."""
+    calls, contexts = [], [[1]]
+    for _ in range(draw(st.integers(1, 4))):
+        prompt = [*draw(st.sampled_from(contexts)), *draw(IDS)]
+        choices = draw(st.lists(IDS, min_size=1, max_size=2))
+        contexts += [prompt, *([*prompt, *ids] for ids in choices)]
+        lacks = draw(st.sampled_from(lacking))
+        nan_at = draw(st.sampled_from([None, None, 0, 1])) if len(lacking) > 1 else None
+        calls.append(Call(prompt, choices, lacks, nan_at, has_spans=draw(st.booleans())))
+    return [*calls, Call([2], [[2]])]
+
+
+@given(rollouts([None, None, "logprobs", "token_ids", "prompt_token_ids"]))
+def test_ids_mask_logprobs_and_versions_line_up(calls):
+    sampled = [
+        (call.prompt + ids[: at + 1], call.logprob(number, index, at), call.version(number, at))
+        for number, call in enumerate(calls)
+        for index, ids in enumerate(call.choices)
+        for at in range(len(ids))
+        if call.lacks is None and at != call.nan_at
+    ]
+    made, trained = row(*calls), []
+    for one in trajectories(made):
+        columns = one.completion_ids, one.mask, one.logprobs, one.policy_versions, one.calls
+        for at, (_, mask, logprob, version, call) in enumerate(zip(*columns, strict=True)):
+            if mask:
+                trained.append((one.prompt_ids + one.completion_ids[: at + 1], logprob, version))
+                assert call == -logprob // 100
+            else:
+                assert logprob == 0
+    assert sorted(trained) == sorted(sampled)
+    stand_ins = [at for at, logprob in enumerate(made["logprobs"]) if logprob == -9999]
+    assert made["nonfinite_at"] == stand_ins
+
+
+@given(rollouts([None]))
+def test_there_are_as_few_sequences_as_possible(calls):
+    """By Dilworth's theorem, that is the most generations of which no two can share one."""
+    generations = [
+        (call.prompt, call.prompt + ids) for call in calls for ids in call.choices if ids
+    ]
+
+    def can_share(one, other):
+        return any(b[0][: len(a[1])] == a[1] for a, b in ((one, other), (other, one)))
+
+    least = max(
+        size
+        for size in range(1, len(generations) + 1)
+        for some in itertools.combinations(generations, size)
+        if not any(itertools.starmap(can_share, itertools.combinations(some, 2)))
+    )
+    assert len(trajectories(row(*calls))) == least

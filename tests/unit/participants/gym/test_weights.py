@@ -16,7 +16,7 @@ from quiesce import Config, FolderStore, PauseFailed, Refused, Saved
 from quiesce.fsm.running.engine import SnapshotEngine
 from quiesce.gym import Gym, GymServer, NemoGymActor, PolicyServer
 from quiesce.participants.gym.protocol import weights, wire
-from quiesce.participants.gym.servers.policy.freezing import PauseRoutes
+from quiesce.participants.gym.servers.policy.model_servers import PauseRoutes
 from quiesce.participants.testing.in_process import ByHost, InProcess
 from quiesce.participants.testing.virtual_time import VirtualTimeLoop
 from tests.gym_protocol import reply_of, status
@@ -45,6 +45,9 @@ class Model:
 
     async def app(self, scope: Any, receive: Any, send: Any) -> None:
         request = Request(scope, receive)
+        if request.method == "GET" or "_cache" in request.url.path:
+            await Response(status_code=404)(scope, receive, send)
+            return
         body = await request.json()
         self.heard.append(request)
         path = request.url.path
@@ -108,11 +111,13 @@ class Job(World):
     ("generations", "routes", "labels"),
     [
         ("finish", None, [(3, {3}), (4, {4})]),
-        ("freeze", "vllm", [(3, {3, 4}), (4, {4})]),
-        ("freeze", "sglang", [(3, {3, 4}), (4, {4})]),
+        ("freeze", "vllm", [(-1, {3, 4}), (4, {4})]),
+        ("freeze", "sglang", [(-1, {3, 4}), (4, {4})]),
     ],
 )
-async def test_a_call_has_the_version_with_which_it_began(tmp_path, generations, routes, labels):
+async def test_a_call_has_the_version_that_generated_it_or_none(
+    tmp_path, generations, routes, labels
+):
     job = Job(tmp_path, routes=routes)
     run = await job.in_a_generation()
     async with job.engine.paused("weights", generations=generations) as pause:
@@ -229,14 +234,6 @@ async def test_a_model_server_that_does_not_go_on_is_named_and_asked_until_it_do
     async with job.engine.paused("weights", generations="freeze") as pause:
         job.model.statuses["/resume"] = [503] * 200
     assert pause.outcome.unreleased == {"gym": {"policy0"}}
-    assert reply_of(await run).error is None
-
-
-async def test_a_policy_server_continues_what_its_predecessor_left_paused(tmp_path) -> None:
-    job = Job(tmp_path)
-    job.model.running.clear()
-    run = await job.in_a_generation()
-    assert job.model.running.is_set()
     assert reply_of(await run).error is None
 
 

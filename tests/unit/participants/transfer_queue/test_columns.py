@@ -17,6 +17,7 @@ from quiesce.participants.data_plane.records import Record  # noqa: E402
 from quiesce.participants.gym.protocol.loose_json import json_of  # noqa: E402
 from quiesce.participants.gym.servers.policy.capture import row_of  # noqa: E402
 from quiesce.participants.gym.servers.policy.formats import format_of  # noqa: E402
+from quiesce.participants.gym.servers.policy.labels import CallVersions  # noqa: E402
 from quiesce.participants.transfer_queue import columns  # noqa: E402
 from tests.replies import PLAIN  # noqa: E402
 
@@ -48,7 +49,9 @@ def test_capture_rows_go_in_and_come_back_whatever_the_reply() -> None:
     samples = [(sample.path, sample.body) for sample in PLAIN]
     samples += [("/v1/completions", odd), ("/v1/completions", b"not json")]
     rows = {
-        f"p7/call-{number}": dict(row_of(format_of(path), b"{}", json_of(body), number))
+        f"p7/call-{number}": dict(
+            row_of(format_of(path), b"{}", json_of(body), CallVersions(number, number))
+        )
         for number, (path, body) in enumerate(samples)
     }
     assert back(columns.pack(rows, {})) == rows

@@ -41,6 +41,9 @@ def outputs(reply: Any) -> list[Output]:
     ids = dict(enumerate(sglext.get("output_ids") or ()))
     for number, choice in enumerate(mappings(top.get("choices"))):
         apart = {"token_ids": ids.get(number), "prompt_token_ids": sglext.get("input_ids")}
+        if not number:  # SGLang reports these beside the choices, for the first one only.
+            apart["routed_experts"] = sglext.get("routed_experts")
+            apart["weight_versions"] = mapping(top.get("metadata")).get("weight_versions")
         places = (choice, choice.get("message"), choice.get(MOVED), top, apart)
         found.append(fields.output(places, [choice.get("message"), choice.get("text")]))
     return found
@@ -48,7 +51,7 @@ def outputs(reply: Any) -> list[Output]:
 
 def fold(events: Sequence[Any]) -> Any:
     pieces = [piece for choices in fields.at(events, "choices") for piece in mappings(choices)]
-    once = ("prompt_token_ids", "sglext", "timings", "usage")
+    once = ("prompt_token_ids", "sglext", "metadata", "timings", "usage")
     return {
         **{name: fields.last(events, name) for name in once},
         "choices": list(map(_folded, fields.by_index(pieces))),
@@ -120,10 +123,9 @@ def _says_nothing(event: Mapping[str, Any]) -> bool:
     )
 
 
-def finished(reply: Any) -> bool:
-    """Every choice says why it stopped."""
+def finish_reasons(reply: Any) -> list[str]:
     choices = mappings(mapping(reply).get("choices"))
-    return bool(choices) and all(choice.get("finish_reason") for choice in choices)
+    return [fields.finish_reason(choice.get("finish_reason")) for choice in choices]
 
 
 # -- what a scripted model says --------------------------------------------------------------------
@@ -202,5 +204,5 @@ FORMAT = ReplyFormat(
     clashes={"top_logprobs": frozenset({"logprobs"})},  # alone it is an error, for most servers
     brought=BROUGHT | {name: frozenset({ask}) for name, ask in OF_SGLEXT.items()},
     hint=HINT,
-    finished=finished,
+    finish_reasons=finish_reasons,
 )

@@ -6,7 +6,7 @@ from collections.abc import Container, Iterable, Mapping, Sequence
 from typing import Any
 
 from quiesce.participants.gym.protocol.loose_json import mapping, mappings
-from quiesce.participants.gym.servers.policy.formats.reply_format import Output
+from quiesce.participants.gym.servers.policy.formats.reply_format import Output, VersionSpan
 
 MAX_ID = 1 << 31  # more than any vocabulary has, and a whole number in every data plane
 _TEXTS = frozenset({"content", "text", "parts"})
@@ -16,7 +16,11 @@ def output(places: Iterable[Any], text: Any) -> Output:
     """The tokens that these objects of a reply have, under whatever name, best place first. Of
     logprobs, those that fit the ids come before others. text: what was generated."""
     ids, logprobs, prompts = list[Any](), list[Any](), list[Any]()
+    spans, experts = list[Any](), list[Any]()
     for place in map(mapping, places):
+        for holder in (place, mapping(place.get("meta_info"))):
+            spans.append(holder.get("weight_versions"))
+            experts.append(holder.get("routed_experts"))
         tokens = tokens_of(place.get("logprobs"))
         meta_ids, meta_logprobs = _of_meta(place.get("meta_info"))
         ids += [
@@ -39,7 +43,15 @@ def output(places: Iterable[Any], text: Any) -> Output:
     lists = [numbers for numbers in map(_logprobs, logprobs) if numbers is not None]
     fitting = [numbers for numbers in lists if found is not None and len(numbers) == len(found)]
     best = next(iter([*fitting, *lists]), None)
-    return Output(found, best, first_ids(prompts), text_length(text))
+    versions = _version_spans(next(filter(None, spans), None), len(found or ()))
+    routing = next(filter(None, experts), None)
+    return Output(found, best, first_ids(prompts), text_length(text), versions, routing)
+
+
+def finish_reason(value: Any) -> str:
+    """SGLang's own API gives an object with a `type`, and the others give a text."""
+    reason = mapping(value).get("type", value)
+    return reason if isinstance(reason, str) else ""
 
 
 def trained_outputs(items: Iterable[Mapping[str, Any]]) -> list[Output]:
@@ -80,6 +92,18 @@ def tokens_of(logprobs: Any) -> list[dict[str, Any]]:
     tokens = logprobs if isinstance(logprobs, list) else inside.get("content")
     bare = tokens if isinstance(tokens, list) else []
     return mappings(tokens) or [{"logprob": number} for number in bare]
+
+
+def _version_spans(reported: Any, tokens: int) -> tuple[VersionSpan, ...]:
+    """Read `weight_versions` of vLLM or SGLang. Spans that do not cover the tokens are ignored."""
+    spans, covered = list[VersionSpan](), 0
+    for span in mappings(reported):
+        end = span.get("end")
+        if span.get("start") != covered or type(end) is not int or end < covered:
+            return ()
+        spans.append(VersionSpan(str(span.get("version")), end - covered))
+        covered = end
+    return tuple(spans) if covered == tokens else ()
 
 
 def _of_meta(meta: Any) -> tuple[list[Any] | None, list[Any] | None]:
@@ -154,10 +178,11 @@ def whole(pieces: Sequence[Any]) -> dict[str, Any]:
     """One object with the tokens of all pieces: each has its own part of them, or all that there
     is to say."""
     grown = ("token_ids", "response_token_ids", "generation_token_ids", "generation_log_probs")
+    once = ("prompt_token_ids", "meta_info", "weight_versions", "routed_experts")
     tokens = [token for logprobs in at(pieces, "logprobs") for token in tokens_of(logprobs)]
     return {
         **{name: joined(pieces, name) for name in grown},
-        **{name: last(pieces, name) for name in ("prompt_token_ids", "meta_info")},
+        **{name: last(pieces, name) for name in once},
         "logprobs": tokens,
     }
 

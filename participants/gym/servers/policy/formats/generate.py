@@ -28,9 +28,18 @@ OF_META = frozenset(
 def outputs(reply: Any) -> list[Output]:
     return [
         fields.output((answer, answer.get("meta_info")), answer.get("text"))
-        for answer in mappings(reply if isinstance(reply, list) else [reply])
-        if "meta_info" in answer or "text" in answer
+        for answer in _generations(reply)
     ]
+
+
+def finish_reasons(reply: Any) -> list[str]:
+    metas = fields.at(_generations(reply), "meta_info")
+    return list(map(fields.finish_reason, fields.at(metas, "finish_reason")))
+
+
+def _generations(reply: Any) -> list[dict[str, Any]]:
+    answers = mappings(reply if isinstance(reply, list) else [reply])
+    return [answer for answer in answers if "meta_info" in answer or "text" in answer]
 
 
 def fold(events: Sequence[Any]) -> Any:
@@ -90,6 +99,7 @@ FORMAT = ReplyFormat(
     strip=strip,
     reply=reply,
     events=at_once(reply),
+    finish_reasons=finish_reasons,
     asks=({ASK: True}, {}),
     brought=dict.fromkeys(OF_META, frozenset({ASK})),
     hint="is it an SGLang server?",

@@ -10,6 +10,7 @@ from typing import Any
 from quiesce.participants.gym.protocol.loose_json import mapping, mappings
 from quiesce.participants.gym.servers.policy.formats import chat, fields
 from quiesce.participants.gym.servers.policy.formats.reply_format import (
+    ABORT,
     DONE,
     Generation,
     Output,
@@ -24,11 +25,18 @@ def outputs(reply: Any) -> list[Output]:
     return fields.trained_outputs(mappings(top.get("content"))) or whole
 
 
+def finish_reasons(reply: Any) -> list[str]:
+    """This API has no word for an abort, so vLLM leaves the `stop_reason` out."""
+    top = mapping(reply)
+    return [fields.finish_reason(top.get("stop_reason")) or ABORT] if "content" in top else []
+
+
 def fold(events: Sequence[Any]) -> Any:
     """Ids and logprobs come with any event, each its own part of them."""
     places = [*events, *fields.at(events, "message"), *fields.at(events, "delta")]
     blocks = fields.by_index(mappings([*events]))
-    return fields.whole(places) | {"content": list(map(_block, blocks))}
+    content, reason = list(map(_block, blocks)), fields.last(places, "stop_reason")
+    return fields.whole(places) | {"content": content, "stop_reason": reason}
 
 
 def _block(pieces: list[dict[str, Any]]) -> dict[str, Any]:
@@ -105,6 +113,8 @@ FORMAT = ReplyFormat(
     strip=strip,
     reply=reply,
     events=events,
+    finish_reasons=finish_reasons,
+    hides_aborts=True,  # SGLang says "end_turn"
     asks=(chat.MOST, {}),
     brought=chat.BROUGHT,
     hint="few servers give token ids in this API: have the loop call /v1/chat/completions or "

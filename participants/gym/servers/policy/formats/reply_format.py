@@ -6,26 +6,37 @@ import json
 import re
 import zlib
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 from attrs import define, field, frozen
 
 from quiesce.participants.gym.protocol.loose_json import mapping
 
 DONE = "[DONE]"
+ABORT, ERROR = "abort", "error"  # the finish reasons of a generation that did not finish
 LOGPROB = -0.5  # of every token of a `Generation`
+
+
+class VersionSpan(NamedTuple):
+    """Consecutive tokens that one version of the weights generated, by its name on the server."""
+
+    version: str
+    length: int
 
 
 @frozen
 class Output:
     """The tokens of one generation in a reply. None: the reply does not say. logprobs: as they
     came, of any length, with None and what is not finite. chars: of the text, to tell an empty
-    generation from a lost one."""
+    generation from a lost one. versions: empty unless the model server reports them for all ids.
+    routed_experts: as the model server encodes them."""
 
     ids: list[int] | None
     logprobs: list[float | None] | None
     prompt_ids: list[int] | None
     chars: int = 0
+    versions: tuple[VersionSpan, ...] = ()
+    routed_experts: Any = None
 
 
 @define(init=False)
@@ -123,8 +134,9 @@ class ReplyFormat:
 
     outputs: the generations in a reply. fold: the events of a stream as the reply that would have
     come at once. is_last: does a reader know after this event that the reply is whole? has_failed:
-    does it say that it never will be? finished: is the folded stream of a server that sends no last
-    event whole all the same?
+    does it say that it never will be? finish_reasons: why each generation of a reply or a folded
+    stream ended, or "" where it does not say. hides_aborts: some servers of this API report an
+    aborted generation as a finished one.
 
     reply, events: what a server says for a `Generation`, its tokens included. Scripted models use
     them, and tests read them as the examples of the format.
@@ -138,6 +150,7 @@ class ReplyFormat:
     strip: Callable[[Any, frozenset[str], Any], None]
     reply: Callable[[Generation], Any]
     events: Callable[[Generation], Iterable[Any]]
+    finish_reasons: Callable[[Any], list[str]]
     asks: tuple[Mapping[str, Any], ...] = ({},)
     stream_asks: tuple[Mapping[str, Any], ...] = ()
     clashes: Mapping[str, frozenset[str]] = field(factory=dict)
@@ -145,7 +158,7 @@ class ReplyFormat:
     hint: str = ""
     is_last: Callable[[Any], bool] = lambda event: event == DONE
     has_failed: Callable[[Any], bool] = has_error
-    finished: Callable[[Any], bool] = lambda _reply: False
+    hides_aborts: bool = False
     always_streams: bool = False
 
     def streams(self, request: Mapping[str, Any]) -> bool:

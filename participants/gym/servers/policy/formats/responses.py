@@ -8,7 +8,9 @@ from typing import Any
 from quiesce.participants.gym.protocol.loose_json import mapping, mappings
 from quiesce.participants.gym.servers.policy.formats import chat, fields
 from quiesce.participants.gym.servers.policy.formats.reply_format import (
+    ABORT,
     DONE,
+    ERROR,
     Generation,
     Output,
     ReplyFormat,
@@ -26,6 +28,7 @@ BROUGHT = {
     "output_messages": frozenset({MESSAGES}),
 }
 FINAL = ("response.completed", "response.incomplete")
+UNFINISHED = {"cancelled": ABORT, "failed": ERROR}  # finish reasons by a response's status
 
 
 def outputs(reply: Any) -> list[Output]:
@@ -35,6 +38,14 @@ def outputs(reply: Any) -> list[Output]:
     places = (top, {"logprobs": fields.whole(_parts(items))["logprobs"]})
     said = items or top.get("token_ids") is not None
     return fields.trained_outputs(items) or ([fields.output(places, items)] if said else [])
+
+
+def finish_reasons(reply: Any) -> list[str]:
+    """Return the reason why a response is incomplete, or else its status."""
+    top = mapping(reply)
+    reason = mapping(top.get("incomplete_details")).get("reason")
+    status = fields.finish_reason(top.get("status"))
+    return [UNFINISHED.get(status) or fields.finish_reason(reason) or status]
 
 
 def fold(events: Sequence[Any]) -> Any:
@@ -168,6 +179,8 @@ FORMAT = ReplyFormat(
     strip=strip,
     reply=reply,
     events=events,
+    finish_reasons=finish_reasons,
+    hides_aborts=True,  # vLLM says "completed"
     asks=(
         {"include": [LOGPROBS], chat.IDS: True, MESSAGES: True},
         {"include": [LOGPROBS]},

@@ -26,8 +26,13 @@ def outputs(reply: Any) -> list[Output]:
     return [fields.output([tokens], mapping(reply).get(TEXT))]
 
 
+def finish_reasons(reply: Any) -> list[str]:
+    return [fields.finish_reason(mapping(mapping(reply).get("details")).get("finish_reason"))]
+
+
 def fold(events: Sequence[Any]) -> Any:
-    return {TEXT: fields.last(events, TEXT), "details": {"tokens": fields.at(events, "token")}}
+    details = {**mapping(fields.last(events, "details")), "tokens": fields.at(events, "token")}
+    return {TEXT: fields.last(events, TEXT), "details": details}
 
 
 def strip(reply: Any, names: frozenset[str], _first: Any) -> None:
@@ -44,10 +49,11 @@ def reply(generation: Generation) -> dict[str, Any]:
 
 
 def events(generation: Generation) -> Iterator[dict[str, Any]]:
-    tokens = reply(generation)["details"]["tokens"]
+    details = reply(generation)["details"]
+    tokens = details.pop("tokens")
     for count, token in enumerate(tokens, 1):
-        text = generation.text if count == len(tokens) else None
-        yield {"index": count, "token": token, TEXT: text, "details": None}
+        text, end = (generation.text, details) if count == len(tokens) else (None, None)
+        yield {"index": count, "token": token, TEXT: text, "details": end}
 
 
 FORMAT = ReplyFormat(
@@ -59,6 +65,7 @@ FORMAT = ReplyFormat(
     strip=strip,
     reply=reply,
     events=events,
+    finish_reasons=finish_reasons,
     asks=({"parameters": {"details": True}}, {}),
     brought={"details": frozenset({"parameters:details", "parameters:decoder_input_details"})},
     stream_asks=({},),  # each event has its token anyway

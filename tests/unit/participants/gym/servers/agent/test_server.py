@@ -383,7 +383,7 @@ async def test_a_broken_connection_is_repeated_and_applied_once(tmp_path, server
 @pytest.fixture
 def no_pauses(monkeypatch):
     for folder in ("agent", "runs"):
-        pauses = f"quiesce.participants.gym.servers.{folder}.calls.PAUSES_S"
+        pauses = f"quiesce.participants.gym.servers.{folder}.calls.RETRY_PAUSES_S"
         monkeypatch.setattr(pauses, (0.0, 0.0, 0.0, 0.0, None))
 
 

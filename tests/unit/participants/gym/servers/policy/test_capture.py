@@ -13,8 +13,9 @@ from quiesce.participants.data_plane.participant import check_row
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.servers.http import sse
 from quiesce.participants.gym.servers.policy.asking import ModelRequest, asked_for
-from quiesce.participants.gym.servers.policy.capture import STAND_IN, is_captured, row_of
+from quiesce.participants.gym.servers.policy.capture import is_captured, row_of
 from quiesce.participants.gym.servers.policy.formats import format_of
+from quiesce.participants.gym.servers.policy.labels import CallVersions
 from quiesce.participants.gym.servers.policy.server import PolicyServer
 from quiesce.participants.testing.in_process import InProcess, body_of
 from tests import loop_table
@@ -77,7 +78,7 @@ def before(sample: Sample, root: Any, **options: Any) -> Policy:
 
 
 def row_of_reply(reply: Any, path: str = CHAT, request: bytes = b"{}") -> Any:
-    return row_of(format_of(path), request, reply, 9)
+    return row_of(format_of(path), request, reply, CallVersions(9, 9))
 
 
 def chat_of(*tokens: dict[str, Any]) -> dict[str, Any]:
@@ -201,13 +202,12 @@ BARE = [
     (CHAT, {"choices": [{"message": {"content": "hi"}}]}),
     (CHAT, {"choices": [{"message": {"content": "hi"}, "token_ids": []}]}),
     (CHAT, {"choices": [{"message": {"content": "hi"}, "token_ids": [5], "logprobs": None}]}),
-    (CHAT, {"choices": []}),
     (CHAT, []),
     (CHAT, "text"),
     ("/v1/completions", {"choices": [{"text": "hi"}]}),
     ("/v1/responses", {"output": [{"content": [{"text": "hi", "logprobs": []}]}]}),
     ("/v1/responses", {}),
-    ("/v1/messages", {"content": [{"type": "text", "text": "hi"}]}),
+    ("/v1/messages", {"content": [{"type": "text", "text": "hi"}], "stop_reason": "end_turn"}),
     ("/generate", {"text": "hi", "meta_info": {}}),
     ("/invocations", {"said": "hi"}),
 ]
@@ -318,7 +318,7 @@ def test_logprobs_that_are_not_finite_are_kept_apart(tmp_path):
     [answer] = policy.ask({"a": 1}, path="/v1/completions")
     assert answer.status_code == 200
     row = policy.sink.rows["p7/call-1"]
-    assert row["logprobs"] == [STAND_IN] * 5 + [-0.5, STAND_IN]
+    assert row["logprobs"] == [wire.NONFINITE_LOGPROB] * 5 + [-0.5, wire.NONFINITE_LOGPROB]
     assert row["nonfinite_at"] == [0, 1, 2, 3, 4, 6]
     assert row["nonfinite"] == "nan inf -inf null -inf inf"
     assert is_captured(row)

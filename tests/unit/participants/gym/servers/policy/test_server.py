@@ -105,6 +105,9 @@ def test_the_row_is_in_the_sink_before_the_reply_goes_out(tmp_path):
             "prompt_token_ids": [], "prompt_lengths": [0], "token_ids": [7], "choice_lengths": [1],
             "logprobs": [-0.5], "nonfinite_at": [], "nonfinite": "", "missing": "prompt_token_ids",
             "policy_version": 3, "prompt_chars": 5, "completion_chars": 14,
+            "min_policy_version": 3, "span_versions": [3], "span_lengths": [1], "incarnation": 1,
+            "finish_reason": "", "routed_experts": "[null]", "image_ids": "", "new_images": "{}",
+            "fields": "{}",
         }  # fmt: skip
 
     run(tmp_path, main)

@@ -1,0 +1,104 @@
+"""Splits the concatenated columns of a training row into the generations that they came from."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator, Sequence
+from itertools import islice
+from typing import Any, TypeVar
+
+from attrs import frozen
+
+from quiesce.participants.data_plane.participant import Row
+
+T = TypeVar("T")
+
+
+@frozen
+class Generation:
+    """One choice of one model call.
+
+    Attributes:
+        call: The index of its call in the row.
+        prompt_ids: Empty if the model server did not give them.
+        ids: None if the model server did not give them.
+        logprobs: One for each id, or None if the model server did not give them.
+        versions: One for each id. Empty if the row has no versions.
+        images: Indexes into the row's `images`, for the placeholders in the prompt.
+        routed_experts: As the model server encoded them, or None.
+    """
+
+    call: int
+    prompt_ids: list[int]
+    ids: list[int] | None
+    logprobs: list[float] | None
+    versions: list[int]
+    images: list[int]
+    routed_experts: Any
+
+
+def generations_of(row: Row) -> Iterator[Generation]:
+    """Yield a row's generations in the order of their calls.
+
+    Raises:
+        ValueError: The columns do not fit together.
+    """
+    turns = row["turns"]
+    # Rows of earlier releases have no counts, so each of their calls must have one of each.
+    choice_counts = row.get("choice_counts", [1] * turns)
+    prompt_counts = row.get("prompt_counts", [1] * turns)
+    lengths = row["choice_lengths"]
+    if (sum(choice_counts), sum(prompt_counts)) != (len(lengths), len(row["prompt_lengths"])):
+        raise ValueError("not one prompt and one choice for each of its calls")
+    missing = [text.split() for text in json.loads(row.get("missing", "[]")) or [""] * turns]
+    prompts = _split(_split(row["prompt_token_ids"], row["prompt_lengths"]), prompt_counts)
+    ids = _split(_split(row["token_ids"], lengths), choice_counts)
+    logprobs = _split(row["logprobs"], _logprob_counts(row, ids, missing))
+    images = _split(row.get("image_indices", ()), row.get("image_counts", [0] * turns))
+    versions, experts = _versions(row, ids), iter(json.loads(row.get("routed_experts", "[]")))
+    for call, choices in enumerate(ids):
+        has_ids, of_call = "token_ids" not in missing[call], iter(logprobs[call])
+        has_logprobs = len(logprobs[call]) == sum(map(len, choices))
+        if not choices:
+            yield Generation(call, [], None, None, [], [], None)
+        for index, choice in enumerate(choices):
+            yield Generation(
+                call=call,
+                prompt_ids=prompts[call][index if len(prompts[call]) > 1 else 0],
+                ids=choice if has_ids else None,
+                logprobs=list(islice(of_call, len(choice))) if has_logprobs else None,
+                versions=list(islice(versions, len(choice))),
+                images=images[call],
+                routed_experts=next(experts, None),
+            )
+
+
+def _logprob_counts(
+    row: Row, ids: Sequence[Sequence[Sequence[int]]], missing: Sequence[Sequence[str]]
+) -> Sequence[int]:
+    if "logprob_counts" in row:
+        return list(row["logprob_counts"])
+    if not len(row["logprobs"]):
+        return [0] * len(ids)
+    return [
+        0 if "logprobs" in lacks else sum(map(len, choices))
+        for choices, lacks in zip(ids, missing, strict=True)
+    ]
+
+
+def _versions(row: Row, ids: Sequence[Sequence[Sequence[int]]]) -> Iterator[int]:
+    """Yield the version of each of the row's `token_ids`."""
+    if "span_versions" in row:
+        spans = zip(row["span_versions"], row["span_lengths"], strict=True)
+    else:
+        lengths = (sum(map(len, choices)) for choices in ids)
+        spans = zip(row.get("policy_version", ()), lengths, strict=False)
+    for version, length in spans:
+        yield from [int(version)] * length
+
+
+def _split(values: Sequence[T], lengths: Sequence[int]) -> list[list[T]]:
+    if sum(lengths) != len(values):
+        raise ValueError(f"a column has {len(values)} values where {sum(lengths)} are expected")
+    rest = iter(values)
+    return [list(islice(rest, length)) for length in lengths]

@@ -1,0 +1,43 @@
+"""Tells the errors that a request caused from the failures of a model server (W50)."""
+
+from __future__ import annotations
+
+import re
+
+# The pauses after each try of a call. They add up to about a minute, which is how long a server
+# takes to restart.
+RETRY_PAUSES_S = (0.05, 0.1, 0.2, 0.5, *[1.0] * 55, None)
+
+_REQUEST_STATUSES = frozenset({400, 413, 415, 422})
+# Servers and gateways give a context overflow any status, 500 included.
+_OVERFLOW = re.compile(
+    r"context.?(length|window|size)|maximum (model|context) length|max_model_len"
+    r"|(prompt|input) is too long|(exceeds?|longer than) the [\w' ]{0,20}context",
+    re.IGNORECASE,
+)
+# Some also answer 400 when the request was fine.
+_SERVER_FAULT = re.compile(
+    r"engine.?(core.?)?(is.)?dead|out of memory|overloaded|shutting down|loading model"
+    r"|(request|generation) (is |was )?aborted|background loop has errored",
+    re.IGNORECASE,
+)
+# An error inside a stream has the stream's status, and names its own in its body.
+_REQUEST_KIND = re.compile(
+    r'"(code|status|status_code)": ?"?(400|413|415|422)\b'
+    r'|"(type|code|error_type)": ?"(invalid_(request|prompt)|bad.?request|validation)',
+    re.IGNORECASE,
+)
+
+
+def caused_by_request(status: int, error: str) -> bool:
+    """Return whether a healthy model server would give the same error for the same request.
+
+    Args:
+        status: The HTTP status of the reply that has the error.
+        error: The reply's body, or the error in it.
+    """
+    if _OVERFLOW.search(error):
+        return True
+    if _SERVER_FAULT.search(error):
+        return False
+    return status in _REQUEST_STATUSES or (status < 400 and bool(_REQUEST_KIND.search(error)))

@@ -1,0 +1,244 @@
+"""The administrative routes of model servers: pausing, resuming and resetting their caches."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping, Sequence
+from typing import Any, Literal
+
+import httpx
+from attrs import field, frozen
+
+from quiesce.fsm.ports.outcome import Refused
+from quiesce.fsm.ports.secrets import redacted_url
+from quiesce.fsm.ports.spelling import check_choice
+from quiesce.participants.gym.client.connections import NEW_CONNECTION
+from quiesce.participants.gym.client.urls import base_url
+from quiesce.participants.gym.protocol import wire
+from quiesce.participants.gym.protocol.loose_json import json_of, mapping, mappings
+from quiesce.participants.gym.protocol.weights import CACHE_NOT_RESET, CANNOT_FREEZE
+
+ANSWER_TIMEOUT_S = 60.0  # a model server ends its step, and may clear its cache, before it answers
+LOOKUP_TIMEOUT_S = 5.0
+# A router forwards each request to one worker, so a single answer says nothing about the others.
+ROUTER_SAMPLES = 8
+LIST_WORKERS = "pass the URLs of its workers to PolicyServer as model_servers"
+Known = Literal["vllm", "sglang"]
+
+
+def _as_tuple(given: str | Sequence[str]) -> tuple[str, ...]:
+    return (given,) if isinstance(given, str) else tuple(given)
+
+
+@frozen
+class PauseRoutes:
+    """How to pause a model server without ending its generations, and how to resume it.
+
+    All routes are paths with their queries, and must be safe to repeat.
+
+    Args:
+        pause: The POST route that pauses it.
+        resume: The POST route that resumes it. Its body is `{}`.
+        pause_body: The JSON body for `pause`.
+        headers: Sent to every route, such as an admin key.
+        is_paused: A GET route that answers `{"is_paused": true}` or `false`, to verify a pause.
+        reset_cache: POST routes that drop what the old weights computed. Only the first must exist.
+    """
+
+    pause: str
+    resume: str
+    pause_body: Mapping[str, Any] = field(factory=dict)
+    headers: Mapping[str, str] = field(factory=dict, repr=False)
+    is_paused: str | None = field(default=None, kw_only=True)
+    reset_cache: tuple[str, ...] = field(default=(), kw_only=True, converter=_as_tuple)
+
+    def __attrs_post_init__(self) -> None:
+        for path in (self.pause, self.resume, self.is_paused or "/", *self.reset_cache):
+            if not (isinstance(path, str) and path.startswith("/") and path.isascii()):
+                raise ValueError(f"PauseRoutes takes paths such as '/pause', not {path!r:.80}")
+
+
+# Without a mode both abort what they generate. Sources: docs/weights.md.
+KNOWN: Mapping[str, PauseRoutes] = {
+    "vllm": PauseRoutes(
+        "/pause?mode=keep",
+        "/resume",
+        is_paused="/is_paused",
+        reset_cache=(
+            "/reset_prefix_cache?reset_running_requests=true&reset_external=true",
+            "/reset_encoder_cache",
+        ),
+    ),
+    # Unlike "in_place" it lets the update flush the cache, which that does by default.
+    "sglang": PauseRoutes(
+        "/pause_generation", "/continue_generation", {"mode": "retract"}, reset_cache="/flush_cache"
+    ),
+}
+
+
+def routes_of(given: Known | PauseRoutes | None) -> PauseRoutes | None:
+    if given is None or isinstance(given, PauseRoutes):
+        return given
+    check_choice("pause_routes", given, Known)
+    return KNOWN[given]
+
+
+class CallFailed(Exception):
+    """A route did not answer with success. status: None if it did not answer at all."""
+
+    def __init__(self, message: str, status: int | None) -> None:
+        super().__init__(message)
+        self.status = status
+
+    @property
+    def is_final(self) -> bool:
+        """The server lacks the route or refuses our key, so a retry cannot help."""
+        passing = (httpx.codes.REQUEST_TIMEOUT, httpx.codes.TOO_MANY_REQUESTS)
+        return self.status is not None and self.status < 500 and self.status not in passing
+
+
+class ModelServer:
+    """One model server.
+
+    may_be_router: The URL is the policy server's upstream, and not one that the user has listed as
+    a model server.
+    """
+
+    def __init__(
+        self,
+        client: httpx.AsyncClient,
+        url: httpx.URL,
+        routes: PauseRoutes | None,
+        *,
+        may_be_router: bool,
+    ) -> None:
+        self._client, self._url, self._routes = client, url, routes
+        self._may_be_router = may_be_router
+        self._samples = ROUTER_SAMPLES if may_be_router else 1
+        self.name = f"the model server {redacted_url(str(url))}"
+
+    async def pause(self) -> None:
+        """Pause it, and verify that where it can tell. Raises Refused(cannot_freeze)."""
+        assert self._routes is not None
+        if await self._is_router():
+            raise Refused(CANNOT_FREEZE, f"{self.name} is a router: {LIST_WORKERS}")
+        try:
+            await self._call("POST", self._routes.pause, self._routes.pause_body)
+        except CallFailed as error:
+            why = f"{self.name} did not pause ({error})"
+            way_out = "check pause_routes; vLLM has these routes only with VLLM_SERVER_DEV_MODE=1"
+            raise Refused(CANNOT_FREEZE, f"{why}: {way_out}") from error
+        if False in await self._pause_states(self._samples):
+            why = f"{self.name} accepted the pause, but says that it is not paused"
+            raise Refused(CANNOT_FREEZE, f"{why}. If it is a router, {LIST_WORKERS}")
+
+    async def resume(self) -> None:
+        """Raises CallFailed."""
+        assert self._routes is not None
+        # A router may send the resume to another worker than the pause, so try several in a row.
+        for requests in (1, self._samples):
+            for _ in range(requests):
+                await self._call("POST", self._routes.resume)
+            if True not in await self._pause_states(self._samples):
+                return
+        raise CallFailed("it says that it is still paused", None)
+
+    async def is_paused(self) -> bool:
+        """Return False also if it cannot tell."""
+        return True in await self._pause_states(1)
+
+    async def models(self) -> list[dict[str, Any]]:
+        """Return the models and adapters that it serves, or nothing if it does not list them."""
+        return mappings((await self._look_up("/v1/models")).get("data"))
+
+    async def reset_cache(self) -> None:
+        """Raises Refused(cache_not_reset)."""
+        paths = self._routes.reset_cache if self._routes else ()
+        if not paths:
+            owners = {str(model.get("owned_by")) for model in await self.models()}
+            paths = next((KNOWN[name].reset_cache for name in owners & KNOWN.keys()), ())
+        if await self._is_router():
+            raise self._not_reset("it is a router", LIST_WORKERS)
+        if not paths:
+            way_out = "name the route in pause_routes, or pass reset_cache=False"
+            raise self._not_reset("it is neither vLLM nor SGLang, as far as it says", way_out)
+        for index, path in enumerate(paths):
+            try:
+                answer = await self._call("POST", path)
+            except CallFailed as error:
+                if index and error.status == httpx.codes.NOT_FOUND:
+                    continue
+                way_out = "vLLM has this route only with VLLM_SERVER_DEV_MODE=1"
+                raise self._not_reset(str(error), way_out) from error
+            if answer.get("success") is False:
+                raise self._not_reset("it reported a failure", "its log says why")
+
+    def _not_reset(self, cause: str, way_out: str) -> Refused:
+        return Refused(CACHE_NOT_RESET, f"{self.name} kept its prefix cache ({cause}): {way_out}")
+
+    async def _is_router(self) -> bool:
+        """The routers of vLLM and SGLang both list their workers here."""
+        listed = await self._look_up("/workers") if self._may_be_router else {}
+        return len(mappings(listed.get("workers"))) > 1
+
+    async def _pause_states(self, samples: int) -> set[bool]:
+        states = set[bool]()
+        path = self._routes.is_paused if self._routes else None
+        for _ in range(samples):
+            state = (await self._look_up(path)).get("is_paused") if path else None
+            if not isinstance(state, bool):
+                break
+            states.add(state)
+        return states
+
+    async def _look_up(self, path: str) -> Mapping[str, Any]:
+        """Return the JSON object of a GET route that a server need not have."""
+        try:
+            return await self._call("GET", path, timeout_s=LOOKUP_TIMEOUT_S)
+        except CallFailed:
+            return {}
+
+    async def _call(
+        self,
+        method: str,
+        path: str,
+        body: Mapping[str, Any] = {},
+        timeout_s: float = ANSWER_TIMEOUT_S,
+    ) -> Mapping[str, Any]:
+        # These routes stand beside /v1, with which OpenAI base URLs are usually written.
+        base = self._url.raw_path.rstrip(b"/").removesuffix(b"/v1")
+        url, what = self._url.copy_with(raw_path=base + path.encode()), f"{method} {path}"
+        try:
+            async with asyncio.timeout(timeout_s):
+                answer = await self._client.request(
+                    method,
+                    url,
+                    json=dict(body) if method == "POST" else None,
+                    headers=self._routes.headers if self._routes else None,
+                    extensions={NEW_CONNECTION: True},
+                )
+        except Exception as error:  # a transport may be somebody's code
+            raise CallFailed(f"{what.partition('?')[0]}: {type(error).__name__}", None) from error
+        if not answer.is_success:
+            status = answer.status_code
+            raise CallFailed(f"{what.partition('?')[0]}: HTTP {status}", status)
+        return mapping(json_of(answer.content))
+
+
+def model_servers_at(
+    urls: Sequence[str], upstream: httpx.AsyncClient, routes: PauseRoutes | None
+) -> list[ModelServer]:
+    """Return the listed model servers, or else the upstream. Raises ValueError for a bad URL."""
+    listed = [base_url(url, "model_servers") for url in _as_tuple(urls)]
+    return [
+        ModelServer(upstream, url, routes, may_be_router=not listed)
+        for url in listed or [upstream.base_url]
+    ]
+
+
+async def within(message: wire.Control, task: asyncio.Future[Any], late: Refused) -> None:
+    """Wait for a task, but raise `late` early enough for the sender of `message` to receive it."""
+    await asyncio.wait([task], timeout=0.9 * message.timeout_s)
+    if not task.done():
+        raise late
+    task.result()

@@ -1,0 +1,131 @@
+"""What a policy server does around a weight update, so that its labels stay true (U8 to U11)."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections.abc import Mapping, Sequence
+from functools import partial
+from typing import Any
+
+from quiesce.fsm.ports.logs import logger
+from quiesce.fsm.ports.outcome import Refused
+from quiesce.participants.gym.client.client import to_their_ends
+from quiesce.participants.gym.protocol import wire
+from quiesce.participants.gym.protocol.loose_json import json_of, mapping
+from quiesce.participants.gym.protocol.offload import offload_if_long
+from quiesce.participants.gym.protocol.weights import (
+    CACHE_NOT_RESET,
+    UNKNOWN_VERSION,
+    WeightsState,
+)
+from quiesce.participants.gym.servers.hold.gate import Gate
+from quiesce.participants.gym.servers.policy.model_servers import ModelServer, within
+
+log = logger("quiesce.gym.policy")
+
+PLACEHOLDER = "{version}"
+
+
+class Updates:
+    """Follows the weights of one policy server's model servers.
+
+    Attributes:
+        version: The version that the model servers have, or UNKNOWN_VERSION.
+    """
+
+    def __init__(
+        self,
+        gate: Gate,
+        servers: Sequence[ModelServer],
+        version: int,
+        versioned_fields: Mapping[str, str],
+        *,
+        reset_cache: bool,
+    ) -> None:
+        for name, template in versioned_fields.items():
+            if not (isinstance(template, str) and PLACEHOLDER in template):
+                raise ValueError(
+                    f"versioned_fields[{name!r}] is {template!r:.80}. It must be a text with "
+                    f"{PLACEHOLDER} in it, such as 'policy-{PLACEHOLDER}'"
+                )
+        self._gate, self._servers, self._reset_cache = gate, servers, reset_cache
+        self._fields = dict(versioned_fields)
+        self.version = self._initial_version = version
+        self._models_before = frozenset[str]()
+        self._superseded = frozenset[str]()  # models beside which the last update added another
+
+    def follow(self, before: WeightsState | None, now: WeightsState) -> None:
+        """Take the trainer's version, but only when it changes: `version` may be set directly."""
+        if now.version is None:
+            if before is not None and before.version is not None:  # another job has taken over
+                self.version = self._initial_version
+        elif before is None:
+            # After a restore, the user may start the server with the checkpoint's version.
+            told = now.version == UNKNOWN_VERSION and now.checkpoint_version == self.version != 0
+            self.version = self.version if told else now.version
+        elif (before.version, before.fence.incarnation) != (now.version, now.fence.incarnation):
+            self.version = now.version
+
+    def current(self) -> int:
+        """Return the version that generates now. It is unknown where a pause has lost its hold."""
+        state = self._gate.weights
+        unheld = state is not None and state.paused and not self._gate.closed
+        return UNKNOWN_VERSION if unheld else self.version
+
+    # -- requests ------------------------------------------------------------------------------
+
+    async def with_versioned_fields(self, body: bytes) -> bytes:
+        """Return the request as it must be sent to the present weights (U10)."""
+        if not self._fields:
+            return body
+        if self.version == UNKNOWN_VERSION:
+            why = "versioned_fields needs the version of the weights, which is unknown"
+            raise Refused(wire.UNREACHABLE, f"{why}: call set_policy_version() after a restore")
+        version = str(self.version)
+        values = {name: text.replace(PLACEHOLDER, version) for name, text in self._fields.items()}
+
+        def rewritten() -> bytes:
+            request = json_of(body)
+            return json.dumps(request | values).encode() if isinstance(request, dict) else body
+
+        return await offload_if_long(body, rewritten)
+
+    async def names_superseded_model(self, body: bytes) -> bool:
+        """Return whether the request may have missed the last update by naming an older model."""
+        if not self._superseded:
+            return False
+        request: Any = await offload_if_long(body, partial(json_of, body))
+        return str(mapping(request).get("model")) in self._superseded
+
+    # -- the trainer's pause -------------------------------------------------------------------
+
+    async def before_update(self) -> None:
+        self._models_before = await self._model_names()
+
+    async def after_update(self, message: wire.Control) -> wire.Report:
+        """Raises Refused(cache_not_reset)."""
+        late = Refused(CACHE_NOT_RESET, "a model server has not reset its prefix cache in time")
+        work = asyncio.create_task(self._after_update())
+        try:
+            await within(message, work, late)
+        finally:
+            work.cancel()
+        return self._gate.status()
+
+    async def _after_update(self) -> None:
+        if self._models_before and (added := await self._model_names() - self._models_before):
+            if not self._superseded:
+                log.warning(
+                    "The weight update added the model %s. Calls that name an earlier model are "
+                    "labelled with version -1. To send every call to the newest one, pass "
+                    "versioned_fields={'model': 'NAME-{version}'} to PolicyServer.", min(added),
+                )  # fmt: skip
+            self._superseded = self._models_before
+        if self._reset_cache:
+            await to_their_ends({str(n): s.reset_cache() for n, s in enumerate(self._servers)})
+
+    async def _model_names(self) -> frozenset[str]:
+        if "model" in self._fields:
+            return frozenset()
+        return frozenset(str(model.get("id")) for model in await self._servers[0].models())

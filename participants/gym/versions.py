@@ -1,0 +1,153 @@
+"""The trainer's record of weight versions, across snapshots and restores (U9, U13)."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+from attrs import evolve, frozen
+
+from quiesce.fsm.ports import strict
+from quiesce.fsm.ports.daemons import to_daemon
+from quiesce.fsm.ports.logs import logger
+from quiesce.fsm.ports.outcome import Anchor
+from quiesce.fsm.ports.participant import Context, Restore
+from quiesce.participants.gym.protocol.weights import UNKNOWN_VERSION, WeightsState
+from quiesce.storage.disk import durable, tree
+
+log = logger("quiesce.gym")
+
+FACT, FILE, FILE_BYTES = "weights", "weights.json", 1 << 12
+MAX_RECENT = 64
+
+
+@frozen
+class VersionHistory:
+    """What a snapshot says about the versions of the weights.
+
+    Attributes:
+        version: The last one that the trainer set, UNKNOWN_VERSION, or None if it never set one.
+        step: The step of the trainer's newest checkpoint at that time.
+        checkpoint_version: The newest version that is not newer than that checkpoint.
+        recent: The last versions that are above that step. A checkpoint that is written in the
+            background may turn out to be of one of them.
+        rollbacks: An incarnation and a version for each restore that lost weights. Turns of earlier
+            incarnations with a higher version came from weights that no longer exist.
+    """
+
+    version: int | None = None
+    step: int | None = None
+    checkpoint_version: int | None = None
+    recent: tuple[int, ...] = ()
+    rollbacks: tuple[tuple[int, int], ...] = ()
+
+    def with_version(self, version: int, anchor: Anchor | None) -> VersionHistory:
+        """Return the history after the trainer has set this version."""
+        step = None if anchor is None else anchor.step
+        # Trainers load a step's weights before or after they write its checkpoint.
+        checkpoint = version if version == step else self.version_of(step)
+        recent = () if step is None else tuple(v for v in (*self.recent, version) if v > step)
+        return VersionHistory(version, step, checkpoint, recent[-MAX_RECENT:], self.rollbacks)
+
+    def version_of(self, step: int | None) -> int | None:
+        """Return the newest version that is not newer than the checkpoint of this step."""
+        if step is None or step == self.step:
+            return None if step is None else self.checkpoint_version
+        is_step = self.version in (None, UNKNOWN_VERSION) or step in self.recent
+        return step if is_step else self.version
+
+    def facts(self) -> dict[str, Any]:
+        return {} if self == VersionHistory() else {FACT: strict.write(self)}
+
+    @classmethod
+    def restored(cls, restore: Restore) -> VersionHistory:
+        """Return the history that continues from the restored snapshot. Raises ValueError."""
+        if (snapshot := restore.snapshot) is None:
+            return cls()
+        facts = snapshot.facts.get("gym", {}).get(FACT)
+        saved = cls() if facts is None else strict.read(cls, facts, "manifest.json, gym.weights")
+        if snapshot.anchor is None:
+            return saved
+        step = snapshot.anchor.step
+        checkpoint = saved.version_of(step)
+        assert checkpoint is not None
+        # A checkpoint that is ahead of the version has weights that were never announced.
+        is_checkpoints = saved.version is None or step <= saved.version == checkpoint
+        rollbacks = saved.rollbacks
+        if saved.version != checkpoint:
+            earlier = (rollback for rollback in rollbacks if rollback[1] < checkpoint)
+            rollbacks = (*earlier, (restore.fence.incarnation, checkpoint))
+        if saved.version is None:
+            return cls(rollbacks=rollbacks)
+        version = saved.version if is_checkpoints else UNKNOWN_VERSION
+        return cls(version, step, checkpoint, rollbacks=rollbacks)
+
+
+class WeightsLog:
+    """The newest `WeightsState`, in memory and in a file of the root.
+
+    Model servers can outlive the trainer. The file tells a restore whether they may have received
+    newer weights than the snapshot knows of.
+    """
+
+    def __init__(self) -> None:
+        self._state: WeightsState | None = None
+        self._root: Path | None = None
+
+    async def after_restore(self, restore: Restore) -> VersionHistory:
+        """Return the restored history. Its version is known only if nothing else can be true."""
+        history, self._root = VersionHistory.restored(restore), restore.root
+        last = self._state if self._root is None else await to_daemon(_read, self._root)
+        if last is not None and last.fence.root != restore.fence.root:
+            last = None
+        if last is None or last.version is None:
+            agrees = history.version is None
+        else:
+            since = 0 if restore.snapshot is None else restore.snapshot.fence.incarnation
+            is_recent = last.fence.incarnation >= since
+            agrees = is_recent and not last.paused and last.version == history.version
+        if not agrees:
+            history = evolve(history, version=UNKNOWN_VERSION)
+        if history.version == UNKNOWN_VERSION:
+            log.warning(
+                "The version of the model servers' weights is unknown after this restore, so new "
+                "tokens are labelled -1. Load the checkpoint's weights inside engine.paused(), and "
+                "call set_policy_version() there."
+            )
+        return history
+
+    async def add(self, context: Context, history: VersionHistory, *, paused: bool) -> WeightsState:
+        """Record a new state, and return it."""
+        before = self._state
+        self._state = state = WeightsState(
+            fence=context.fence,
+            change=0 if before is None else before.change + 1,
+            version=history.version,
+            paused=paused,
+            checkpoint_version=history.checkpoint_version,
+        )
+        if self._root is not None and state.version is not None:
+            try:
+                await to_daemon(_write, self._root, state)
+            except OSError as error:
+                log.warning(
+                    "Could not write %s (%s). After a restore, set the policy version yourself.",
+                    FILE, error,
+                )  # fmt: skip
+        return state
+
+
+def _read(root: Path) -> WeightsState | None:
+    try:
+        return WeightsState.decoded(durable.read_file(root / FILE, FILE_BYTES))
+    except OSError:
+        return None
+
+
+def _write(root: Path, state: WeightsState) -> None:
+    data = f"{state.encoded()}\n".encode()
+    if durable.exists(root / FILE):
+        tree.replace_file(root.resolve(), FILE, data)
+    else:
+        durable.write_file(root / FILE, data)
+        durable.fsync_root(root)

@@ -1,0 +1,27 @@
+"""docs/rows.md has a working example, and lists every column of a training row."""
+
+import re
+
+from tests.branches.job import PARENT, Job
+from tests.docs.snippets import play
+from tests.docs.walkthrough import ACTIVATED
+from tests.fresh import REPOSITORY
+from tests.recovery.job import simulated
+
+PAGE = REPOSITORY / "docs" / "rows.md"
+
+
+def test_the_example_works(tmp_path):
+    play(PAGE, tmp_path, environment=ACTIVATED)
+
+
+@simulated
+async def test_the_table_has_exactly_the_columns_of_a_row(root):
+    job = Job(root)
+    await job.until_turn(2)
+    fork = await job.fork(PARENT, 1)
+    await job.ended()
+    row = (await job.trainer.rows())[f"{fork}_g0"]
+    table = PAGE.read_text().partition("## Columns")[2].partition("\n## ")[0]
+    first_cells = " ".join(re.findall(r"(?m)^\| (`.*?) \|", table))
+    assert sorted(re.findall(r"`(\w+)`", first_cells)) == sorted([*row, "masked"])

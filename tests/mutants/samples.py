@@ -1,0 +1,97 @@
+"""Safeguards of the rule that a trainer gets no wrong sample (specs/samples.md)."""
+
+from __future__ import annotations
+
+from tests.mutants.safeguard import Safeguard
+
+CONTROLLER, GYM = "participants/controller", "participants/gym"
+POLICY, RUNS, AGENT = (f"{GYM}/servers/{folder}" for folder in ("policy", "runs", "agent"))
+OF_FAILURES = f"tests/unit/{POLICY}/test_failures.py"
+OF_SEQUENCES = f"tests/unit/{CONTROLLER}/test_trajectory.py"
+OF_UPDATES, OF_VERSIONS = "tests/samples/test_updates.py", "tests/samples/test_versions.py"
+
+# fmt: off
+ROWS = (
+    Safeguard(f"{RUNS}/outages.py", "model_outage(record, error) or ", "",
+              "T1: a rollout that a failed model call has changed gets no reward",
+              f"{OF_FAILURES}::test_a_failure_is_an_outage_unless_the_same_request_is_answered"),
+    Safeguard(f"{GYM}/servers/resource/sessions.py", "next(_REWINDS)", "self.rewind + 1",
+              "T1: no tool call is applied to what a dropped session left in its app",
+              "tests/recovery/test_random_losses.py"
+              "::test_a_session_that_failed_to_rebuild_leaves_nothing_to_the_next"),
+    Safeguard(f"{CONTROLLER}/trajectory.py", "key=lambda one: len(one.prompt_ids)",
+              "key=lambda one: -len(one.prompt_ids)",
+              "T2: there are as few sequences as possible",
+              f"{OF_SEQUENCES}::test_there_are_as_few_sequences_as_possible"),
+    Safeguard(f"{CONTROLLER}/trajectory.py",
+              "later.images[: len(earlier.images)] == earlier.images", "True",
+              "T2: images are part of a token's context",
+              f"{OF_SEQUENCES}::test_equal_placeholders_of_different_images_are_different_contexts"),
+    Safeguard(f"{CONTROLLER}/training_rows.py", "start + position", "position",
+              "T2: positions are those of the whole row",
+              f"{OF_SEQUENCES}::test_ids_mask_logprobs_and_versions_line_up"),
+    Safeguard("participants/replay/rewinding.py", " if one.turns <= committed", "",
+              "T3: a fork has only what happened before its turn",
+              "tests/samples/test_resumptions.py"
+              "::test_a_fork_has_only_what_happened_before_its_turn"),
+    Safeguard(f"{POLICY}/capture.py", " if name not in stored", " if False",
+              "T4: a row has its images",
+              f"tests/unit/{POLICY}/test_model_inputs.py"
+              "::test_experts_images_and_finish_reasons_arrive_exactly"),
+    Safeguard(f"{AGENT}/calls.py", "if is_open and entry.number in self._delayed:", "if False:",
+              "W50: a timeout that a failure caused earns no reward",
+              f"{OF_UPDATES}::test_a_timeout_that_a_failure_caused_is_an_outage"),
+    Safeguard(f"{POLICY}/server.py", "answer.check_finished()", "pass",
+              "W53: an aborted generation is no turn",
+              f"{OF_FAILURES}::test_a_generation_that_was_cut_short_is_repeated_unseen"),
+    Safeguard(f"{POLICY}/server.py", "answer.format.hides_aborts and ", "False and ",
+              "W53: nor is one that looks finished",
+              f"{OF_UPDATES}::test_a_generation_that_an_update_aborts_is_generated_again"),
+    Safeguard(f"{POLICY}/server.py", "ledger.abandon(number)", "pass",
+              "W54: abandoned generations do not pile up",
+              f"{OF_FAILURES}::test_a_generation_that_the_agent_gives_up_is_cancelled"),
+    Safeguard(f"{AGENT}/transport.py", "if request.url.host == server:", "if False:",
+              "W55: a session cookie lasts",
+              f"tests/unit/{AGENT}/test_cookies.py"
+              "::test_a_cookie_for_the_servers_own_address_is_sent_back"),
+    Safeguard(f"{AGENT}/calls.py", "if entry.server in self._gate.stateless:", "if False:",
+              "H21: a group judge keeps no save waiting",
+              f"{OF_UPDATES}::test_rollouts_that_wait_for_a_group_judge_are_saved_before_that_call"),
+    Safeguard(f"{POLICY}/model_servers.py", "if False in await", "if None in await",
+              "U6: a pause that reached one worker of two fails",
+              f"{OF_UPDATES}::test_a_router_alone_cannot_be_frozen"),
+    Safeguard(f"{POLICY}/freezing.py", "if await to_daemon(durable.exists, self._marker):",
+              "if True:",
+              "U6: a new policy server does not end the trainer's pause",
+              f"{OF_UPDATES}::test_a_new_policy_server_leaves_the_trainers_pause_alone"),
+    Safeguard(f"{POLICY}/freezing.py", "self._then(self._resume_if_marked)", "pass",
+              "U6: a policy server that died leaves nothing paused",
+              f"{OF_UPDATES}::test_it_ends_its_predecessors_freeze_after_the_update"),
+    Safeguard(f"{POLICY}/server.py", "CallVersions(version, last)",
+              "CallVersions(version, version)",
+              "U8: a call that was frozen across an update has no version",
+              f"{OF_VERSIONS}::test_a_frozen_call_has_no_version_and_a_lower_bound"),
+    Safeguard(f"{POLICY}/updates.py", "UNKNOWN_VERSION if unheld else ", "",
+              "U8: nor has one that a pause failed to hold",
+              f"{OF_VERSIONS}::test_calls_during_a_pause_that_lost_its_hold_have_no_version"),
+    Safeguard(f"{RUNS}/calls.py", "if self._gate.weights is not None:", "if False:",
+              "U9: a restarted policy server has the version",
+              f"{OF_VERSIONS}::test_labels_survive_restarted_servers"),
+    Safeguard(f"{POLICY}/upstream.py", "before_send()", "pass",
+              "U10: nothing is sent again into an update",
+              f"{OF_VERSIONS}::test_a_call_whose_connection_breaks_in_an_update_is_sent_again_after_it"),
+    Safeguard(f"{GYM}/participant.py", "if self._updating == pause.fence:", "if False:",
+              "U11: no rollout continues on the old weights' cache",
+              f"{OF_UPDATES}::test_an_update_resets_the_prefix_cache"),
+    Safeguard(f"{GYM}/servers/hold/state.py", "return pause_id(state.fence) == pause",
+              "return True",
+              "U12: an evaluation is exempt from its own pause only",
+              f"{OF_UPDATES}::test_an_evaluation_that_outlives_its_pause_is_held_by_the_next"),
+    Safeguard(f"{GYM}/versions.py", "if not agrees:", "if False:",
+              "U13: a restore does not guess which weights a model server has",
+              f"{OF_VERSIONS}::test_a_model_server_may_have_newer_weights_than_the_snapshot"),
+    Safeguard(f"{CONTROLLER}/controller.py", "marked(row, self.rollbacks)", "row",
+              "U13: a row that was finished before the crash is marked too",
+              f"{OF_VERSIONS}::test_a_row_that_was_finished_before_the_crash_is_marked_too"),
+)
+# fmt: on

@@ -1,0 +1,61 @@
+"""Each row says what happened to its rollout, and at which turns (T3)."""
+
+import asyncio
+
+from quiesce.participants.gym.protocol.wire import RESUMPTIONS
+from tests.branches.job import PARENT, Job
+from tests.http_faults.job import MODEL_S
+from tests.recovery.job import simulated
+
+TURN_S = MODEL_S + 1
+
+
+def happened(row):
+    return {kind: row[f"{kind}_at"] for kind in RESUMPTIONS if row[f"{kind}_at"]}
+
+
+async def started(root, turns):
+    job = Job(root)
+    job.group_size, job.config = 1, job.configured(drain="none")
+    await job.until_turn(turns)
+    return job
+
+
+@simulated
+async def test_nothing_happened_to_an_undisturbed_rollout(root):
+    job = await started(root, 1)
+    await job.save()
+    assert happened((await job.trained())[PARENT]) == {}
+
+
+@simulated
+async def test_restores_and_recoveries_add_up(root):
+    job = await started(root, 1)
+    for _ in range(2):
+        await job.save()
+        await job.crash()
+        await asyncio.sleep(1.5 * TURN_S)
+    await job.save()
+    job.replace("agent")
+    assert happened((await job.trained())[PARENT]) == {"restored": [1, 2], "recovered": [3]}
+
+
+@simulated
+async def test_a_fork_has_only_what_happened_before_its_turn(root):
+    job = await started(root, 2)
+    await job.save()
+    await job.crash()
+    await asyncio.sleep(1.5 * TURN_S)
+    early, late = await job.fork(PARENT, 1), await job.fork(PARENT, 3)
+    rows = await job.trained()
+    assert happened(rows[f"{early}_g0"]) == {"forked": [1]}
+    assert happened(rows[f"{late}_g0"]) == {"restored": [2], "forked": [3]}
+
+
+@simulated
+async def test_a_rollout_that_goes_back_says_where_to(root):
+    job = await started(root, 3)
+    await job.save()
+    job.prompt = lambda turn, answers: (turn, answers[-1:]) if turn < 2 else "changed"
+    await job.restart(if_diverged="go_back")
+    assert happened((await job.trained())[PARENT]) == {"went_back": [2]}
