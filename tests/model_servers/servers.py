@@ -13,7 +13,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
 import httpx
-from attrs import field, frozen
+from attrs import evolve, field, frozen
 
 from quiesce.demo.processes import Group, free_ports
 from tests.fresh import REPOSITORY
@@ -66,6 +66,9 @@ class Servers(contextlib.ExitStack):
     def _program(self, name: str, port: int) -> Program:
         return {
             "vllm": lambda: _vllm(port, self._max_tokens),
+            "worker0": lambda: _vllm_for_training(port),
+            "worker1": lambda: _vllm_for_training(port),
+            "router": lambda: _router(port, [self.url("worker0"), self.url("worker1")]),
             "litellm": lambda: _litellm(port, self.url("vllm"), self._folder / "litellm.yaml"),
             "sglang": lambda: _sglang(port, self._folder),
             "llama.cpp": lambda: _llama(port),
@@ -136,6 +139,23 @@ def _vllm(port: int, max_tokens: int) -> Program:
         "VLLM_NO_USAGE_STATS": "1",
     }
     return Program(f"{PROGRAMS}.vllm_server", arguments, env, WITH_TORCH)
+
+
+def _vllm_for_training(port: int) -> Program:
+    """With its prefix cache, and the routes for weight updates."""
+    plain = _vllm(port, CONTEXT_TOKENS)
+    arguments = [*plain.arguments, "--enable-prefix-caching", "--enable-prompt-tokens-details"]
+    return evolve(plain, arguments=arguments, env={**plain.env, "VLLM_SERVER_DEV_MODE": "1"})
+
+
+def _router(port: int, workers: Sequence[str]) -> Program:
+    [metrics_port] = free_ports(1)
+    arguments = [
+        *(f"--host={HOST}", f"--port={port}", "--policy=round_robin"),
+        *(f"--prometheus-host={HOST}", f"--prometheus-port={metrics_port}"),
+        *("--worker-urls", *workers),
+    ]
+    return Program("vllm_router.launch_router", arguments, venv=WITH_TORCH)
 
 
 def _sglang(port: int, folder: Path) -> Program:
