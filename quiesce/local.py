@@ -14,9 +14,10 @@ from quiesce.fsm.ports.store import Store
 from quiesce.participants.local.participant import LocalRollouts
 from quiesce.participants.local.playing import play, recorded
 from quiesce.participants.local.sessions import checkpointed
+from quiesce.participants.local.versions import Provenance
 from quiesce.storage.folder.store import FolderStore
 
-__all__ = ["LocalJob", "LocalRollouts", "checkpointed", "play", "recorded"]
+__all__ = ["LocalJob", "LocalRollouts", "Provenance", "checkpointed", "play", "recorded"]
 log = logger("quiesce.local")
 
 

@@ -3,9 +3,10 @@
 >>> from quiesce.testing import Conformance, check_loop
 
 `Conformance` is for a participant (docs/write-a-participant.md). `check_loop` is for an agent's
-loop (docs/agents.md), `check_program` for an agent that is a program (docs/programs.md) and
-`check_sessions` for an environment (docs/environments.md); `replay` runs a saved history through a
-changed loop (docs/replay.md): they need the extra `server` too.
+loop (docs/agents.md), `check_local_loop` for a local rollout (docs/local-rollouts.md),
+`check_program` for an agent that is a program (docs/programs.md) and `check_sessions` for an
+environment (docs/environments.md); `replay` runs a saved history through a changed loop
+(docs/replay.md): they need the extra `server` too.
 `ServerConformance` is for a Gym server in another language (specs/wire.md). The others are for what
 a trainer may bring itself: `RlState`, `DataPlane`, `CaptureSink`, `Barrier` (docs/embed.md).
 """
@@ -29,6 +30,7 @@ except ModuleNotFoundError as error:
     raise missing_extra("the conformance suite", "testing", error) from error
 
 if TYPE_CHECKING:
+    from quiesce.participants.testing.local_check import check_local_loop
     from quiesce.participants.testing.loop_check import LoopReport, ToolCall, check_loop
     from quiesce.participants.testing.program_check import ProgramReport, check_program
     from quiesce.participants.testing.replay_check import Verdict, replay
@@ -46,6 +48,7 @@ __all__ = [
     "ServerConformance",
     "ToolCall",
     "Verdict",
+    "check_local_loop",
     "check_loop",
     "check_program",
     "check_sessions",
@@ -56,6 +59,7 @@ _OF_SERVERS = {
     "ProgramReport": "participants.testing.program_check",
     "ToolCall": "participants.testing.loop_check",
     "Verdict": "participants.testing.replay_check",
+    "check_local_loop": "participants.testing.local_check",
     "check_loop": "participants.testing.loop_check",
     "check_program": "participants.testing.program_check",
     "check_sessions": "participants.testing.session_check",

@@ -22,7 +22,8 @@ class Proxy(SimpleNamespace):
 
 class Client(Proxy):
     async def generate(self, ask: Any, **options: Any) -> Any:
-        return await recorded(ask | {"cache_salt": None}, partial(self.of.generate, ask, **options))
+        request, call = ask | {"cache_salt": None}, partial(self.of.generate, ask, **options)
+        return await recorded(request, call, repeat_if=lambda got: "abort" in got["stop_reasons"])
 
 
 class Generator(SkyRLGymGenerator):

@@ -24,13 +24,16 @@ ROLLOUT_TIMEOUT_S = 300.0
 class Schedule:
     """consumed: by group, the step that took it. finished: rollouts in the order of their ends.
     unfinished: those that wait until the trainer has caught up. step, saved_step: the trainer's
-    last step, and that of its last checkpoint."""
+    last step, and that of its last checkpoint. sets_versions, versions: `is_set` and `by_step` of
+    `PolicyVersions`."""
 
     consumed: dict[str, int] = field(factory=dict)
     finished: tuple[str, ...] = ()
     unfinished: tuple[str, ...] = ()
     step: int = 0
     saved_step: int = 0
+    sets_versions: bool | None = None
+    versions: dict[str, int] = field(factory=dict)
 
 
 def group_of(name: str) -> str:

@@ -4,11 +4,24 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+from collections import Counter
 from collections.abc import Iterable, Sequence
+from typing import get_args
+
+from attrs import evolve
 
 from quiesce.fsm.ports.logs import logger
 from quiesce.participants.local.catch_up import CatchUp, Schedule, group_of
-from quiesce.participants.local.history import Change, History
+from quiesce.participants.local.history import (
+    UNKNOWN_VERSION,
+    Change,
+    Counted,
+    Event,
+    History,
+    Label,
+)
+from quiesce.participants.local.run import warn_once
+from quiesce.participants.local.versions import PolicyVersions, Provenance, with_rollback
 
 log = logger("quiesce.local")
 
@@ -20,10 +33,12 @@ class Keeper:
     def __init__(self, catch_up_timeout_s: float) -> None:
         self._catch_up_timeout_s = catch_up_timeout_s
         self._numbers = itertools.count()
-        self._playing: dict[str, int] = {}  # with their recorded calls under way
+        self._playing: dict[str, Counter[str]] = {}  # with their recorded calls in flight
+        self._overlapping: set[tuple[str, str]] = set()  # calls in flight in the current pause
+        self._events = Counter[str]()
         self._open, self._answered = asyncio.Event(), asyncio.Event()
         self._open.set()
-        self._take((), Schedule())
+        self._take((), Schedule(sets_versions=False))
 
     def _take(self, histories: Iterable[History], schedule: Schedule) -> None:
         self._histories: dict[str, History] = {}
@@ -32,9 +47,11 @@ class Keeper:
             self._put(history)
         self._unclaimed = set(self._histories)
         self._consumed: dict[str, int] = {}
-        self._finished: dict[str, None] = {}  # in the order of their ends
+        # In the order of their ends, each with the recorded calls that returned a reply.
+        self._finished: dict[str, Sequence[str]] = {}
         self._failed: set[str] = set()  # groups
-        self._played = False
+        self._played = self._is_repeating = False
+        self._policy = PolicyVersions(schedule)
         self._step, self._saved_step = schedule.step, schedule.saved_step
         self._catch_up = CatchUp(schedule, self._catch_up_timeout_s)
 
@@ -55,6 +72,39 @@ class Keeper:
             tuple(name for name in unfinished if group_of(name) not in free),
             self._step,
             self._saved_step,
+            self._policy.is_set,
+            {str(step): version for step, version in self._policy.by_step.items()},
+        )
+
+    # -- policy versions -----------------------------------------------------------------------
+
+    def _set_version(self, version: int) -> None:
+        """A trainer that has begun to repeat steps is past its checkpoint's version (E14)."""
+        if self._is_repeating:
+            self._mark_rollback(min(version, self._policy.of_checkpoint(self._saved_step)))
+        self._mark_rollback(version)
+        if version != self._policy.current:
+            for name in {name for name, _ in self._overlapping} & self._histories.keys():
+                self._put(self._without_certainty(self._histories[name]))
+        self._policy.set(version)
+        if not self._played:
+            self._policy.note_step(self._saved_step)
+
+    def _mark_rollback(self, checkpoint_version: int) -> None:
+        if self._policy.is_rollback_pending:
+            self._policy.is_rollback_pending = False
+            for history in list(self._histories.values()):
+                if (marked := with_rollback(history, checkpoint_version)) is not history:
+                    self._put(marked)
+
+    def _without_certainty(self, history: History) -> History:
+        """A call that overlaps a weight update has no certain version (E13)."""
+        return history.labelled(
+            {
+                call: evolve(label, policy_version=UNKNOWN_VERSION)
+                for call, label in history.labels.items()
+                if (history.name, call) in self._overlapping
+            }
         )
 
     # -- the trainer ---------------------------------------------------------------------------
@@ -65,11 +115,17 @@ class Keeper:
         self._reach(step)
         self._consumed = dict.fromkeys(_checked(groups), step) | self._consumed
         self._catch_up.reached(step)
+        if step > self._saved_step:
+            self._mark_rollback(self._policy.of_checkpoint(self._saved_step))
+        self._policy.note_step(step)
 
     def saved(self, step: int) -> None:
         """The trainer's checkpoint of this step is whole, so the groups consumed up to it may go
         (E8). Call it inside `exclusive`, and set the anchor there."""
+        last_step = self._step
         self._reach(step)
+        if step > last_step and not self._played:
+            self._policy.doubt()
         if step < self._saved_step:
             raise ValueError(
                 f"the trainer is at its checkpoint of step {step}, but these rollouts belong to "
@@ -77,6 +133,7 @@ class Keeper:
                 f"restore(anchor=lambda anchor: anchor.step == {step}) or an empty root"
             )
         self._saved_step = step
+        self._policy.forget_before(step)
         consumed = self._catch_up.consumed | self._consumed
         self.forget(group for group, at in consumed.items() if at <= step)
         self._catch_up.reached(step)
@@ -95,6 +152,32 @@ class Keeper:
         self._failed -= gone
         self._catch_up.release_groups(gone)
         self._drop({name for name in self._histories if group_of(name) in gone})
+
+    def provenance(self, group: str, member: int) -> Provenance:
+        """Return the policy versions and restores of a rollout.
+
+        Call it after `play` has returned, and before `saved` or `forget` drops the group.
+
+        Raises:
+            ValueError: The rollout has not finished, or has been dropped.
+        """
+        if (name := f"{group}/{member}") not in self._finished:
+            raise ValueError(
+                f"member {member} of group {group!r} is no finished rollout. Ask after play() has "
+                "returned, and before saved() or forget() drops its group"
+            )
+        history = self._without_certainty(self._histories[name])
+        if self._policy.is_rollback_pending:
+            history = with_rollback(history, self._policy.of_checkpoint(self._saved_step))
+        return self._policy.provenance(history, self._finished[name])
+
+    def counts(self) -> dict[str, int]:
+        """Return what had to be done again since this object was created.
+
+        `started_over` counts rollouts whose saved calls were dropped, `sessions_rerun` environments
+        whose saved calls were made again, and `calls_repeated` replies that `repeat_if` rejected.
+        """
+        return {event: self._events[event] for event in get_args(Event)}
 
     def _reach(self, step: int) -> None:
         if type(step) is not int:
@@ -118,25 +201,39 @@ class Keeper:
                 "each group a name of its own, with the epoch in it if prompts come again"
             )
         saved = self._histories.get(name)
-        if saved is None or saved.task != empty.task:
+        if saved is None:
             self._put(empty)
-            if saved is not None:
-                log.warning("%s starts over: it has another task than in the snapshot", name)
-        self._playing[name], self._played = 0, True
+        elif saved.task != empty.task:
+            reason = "it has another task than in the snapshot"
+            log.warning("%s starts over: %s", name, reason)
+            self._events["started_over"] += 1
+            self._put(empty.emptied(reason))
+        elif name in self._unclaimed and (saved.calls or saved.sessions):
+            self._put(evolve(saved, restores=saved.restores + 1))
+        self._playing[name], self._played = Counter(), True
         self._unclaimed.discard(name)
         self._catch_up.begins(name, known=saved is not None)
         return self._histories[name]
 
     async def add(self, name: str, changes: Sequence[Change]) -> None:
+        self._events.update(change.event for change in changes if isinstance(change, Counted))
         if changes and name in self._histories:  # it may have been forgotten meanwhile
             self._put(self._histories[name].after(changes))
 
-    async def ask(self, name: str, changes: Sequence[Change]) -> bool:
+    async def ask(self, name: str, changes: Sequence[Change], call: str) -> bool:
         """May a call go out now? If not, wait with `until_open` and ask again."""
         await self.add(name, changes)
         if not self._open.is_set():
             return False
-        self._count(name, 1)
+        self._count(name, call, 1)
+        if self._policy.is_set and self._policy.current == UNKNOWN_VERSION:
+            warn_once(
+                "the policy version is unknown after the restore, so new calls are labelled -1",
+                "call set_policy_version() inside engine.paused() once the weights are loaded",
+            )
+        if (history := self._histories.get(name)) is not None:
+            label = Label(self._policy.current, restores=history.restores)
+            self._put(history.asking(call, label))
         return True
 
     async def until_open(self, name: str) -> None:
@@ -144,19 +241,22 @@ class Keeper:
             await self._catch_up.over.wait()
         await self._open.wait()
 
-    async def answered(self, name: str, changes: Sequence[Change]) -> None:
+    async def answered(self, name: str, changes: Sequence[Change], call: str) -> None:
         await self.add(name, changes)
-        self._count(name, -1)
+        self._count(name, call, -1)
 
-    async def start_over(self, name: str, changes: Sequence[Change]) -> None:
+    async def start_over(self, name: str, changes: Sequence[Change], reason: str) -> None:
+        await self.add(name, changes)
+        self._events["started_over"] += 1
         if name in self._histories:
-            self._put(self._histories[name].emptied().after(changes))
+            self._put(self._histories[name].emptied(reason))
 
-    async def end(self, name: str, changes: Sequence[Change]) -> None:
+    async def end(self, name: str, changes: Sequence[Change], returned: Sequence[str]) -> None:
         await self.add(name, changes)
         await self._catch_up.until_due(name)
         if name in self._histories and name in self._playing:
-            self._finished[name] = None
+            self._finished[name] = returned
+        self._is_repeating |= group_of(name) in self._catch_up.consumed
         self._leave(name)
 
     async def leave(self, name: str) -> None:
@@ -171,9 +271,9 @@ class Keeper:
         self._answered.set()
         self._catch_up.release([name])
 
-    def _count(self, name: str, calls: int) -> None:
+    def _count(self, name: str, call: str, change: int) -> None:
         if name in self._playing:
-            self._playing[name] += calls
+            self._playing[name] += Counter({call: change})
         self._answered.set()
 
 

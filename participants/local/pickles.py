@@ -7,43 +7,72 @@ import inspect
 import io
 import pickle
 from collections.abc import Collection, Mapping
-from logging import Logger
-from types import NoneType
+from types import FunctionType
 from typing import Any
 
 from attrs import frozen
 
+from quiesce.participants.local import libraries
+from quiesce.participants.local.fingerprints import Fingerprint, attributes, sorted_attributes
+
 Named = Mapping[str, object]
+_MAX_COMPARED = 10_000_000  # objects
 
 
-def dumps(value: Any, outside: Named) -> bytes:
-    """outside: objects that are not copied. References to them are saved by name."""
-    names = {id(thing): name for name, thing in outside.items()}
+class _Pickler(pickle.Pickler):
+    def __init__(self, file: io.BytesIO, outside: Named, seen: list[Any]) -> None:
+        super().__init__(file, protocol=5)
+        self._names, self._seen = {id(thing): name for name, thing in outside.items()}, seen
 
-    class Pickler(pickle.Pickler):
-        # Unlike `persistent_id`, this is not called for every token id.
-        def reducer_override(self, thing: Any) -> Any:
-            if id(thing) in names:
-                return _outside, (names[id(thing)],)
-            kind: Any = type(thing)
-            if kind.__reduce__ is BaseException.__reduce__ and inspect.isfunction(kind.__init__):
-                # Its own way back calls the constructor, which may want other arguments.
-                return copyreg.__newobj__, (kind, *thing.args), vars(thing)  # type: ignore[attr-defined]
-            return NotImplemented
+    # Unlike `persistent_id`, this is not called for every token id.
+    def reducer_override(self, thing: Any) -> Any:
+        if id(thing) in self._names:
+            return _outside, (self._names[id(thing)],)
+        kind: Any = type(thing)
+        if not isinstance(thing, type | FunctionType):
+            self._seen.append(thing)
+        if kind.__reduce__ is BaseException.__reduce__ and inspect.isfunction(kind.__init__):
+            # Its own way back calls the constructor, which may want other arguments.
+            return copyreg.__newobj__, (kind, *thing.args), vars(thing)  # type: ignore[attr-defined]
+        return NotImplemented
 
-    Pickler(out := io.BytesIO(), protocol=5).dump(value)
+
+class _Unpickler(pickle.Unpickler):
+    def __init__(self, data: bytes, outside: Named) -> None:
+        super().__init__(io.BytesIO(data))
+        self._outside = outside
+
+    def find_class(self, module: str, name: str) -> Any:
+        # Snapshots have this name in them, wherever the function moves to.
+        if (module, name) == ("quiesce.participants.local.pickles", "_outside"):
+            return self._outside.__getitem__
+        return super().find_class(module, name)
+
+
+def dumps(value: Any, outside: Named, seen: list[Any] | None = None) -> bytes:
+    """Pickle a value.
+
+    Args:
+        outside: Objects that are not copied. References to them are saved by name.
+        seen: Receives every instance in the pickle, except for Python's own containers and scalars.
+    """
+    _Pickler(out := io.BytesIO(), outside, [] if seen is None else seen).dump(value)
     return out.getvalue()
 
 
 def loads(data: bytes, outside: Named) -> Any:
-    class Unpickler(pickle.Unpickler):
-        def find_class(self, module: str, name: str) -> Any:
-            # Snapshots have this name in them, wherever the function moves to.
-            if (module, name) == ("quiesce.participants.local.pickles", "_outside"):
-                return outside.__getitem__
-            return super().find_class(module, name)
+    return _Unpickler(data, outside).load()
 
-    return Unpickler(io.BytesIO(data)).load()
+
+def are_equal(one: Any, other: Any, outside: Named) -> bool:
+    """Compare by content, whatever `__eq__` and pickling hooks the classes have."""
+    ones, others = (Fingerprint(value, outside, _MAX_COMPARED) for value in (one, other))
+    if ones.digest != others.digest or not ones.unreadable:
+        return ones.digest == others.digest
+    try:
+        return dumps(one, outside) == dumps(other, outside)
+    except Exception:  # noqa: BLE001  whatever its class raises
+        return False
 
 
 def _outside(name: str) -> None:
@@ -62,26 +91,67 @@ class Holder:
         return type(self.thing).__qualname__
 
     def outside(self) -> Named:
-        return {"": self.thing, **self._left_out()}
+        return {"": self.thing, **self.left_out()}
 
-    def export(self) -> bytes:
+    def export(self, seen: list[Any] | None = None) -> bytes:
         """Raises ValueError that names the attribute which cannot be pickled."""
-        state, outside = self._state(), self.outside()
+        state, outside = None, self.outside()
         try:
-            return dumps(state, outside)
+            state = self._state()
+            return dumps(state, outside, seen)
         except Exception as error:
             parts = state if isinstance(state, dict) else {}
             name = next((name for name in parts if not _pickles(parts[name], outside)), "its state")
             raise ValueError(f"{name!r} cannot be pickled ({error})") from error
 
-    def put_back(self, data: bytes) -> None:
-        thing, kept, state = self.thing, self._left_out(), loads(data, self.outside())
+    def export_with(self, reply: Any) -> bytes:
+        return dumps((self._state(), reply), self.outside())
+
+    def put_back(self, data: bytes, *, has_reply: bool = False) -> Any:
+        """Load a state, and return the reply that was exported with it, if any."""
+        loaded = loads(data, self.outside())
+        state, reply = loaded if has_reply else (loaded, None)
+        self._set_state(state)
+        return reply
+
+    def parts(self) -> dict[str, Any]:
+        """Return the items of a dict, or the attributes of an object."""
+        return dict(self.thing) if isinstance(self.thing, dict) else attributes(self.thing)
+
+    def set_parts(self, parts: dict[str, Any]) -> None:
+        if isinstance(self.thing, dict):
+            self.thing.clear()
+            self.thing.update(parts)
+            return
+        for name in self.parts().keys() - parts.keys():
+            object.__delattr__(self.thing, name)
+        for name, value in parts.items():
+            object.__setattr__(self.thing, name, value)
+
+    def left_out(self) -> dict[str, Any]:
+        parts = self.parts() if self.leave_out else {}
+        return {name: parts[name] for name in self.leave_out if name in parts}
+
+    def unsaved_parts(self) -> Any:
+        """Return what `export` may omit besides `leave_out`, or None if it omits nothing.
+
+        Raises ValueError if that cannot be told.
+        """
+        thing, kind = self.thing, type(self.thing)
+        if isinstance(thing, dict):
+            return sorted_attributes(thing, self.leave_out) or None
+        if libraries.is_native(kind):
+            raise ValueError(f"{self.kind} has fields in C, which its attributes do not show")
+        is_custom = libraries.has_custom_pickling(kind)
+        return sorted_attributes(thing, self.leave_out) if is_custom else None
+
+    def _set_state(self, state: Any) -> None:
+        thing, kept = self.thing, self.left_out()
         if hasattr(thing, "__setstate__"):
             thing.__setstate__(state)
             state = {}
         elif isinstance(thing, dict):
-            thing.clear()
-            thing.update(state | kept)
+            self.set_parts(state | kept)
             return
         else:
             for name in self._state().keys() - state.keys():
@@ -96,15 +166,8 @@ class Holder:
         return {
             id(part): name
             for name, part in ({} if has_codec else self._state()).items()
-            if not _is_constant(part)
+            if not libraries.is_constant(part)
         }
-
-    def _left_out(self) -> dict[str, Any]:
-        thing = self.thing
-        if isinstance(thing, dict):
-            return {name: thing[name] for name in self.leave_out if name in thing}
-        own = getattr(thing, "__dict__", {}).keys() | getattr(thing, "__slots__", ())
-        return {name: getattr(thing, name) for name in own & set(self.leave_out)}
 
     def _state(self) -> Any:
         state = self.thing if isinstance(self.thing, dict) else self.thing.__getstate__()
@@ -114,13 +177,6 @@ class Holder:
         if type(state) is not dict:
             return state
         return {name: part for name, part in state.items() if name not in self.leave_out}
-
-
-def _is_constant(value: Any) -> bool:
-    """What is hashed by its value does not change, and the rest of these is pickled by name."""
-    kind: Any = type(value)
-    by_value = kind.__hash__ not in (None, object.__hash__)
-    return by_value or isinstance(value, NoneType | type | Logger) or inspect.isroutine(value)
 
 
 def _pickles(value: Any, outside: Named) -> bool:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Collection, Iterator
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from functools import partial
@@ -13,28 +13,31 @@ from typing import Any, TypeVar
 import msgspec
 
 from quiesce.participants.gym.protocol.values import as_json
-from quiesce.participants.local.history import History
-from quiesce.participants.local.run import Outcome, Run, StartOver, log, warn_once
+from quiesce.participants.local.history import Counted, History
+from quiesce.participants.local.run import LiveSession, Outcome, Run, StartOver, log, warn_once
 
 T = TypeVar("T")
+MAX_REPEATS, REPEAT_DELAY_S = 60, 1.0  # of a call whose reply `repeat_if` rejects
 
 
 class Playing:
     """One run of a rollout, and the line to its keeper. over: tasks that the loop has left behind
-    are not part of the rollout any more."""
+    are not part of the rollout any more. not_reset: holders that the run before has used, and that
+    may still have state from it."""
 
-    def __init__(self, keeper: Any, history: History) -> None:
+    def __init__(self, keeper: Any, history: History, not_reset: Collection[object] = ()) -> None:
+        self._not_reset = not_reset
         self._keeper, self.name, self.run = keeper, history.name, Run(history)
         self._in_order = asyncio.Lock()  # Ray may reorder calls to an asynchronous actor
         self._loop = asyncio.get_running_loop()
         self._owned: list[int] = []
         self.over = False
 
-    async def tell(self, method: str) -> Any:
+    async def tell(self, method: str, *arguments: Any) -> Any:
         async with self._in_order:
             waiting = self.run.changes
             changes = [waiting.popleft() for _ in range(len(waiting))]
-            return await self.call(method, [] if self.over else changes)
+            return await self.call(method, [] if self.over else changes, *arguments)
 
     def tell_soon(self) -> None:
         """From any thread. As a rule the loop's next call has taken the changes along by then."""
@@ -58,12 +61,20 @@ class Playing:
                 "for each rollout, or name a rollout's state with `checkpointed(session=...)`"
             )
 
+    def check_first_call(self, session: LiveSession, method: str) -> None:
+        """By gymnasium's convention, `reset` discards the state of an earlier episode (E11)."""
+        if method != "reset" and any(session.holder.thing is used for used in self._not_reset):
+            self.run.diverge(
+                f"its {session.holder.kind} may still have state from the first run. Create the "
+                "environment inside the loop, or begin the loop with its checkpointed `reset`"
+            )
+
     async def play(self, loop: Callable[[], Awaitable[T]]) -> T:
         token = BRANCH.set("")
         try:
             with current(self):
                 result = await _follow(self.run, loop)
-            await self.tell("end")
+            await self.tell("end", [call for call, got in self.run.returned.items() if got])
             return result
         finally:
             self.over = True
@@ -72,6 +83,24 @@ class Playing:
                 del OWNERS[number]
 
 
+class EnclosingCall:
+    """Notices sessions that a recorded call uses, since a replay would skip their calls (E12).
+
+    Attributes:
+        created: The ids of the sessions that exist only inside the call.
+        used: The class name of a session that existed before the call, or "".
+    """
+
+    def __init__(self) -> None:
+        self.created: set[int] = set()
+        self.used = ""
+
+    def note_use(self, instance: object) -> None:
+        if id(instance) not in self.created:
+            self.used = type(instance).__qualname__
+
+
+ENCLOSING_CALL: ContextVar[EnclosingCall | None] = ContextVar("quiesce_enclosing", default=None)
 # Unset outside of `play`; None inside a recorded call, whose own calls are part of its reply.
 CURRENT: ContextVar[Playing | None] = ContextVar("quiesce_playing")
 # The last call of this task. Parallel tasks may ask the same thing, and arrive in any order (E1).
@@ -111,7 +140,7 @@ async def play(
     group, member: the prompt's name, which is the same after a restart and used once in a job, and
     the number of this sibling. task: JSON; what was saved for another task is dropped.
     `loop` is called a second time if it does not fit its history. Raises ValueError for a name that
-    was played already.
+    was played already, and if that second run would get an environment with state from the first.
     """
     if not isinstance(group, str) or type(member) is not int:
         raise ValueError(f"group must be a str and member an int, not {group!r} and {member!r}")
@@ -125,15 +154,24 @@ async def play(
         await playing.call("until_open")  # not inside the loop, whose time limits would run
         with suppress(StartOver):
             return await playing.play(loop)
-        log.warning("%s starts over: %s", playing.name, playing.run.diverged)
-        for session in playing.run.sessions.values():
-            session.reset()
-        await playing.tell("start_over")
-        return await Playing(rollouts, empty).play(loop)
+        return await _start_over(rollouts, playing, empty, loop)
     except BaseException:
         with suppress(Exception):  # the loop's error says more than that of a dead actor
             await playing.call("leave")
         raise
+
+
+async def _start_over(
+    rollouts: Any, first: Playing, empty: History, loop: Callable[[], Awaitable[T]]
+) -> T:
+    log.warning("%s starts over: %s", first.name, first.run.diverged)
+    not_reset = [one.holder.thing for one in first.run.sessions.values() if not one.reset()]
+    events = [change for change in first.run.changes if isinstance(change, Counted)]
+    await first.call("start_over", events, first.run.diverged)
+    second = Playing(rollouts, empty, not_reset)
+    with suppress(StartOver):
+        return await second.play(loop)
+    raise ValueError(f"{first.name} cannot start over: {second.run.diverged}")
 
 
 async def _follow(run: Run, loop: Callable[[], Awaitable[T]]) -> T:
@@ -158,41 +196,92 @@ async def _follow(run: Run, loop: Callable[[], Awaitable[T]]) -> T:
     return result
 
 
-async def recorded(request: Any, call: Callable[[], Awaitable[T]]) -> T:
-    """`await call()`, or what that returned or raised before the restore. For model calls, and for
-    tools that keep no state. Outside of `play` it only calls.
+async def recorded(
+    request: Any,
+    call: Callable[[], Awaitable[T]],
+    *,
+    repeat_if: Callable[[T], bool] | None = None,
+) -> T:
+    """Return `await call()`, or what that returned or raised before the restore.
 
-    request: JSON of all that decides the reply, such as token ids and sampling parameters, without
-    ids that change with a restart. The reply must be picklable.
+    Use it for model calls, and for tools that keep no state. Outside of `play` it records nothing.
+
+    Args:
+        request: JSON of all that decides the reply, such as token ids and sampling parameters,
+            without ids that change with a restart.
+        call: Makes the call. Its reply must be picklable.
+        repeat_if: Recognises a reply that is no result, such as an aborted generation. Such a reply
+            is neither saved nor returned, and the call is made again (E15).
+
+    Raises:
+        RuntimeError: `repeat_if` has rejected every reply for a minute of repeats.
     """
     if (playing := playing_here()) is None:
-        return await call()
+        return await _repeated(call, repeat_if, None)
     run = playing.run
     key = run.numbered(digest([BRANCH.get(), request], "request"))
     BRANCH.set(key)
-    if (outcome := run.replayed(key)) is None:
-        outcome = await _made(playing, key, call)
+    run.returned[key] = False
+    outcome = run.replayed(key)
+    if outcome is None or (repeat_if and not outcome.raised and repeat_if(outcome.value)):
+        reply = await _repeated(partial(_made, playing, key, call, repeat_if), repeat_if, run)
     else:
         await asyncio.sleep(0)  # a long replay must not hold up the trainer's loop
-    reply: T = outcome.result()
+        reply = outcome.result()
+    run.returned[key] = True
     return reply
 
 
-async def _made(playing: Playing, key: str, call: Callable[[], Awaitable[Any]]) -> Outcome:
-    run = playing.run
-    while not await playing.tell("ask"):
+async def _repeated(
+    call: Callable[[], Awaitable[T]], repeat_if: Callable[[T], bool] | None, run: Run | None
+) -> T:
+    for _ in range(1 + MAX_REPEATS):
+        reply = await call()
+        if repeat_if is None or not repeat_if(reply):
+            return reply
+        warn_once("a recorded call is repeated", "`repeat_if` has rejected its reply")
+        if run is not None:
+            run.changes.append(Counted("calls_repeated"))
+        await asyncio.sleep(REPEAT_DELAY_S)
+    raise RuntimeError(
+        f"`repeat_if` has rejected {1 + MAX_REPEATS} replies to one recorded call. Check that the "
+        "model server is not paused or shutting down"
+    )
+
+
+async def _made(
+    playing: Playing,
+    key: str,
+    call: Callable[[], Awaitable[T]],
+    repeat_if: Callable[[T], bool] | None,
+) -> T:
+    run, enclosing = playing.run, EnclosingCall()
+    while not await playing.tell("ask", key):
         await playing.call("until_open")
+        if playing.over:  # the rollout has ended or started over, and may use this key again
+            return await call()
+    token, failure = ENCLOSING_CALL.set(enclosing), None
     try:
         with current(None):
-            outcome = Outcome(await call())
-        run.record(key, outcome)
+            reply = await call()
+        if not enclosing.used and not (repeat_if and repeat_if(reply)):
+            run.record(key, Outcome(reply))
     except Exception as error:  # noqa: BLE001  the loop gets it
-        outcome = Outcome(error, raised=True)
+        failure = Outcome(error, raised=True)
     finally:
-        await playing.tell("answered")
-    if outcome.raised:  # saved with the next call, and so only if the loop survives it
-        run.record(key, outcome)
-    return outcome
+        ENCLOSING_CALL.reset(token)
+        await playing.tell("answered", key)
+    if enclosing.used:
+        run.is_live = True
+        warn_once(
+            f"a recorded call uses a checkpointed {enclosing.used}, so its reply is not saved",
+            "call the environment outside of `recorded`",
+        )
+    elif failure:  # saved with the next call, and so only if the loop survives it
+        run.record(key, failure)
+    if failure:
+        raise failure.value
+    return reply
 
 
 def digest(value: Any, what: str) -> str:

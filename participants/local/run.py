@@ -3,15 +3,23 @@
 from __future__ import annotations
 
 from collections import Counter, deque
-from contextlib import suppress
 from typing import Any, NoReturn
 
 from attrs import frozen
 
 from quiesce.fsm.ports.logs import logger
-from quiesce.participants.local import deltas, pickles
-from quiesce.participants.local.history import Called, Change, History, Moved, Session
-from quiesce.participants.local.pickles import Holder, Named
+from quiesce.participants.local import deltas, libraries, pickles
+from quiesce.participants.local.history import (
+    Called,
+    Change,
+    Counted,
+    History,
+    Moved,
+    Session,
+    State,
+)
+from quiesce.participants.local.pickles import Named
+from quiesce.participants.local.states import Export, SessionState, Untrusted
 
 log = logger("quiesce.local")
 
@@ -33,17 +41,27 @@ class Outcome:
         return self.value
 
     def pickled(self, outside: Named) -> bytes:
-        return pickles.dumps((self.value, self.raised), outside)
+        """Raises ValueError if a result would not come back as it is (E9)."""
+        seen: list[Any] = []
+        data = pickles.dumps((self.value, self.raised), outside, seen)
+        kinds = () if self.raised else set(map(type, seen))
+        if any(libraries.may_omit_state(kind) and not libraries.is_handle(kind) for kind in kinds):
+            copy, _ = pickles.loads(data, outside)
+            if not pickles.are_equal(copy, self.value, outside):
+                raise ValueError("its pickle omits some of its attributes")
+        return data
 
 
 class Run:
     """changes: what the keeper has not been told yet; threads may add to it. unused: saved replies
     that nobody has asked for. diverged: why this run cannot go on. saw_failure: a saved exception
-    was raised again. is_live: a recorded call has had a new reply."""
+    was raised again. is_live: a recorded call has had a new reply. returned: for each recorded call
+    in order, whether the loop got a reply."""
 
     def __init__(self, history: History) -> None:
         self._history, self._counts = history, Counter[str]()
         self.unused = dict(history.calls)
+        self.returned: dict[str, bool] = {}
         self.sessions: dict[int, LiveSession] = {}  # by the id of their holder
         self.changes = deque[Change]()
         self.diverged, self.saw_failure, self.is_live = "", False, False
@@ -63,8 +81,7 @@ class Run:
         try:
             self.changes.append(Called(call, outcome.pickled({})))
         except Exception as error:  # noqa: BLE001  whatever its class raises
-            kind = type(outcome.value).__qualname__
-            warn_once(f"a reply of type {kind} cannot be pickled, so it is not saved", error)
+            _warn_of_unsaved_reply(outcome, error)
 
     def outcome(self, reply: bytes, outside: Named) -> Outcome:
         try:
@@ -74,110 +91,227 @@ class Run:
         self.saw_failure |= outcome.raised
         return outcome
 
-    def session(self, holder: Holder, origin: str) -> LiveSession:
-        """origin: what tells it from others of its class, if it is new."""
-        if id(holder.thing) not in self.sessions:
-            name = self.numbered(f"{holder.kind}:{origin}")
-            saved = self._history.sessions.get(name, Session((), b""))
-            self.sessions[id(holder.thing)] = LiveSession(self, name, holder, saved)
-        return self.sessions[id(holder.thing)]
+    def open_session(self, state: SessionState, origin: str) -> None:
+        """origin: what tells it from others of its class."""
+        name = self.numbered(f"{state.holder.kind}:{origin}")
+        saved = self._history.sessions.get(name, Session())
+        self.sessions[id(state.holder.thing)] = LiveSession(self, name, state, saved)
 
     def diverge(self, why: str) -> NoReturn:
         self.diverged = self.diverged or why
         raise StartOver
 
 
-class LiveSession:
-    """While saved replies are left, the holder is not called. With the last it gets its state."""
+@frozen
+class SessionCall:
+    """A call of a session.
 
-    def __init__(self, run: Run, name: str, holder: Holder, saved: Session) -> None:
-        self._run, self.name, self._holder, self._saved = run, name, holder, saved
-        self._left = deque(saved.replies)
-        self._begun: list[str] = []  # since the state was last taken
+    Attributes:
+        key: The method and the digest of its JSON arguments.
+        arguments: The digest of its arguments that are data but not JSON, or "".
+        is_compared: The key stands for all arguments. If not, they are trusted until a new model
+            reply may have changed them.
+    """
+
+    key: str
+    arguments: str
+    is_compared: bool
+
+
+class LiveSession:
+    """A saved call is skipped only if the state that it left is restored and verified. Otherwise it
+    is made again, and has to give the saved reply (E9, E11).
+
+    Attributes:
+        rerun: Why the session's state is not trusted, or "".
+        is_used: A method has been called or replayed.
+    """
+
+    def __init__(self, run: Run, name: str, state: SessionState, saved: Session) -> None:
+        self._run, self.name, self._state, self.holder = run, name, state, state.holder
+        self.is_used = self._has_made_calls = self._has_rerun = False
+        self._is_recording = True
+        self._begun: list[SessionCall] = []  # since the state was last taken
         self._replies: dict[int, bytes] = {}
-        self._last_reply = b""
-        self._is_saved = True
-        self._at_first: bytes | None = None
+        self._expected: dict[int, bytes] = {}  # the saved replies of calls that are made again
+        self._follow(saved)
+
+    def _follow(self, saved: Session) -> None:
+        self._saved, self.rerun = saved, saved.rerun
+        self._left, self._states = deque(saved.replies), deque(saved.states)
+        self._calls = 0  # replayed or saved
+        self._export: Export | None = None  # the state after the calls that are being replayed
+        self._last_reply = self._last_state = b""
 
     @property
     def halfway(self) -> bool:
-        """Only the last state is saved, so such a session can go no other way (E4)."""
+        """Such a session can go no other way (E4)."""
         return 0 < len(self._left) < len(self._saved.replies)
 
-    def replayed(self, call: str, *, compared: bool) -> Outcome | None:
-        """None: the call is to be made. compared: `call` stands for all of its arguments; if not,
-        they are trusted until a new reply may have changed them."""
+    def replayed(self, call: SessionCall) -> Outcome | None:
+        """None: the call is to be made."""
+        if not self.is_used:
+            self.is_used = True
+            self._state.remember_first()
         if not self._left:
             return None
-        if self._left[0][0] == call and (compared or not self._run.is_live):
-            self._last_reply = deltas.decode(self._left.popleft()[1], self._last_reply)
-            outcome = self._run.outcome(self._last_reply, self._holder.outside())
-            if not self._left:
-                self._put_back(self._saved.state)
-            return outcome
+        may_differ = not call.is_compared and self._run.is_live and not self.rerun
+        if self._left[0][0] == call.key and not may_differ:
+            return self._replay(call)
         if self.halfway:
-            method = f"{self._holder.kind}.{call.partition(':')[0]}"
-            self._run.diverge(f"{method} is not called as in the saved rollout")
-        self._left.clear()
+            self._run.diverge(f"{self._method(call)} is not called as in the saved rollout")
+        self._follow(Session())
         self._run.changes.append(Moved(self.name, None))
         return None
 
-    def begin(self, call: str) -> int:
+    def _replay(self, call: SessionCall) -> Outcome | None:
+        self._last_reply = deltas.decode(self._left.popleft()[1], self._last_reply)
+        self._calls += 1
+        if not self.rerun:
+            try:
+                if self._saved.arguments[self._calls - 1] not in ("", call.arguments):
+                    raise Untrusted(f"{self._method(call)} has other arguments than were saved")
+                return self._skip()
+            except Untrusted as reason:
+                self._distrust(str(reason))
+        if self._export is not None:  # calls were skipped, and their state is not loaded yet
+            self._run.diverge(f"the state of {self.holder.kind} cannot be restored: {self.rerun}")
+        if not self._has_rerun:
+            self._has_rerun = True
+            self._run.changes.append(Counted("sessions_rerun"))
+            log.debug("making the saved calls of %s again: %s", self.holder.kind, self.rerun)
+        self._expected[len(self._begun)] = self._last_reply
+        return None
+
+    def _skip(self) -> Outcome:
+        """Calls that overlapped share one state. It is verified before the first is skipped."""
+        saved, reply = self._states[0], None
+        is_first, is_last = self._export is None, saved.calls == self._calls
+        if self._export is None:
+            self._last_state = deltas.decode(saved.delta, self._last_state)
+            self._export = Export(self._last_state, saved.fingerprint, saved.has_reply)
+        try:
+            if is_last or (is_first and not self._state.is_declared_complete):
+                reply = self._state.restore(self._export, only_verify=not is_last)
+        except Untrusted:
+            if is_first:
+                self._export = None
+            raise
+        except Exception as error:  # noqa: BLE001  whatever its class raises
+            self._run.diverge(f"the saved state of {self.holder.kind} cannot be loaded: {error!r}")
+        if is_last:
+            self._states.popleft()
+            self._export = None
+        if is_last and saved.has_reply:
+            return Outcome(reply)
+        return self._run.outcome(self._last_reply, self.holder.outside())
+
+    def begin(self, call: SessionCall) -> int:
         """Returns the number to give to `record`."""
+        self._has_made_calls = True
         self._begun.append(call)
         return len(self._begun) - 1
+
+    def place_of_new_call(self, number: int) -> str:
+        """Name a call that has begun, alike in every run. Returns "" if it is a saved call."""
+        is_saved = number in self._expected
+        return "" if is_saved else f"{self.name}:{self._calls + number - len(self._expected)}"
 
     def record(self, number: int, outcome: Outcome) -> None:
         """The state is taken between calls, never during one (E3). A call that is cut off never
         gets here, so no later state is taken: no reply would explain it."""
-        if not self._is_saved:
+        if number in self._expected:
+            self._compare(number, outcome)
+        if not self._is_recording:
             return
         try:
-            self._replies[number] = outcome.pickled(self._holder.outside())
-            if len(self._replies) == len(self._begun):
-                self._check_that_nothing_is_shared()
-                self._run.changes.append(Moved(self.name, self._taken()))
+            self._replies[number] = outcome.pickled(self.holder.outside())
         except Exception as error:  # noqa: BLE001  whatever its class raises
-            warn_once(
-                f"sessions of {self._holder.kind} are not saved, so a restore makes their calls "
-                "again. Name what can be left out in `leave_out`, or define __getstate__ and "
-                "__setstate__",
-                error,
+            _warn_of_unsaved_reply(outcome, error)
+            self._is_recording = False
+            return
+        if len(self._replies) == len(self._begun):
+            is_last = number == len(self._begun) - 1 and not outcome.raised
+            taken = self._taken(outcome.value if is_last else None)
+            self._run.changes.append(Moved(self.name, taken))
+
+    def note_changed_argument(self, name: str) -> None:
+        if not self._state.is_declared_complete:
+            self._distrust(f"a method changes its argument {name!r}")
+
+    def reset(self) -> bool:
+        """For a start over: the trainer may have made the holder outside of the loop.
+
+        Returns whether the holder is known to be as it was before its first call.
+        """
+        if not self.is_used:
+            return True
+        is_verified = self._state.reset()
+        return (is_verified and not self.rerun) or not self._has_made_calls
+
+    def _compare(self, number: int, outcome: Outcome) -> None:
+        outside = self.holder.outside()
+        saved = self._run.outcome(self._expected[number], outside)
+        try:
+            again = Outcome(*pickles.loads(outcome.pickled(outside), outside))
+        except Exception:  # noqa: BLE001  the saved reply could be pickled, so this is another
+            again = None
+        if again is None or not pickles.are_equal(again, saved, outside):
+            self._run.diverge(
+                f"{self._method(self._begun[number])} gave another reply when it was called again. "
+                f"It was called again because {self.rerun}"
             )
-            self._is_saved = False
 
-    def reset(self) -> None:
-        """For a start over: the trainer may have made the holder outside of the loop."""
-        if self._at_first is not None:
-            with suppress(Exception):  # its import may be why the rollout starts over
-                self._holder.put_back(self._at_first)
+    def _taken(self, last_reply: Any) -> Session:
+        new = [number for number in range(len(self._begun)) if number not in self._expected]
+        replies, arguments = [], tuple(self._begun[number].arguments for number in new)
+        for number in new:
+            reply = self._replies[number]
+            replies.append((self._begun[number].key, deltas.encode(reply, self._last_reply)))
+            self._last_reply = reply
+        self._begun, self._replies, self._expected = [], {}, {}
+        self._calls += len(new)
+        states = () if self.rerun else self._exported(last_reply)
+        return Session(tuple(replies), arguments, states, self.rerun)
 
-    def _taken(self) -> Session:
-        state, replies = self._holder.export(), []
-        for number, call in enumerate(self._begun):
-            replies.append((call, deltas.encode(self._replies[number], self._last_reply)))
-            self._last_reply = self._replies[number]
-        self._begun, self._replies = [], {}
-        return Session(tuple(replies), state)
+    def _exported(self, last_reply: Any) -> tuple[State, ...]:
+        try:
+            self._check_that_nothing_is_shared()
+            export = self._state.export(last_reply)
+        except Exception as reason:  # noqa: BLE001  also whatever its class raises
+            self._distrust(str(reason))
+            return ()
+        delta, self._last_state = deltas.encode(export.data, self._last_state), export.data
+        return (State(self._calls, delta, export.fingerprint, export.has_reply),)
 
     def _check_that_nothing_is_shared(self) -> None:
         """A restore would give each session a copy of its own (E3)."""
         others = [other for other in list(self._run.sessions.values()) if other is not self]
-        mine = self._holder.mutable_parts() if others else {}
+        mine = self.holder.mutable_parts() if others else {}
         for other in others:
-            if shared := mine.keys() & other._holder.mutable_parts().keys():
-                for session in (self, other):
-                    session._is_saved = False
-                    session._run.changes.append(Moved(session.name, None))
-                raise ValueError(f"{mine[shared.pop()]!r} is shared with another session")
+            if shared := mine.keys() & other.holder.mutable_parts().keys():
+                reason = f"{mine[shared.pop()]!r} is shared with another session"
+                other._distrust(reason)
+                self._run.changes.append(Moved(other.name, Session(rerun=reason)))
+                raise Untrusted(reason)
 
-    def _put_back(self, state: bytes) -> None:
-        with suppress(Exception):  # it may have nothing to export before its first call
-            self._at_first = self._holder.export()
-        try:
-            self._holder.put_back(state)
-        except Exception as error:  # noqa: BLE001  whatever its class raises
-            self._run.diverge(f"the saved state of {self._holder.kind} cannot be loaded: {error!r}")
+    def _distrust(self, reason: str) -> None:
+        self.rerun = self.rerun or reason
+        warn_once(
+            f"sessions of {self.holder.kind} are not saved, so a restore makes their calls again "
+            "and starts the rollout over if a reply differs",
+            f"{reason}. Name what holds no state in `leave_out`, or define __getstate__ and "
+            "__setstate__. If the pickle then has all of the state, pass complete=True to "
+            "`checkpointed`, and test that with quiesce.testing.check_local_loop",
+        )
+
+    def _method(self, call: SessionCall) -> str:
+        return f"{self.holder.kind}.{call.key.partition(':')[0]}"
+
+
+def _warn_of_unsaved_reply(outcome: Outcome, error: Exception) -> None:
+    kind = type(outcome.value).__qualname__
+    warn_once(f"a reply of type {kind} cannot be pickled, so it is not saved", error)
 
 
 _warned: set[str] = set()

@@ -11,35 +11,53 @@ from typing import Any, TypeVar
 
 from attrs import define, frozen
 
+from quiesce.participants.local.fingerprints import Fingerprint
+from quiesce.participants.local.outside_state import OutsideState
 from quiesce.participants.local.pickles import Holder
 from quiesce.participants.local.playing import (
     BRANCH,
     CURRENT,
+    ENCLOSING_CALL,
     Playing,
     current,
     digest,
     playing_here,
 )
-from quiesce.participants.local.run import LiveSession, Outcome
+from quiesce.participants.local.run import LiveSession, Outcome, SessionCall
+from quiesce.participants.local.states import SessionState
 
 C = TypeVar("C", bound=type)
 Function = Callable[..., Any]
 
 
 def checkpointed(
-    *methods: str, leave_out: Collection[str] = (), session: Function | None = None
+    *methods: str,
+    leave_out: Collection[str] = (),
+    session: Function | None = None,
+    complete: bool = False,
 ) -> Callable[[C], C]:
-    """Class decorator. Inside `play`, each call of these methods is saved with the state that it
-    leaves, and is not made again after a restore. The class is changed in place, and so are its
-    subclasses.
+    """Class decorator. Inside `play`, each call of these methods is saved with the state it leaves.
 
-    leave_out: attributes that are not saved, such as a tokenizer, and arguments that are not
-    compared, such as a random id. session: for an instance that rollouts share; it takes the
-    method's arguments and returns the object or dict that has this rollout's state.
+    A restore loads the state and skips the calls. If the pickle may lack some of the state, it
+    makes the calls again instead, and starts the rollout over if a reply differs. The class is
+    changed in place, and so are its subclasses.
+
+    Args:
+        methods: Every method that changes the session.
+        leave_out: Attributes that are not saved, such as a tokenizer, and arguments that are not
+            compared, such as a random id.
+        session: For an instance that rollouts share. It takes the method's arguments and returns
+            the object or dict that has this rollout's state.
+        complete: Declares that the pickle has all of the session's state, although the class holds
+            a client or calls a server, for example. A restore then trusts it without verification.
+            Test the declaration with `quiesce.testing.check_local_loop`.
     """
     if not methods or not all(isinstance(name, str) for name in methods):
         raise ValueError('name the methods that change the session: @checkpointed("reset", "step")')
     left_out = frozenset([leave_out] if isinstance(leave_out, str) else leave_out)
+    if type(complete) is not bool:
+        raise ValueError(f"complete must be True or False, not {complete!r}")
+    options = _Options(methods, left_out, session, complete)
     wrappers: list[Function] = []
 
     def wrap(kind: Any, *, inherited_init: bool = False) -> None:
@@ -49,7 +67,7 @@ def checkpointed(
             function = getattr(kind, name)
             is_wanted = name != "__init__" or inherited_init or name in vars(kind)
             if is_wanted and function not in wrappers:
-                method = _Method(name, inspect.signature(function), left_out, session)
+                method = _Method(name, inspect.signature(function), options)
                 wrappers.append(wrapper(function, method))
                 setattr(kind, name, wrappers[-1])
         for subclass in kind.__subclasses__():
@@ -73,24 +91,62 @@ def checkpointed(
     return decorate
 
 
+@frozen
+class _Options:
+    """The arguments of `checkpointed`."""
+
+    methods: tuple[str, ...]
+    leave_out: frozenset[str]
+    session: Function | None
+    complete: bool
+
+    def watch(self, instance: object) -> OutsideState | None:
+        if self.complete:
+            return None
+        outside = OutsideState()
+        if self.session is None:
+            outside.watch_classes([type(instance)])
+        else:
+            outside.watch_shared(instance, self.methods)
+        return outside
+
+    def open(
+        self,
+        playing: Playing,
+        instance: object,
+        holder: object,
+        made_of: Any,
+        outside: OutsideState | None,
+    ) -> None:
+        playing.claim(holder)
+        names = ("__init__", *self.methods) if self.leave_out else ()
+        signatures = [inspect.signature(getattr(type(instance), name)) for name in names]
+        parameters = {name for signature in signatures for name in signature.parameters}
+        state = SessionState(Holder(holder, self.leave_out), outside, parameters)
+        playing.run.open_session(state, digest([BRANCH.get(), made_of], "arguments"))
+
+
 @define
 class _Call:
     """outcome: the saved one, or None until the call has been made."""
 
     playing: Playing
     session: LiveSession
-    name: str
+    call: SessionCall
+    arguments: _Arguments
     outcome: Outcome | None
 
     @contextmanager
     def made(self) -> Iterator[None]:
-        number = self.session.begin(self.name)
+        number = self.session.begin(self.call)
         try:
             with current(None):
                 yield
         except Exception as error:  # noqa: BLE001  the loop gets it
             self.outcome = Outcome(error, raised=True)
         assert self.outcome is not None, "the block sets it"
+        if name := self.arguments.find_changed():  # a skipped call would not change it (E12)
+            self.session.note_changed_argument(name)
         self.session.record(number, self.outcome)
         if not self.outcome.raised:  # saved with the next call, and so only if the loop survives it
             self.playing.tell_soon()
@@ -100,39 +156,69 @@ class _Call:
         return self.outcome.result()
 
 
+class _Arguments:
+    """The arguments of one call, as they were when it began.
+
+    Attributes:
+        as_json: The text of each, or None if it is not JSON.
+        digests: Of those that are other data, such as arrays and dataclasses. An object that is
+            compared by identity has none, because it is seldom the same in two processes.
+    """
+
+    def __init__(self, values: dict[str, Any], holder: object) -> None:
+        self._values, self._holder = values, holder
+        self.as_json = {name: _json(value) for name, value in values.items()}
+        self.digests = {
+            name: Fingerprint(value, {"session": holder}).digest
+            for name, value in values.items()
+            if self.as_json[name] is None and _is_compared_by_value(type(value))
+        }
+
+    def find_changed(self) -> str:
+        now = _Arguments(self._values, self._holder)
+        texts, new_texts = self.as_json | self.digests, now.as_json | now.digests
+        return next((name for name in texts if texts[name] != new_texts[name]), "")
+
+
 @frozen
 class _Method:
     name: str
     signature: inspect.Signature
-    leave_out: frozenset[str]
-    session: Function | None
+    options: _Options
 
     def call(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> _Call | None:
         """None outside of `play`, and inside of another saved call."""
-        if (playing := playing_here(args[0])) is None:
+        instance, options = args[0], self.options
+        if (playing := playing_here(instance)) is None:
+            if enclosing := ENCLOSING_CALL.get():
+                enclosing.note_use(instance)
             return None
-        holder = args[0] if self.session is None else self.session(*args, **kwargs)
-        session = self.open(playing, holder, {})
+        holder = instance if options.session is None else options.session(*args, **kwargs)
+        if id(holder) not in playing.run.sessions:
+            options.open(playing, instance, holder, {}, options.watch(instance))
+        session = playing.run.sessions[id(holder)]
+        if not session.is_used:
+            playing.check_first_call(session, self.name)
         given = self.arguments(args, kwargs, holder)
-        key = f"{self.name}:{digest(given, 'arguments')}"
+        key = f"{self.name}:{digest(given.as_json, 'arguments')}"
         if CURRENT.get(None):  # a thread's own context would carry it into other rollouts
             BRANCH.set(digest([BRANCH.get(), session.name, key], "call"))
-        saved = session.replayed(key, compared=None not in given.values())
-        return _Call(playing, session, key, saved)
+        data = digest(given.digests, "arguments") if given.digests else ""
+        call = SessionCall(key, data, is_compared=None not in given.as_json.values())
+        return _Call(playing, session, call, given, session.replayed(call))
 
-    def open(self, playing: Playing, holder: object, made_of: Any) -> LiveSession:
-        playing.claim(holder)
-        origin = digest([BRANCH.get(), made_of], "arguments")
-        return playing.run.session(Holder(holder, self.leave_out), origin)
-
-    def arguments(self, args: Any, kwargs: Any, holder: object) -> dict[str, str | None]:
-        """As JSON. None for other objects, which are seldom the same in two processes."""
+    def arguments(self, args: Any, kwargs: Any, holder: object) -> _Arguments:
         _, *by_position = self.signature.bind_partial(*args).arguments.items()
-        return {
-            name: _json(value)
+        values = {
+            name: value
             for name, value in [*by_position, *kwargs.items()]
-            if name not in self.leave_out and value is not holder
+            if name not in self.options.leave_out and value is not holder
         }
+        return _Arguments(values, holder)
+
+
+def _is_compared_by_value(kind: Any) -> bool:
+    return kind.__eq__ is not object.__eq__
 
 
 def _json(value: Any) -> str | None:
@@ -170,11 +256,15 @@ def _claiming(init: Function, method: _Method) -> Function:
     @wraps(init)
     def __init__(*args: Any, **kwargs: Any) -> None:  # noqa: N807
         if (playing := playing_here()) is None:
+            if enclosing := ENCLOSING_CALL.get():
+                enclosing.created.add(id(args[0]))
             return init(*args, **kwargs)  # type: ignore[no-any-return]
-        made_of = method.arguments(args, kwargs, args[0])
+        made_of = method.arguments(args, kwargs, args[0]).as_json
+        outside = method.options.watch(args[0])
         with current(None):  # what it calls of itself has to run in every life
             init(*args, **kwargs)
-        method.open(playing, args[0], made_of)
+        if id(args[0]) not in playing.run.sessions:
+            method.options.open(playing, args[0], args[0], made_of, outside)
         return None
 
     return __init__

@@ -28,7 +28,7 @@ PUBLIC = {
         "ResourceServer RunReply RunRequest SessionCodec StepFailed checkpointed receiving serve "
         "start_actor step PauseRoutes Outage"
     ),
-    "quiesce.local": "LocalJob LocalRollouts checkpointed play recorded",
+    "quiesce.local": "LocalJob LocalRollouts Provenance checkpointed play recorded",
     "quiesce.object_store": "BucketStore",
     "quiesce.rollouts": "History Runner ToolCall conversation read",
     "quiesce.sandbox": (
@@ -38,7 +38,7 @@ PUBLIC = {
     "quiesce.testing": (
         "BarrierConformance CaptureSinkConformance Conformance DataPlaneConformance IN_PROCESS "
         "LoopReport ProgramReport RlStateConformance ServerConformance ToolCall Verdict "
-        "check_loop check_program check_sessions replay"
+        "check_local_loop check_loop check_program check_sessions replay"
     ),
     "quiesce.transfer_queue": (
         "TransferQueue TransferQueuePlane TransferQueueRows TransferQueueSink connect start stop"

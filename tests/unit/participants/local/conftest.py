@@ -3,6 +3,7 @@ import pytest
 from quiesce import MemoryStore
 from quiesce.participants.local import run
 from quiesce.participants.testing.virtual_time import VirtualTimeLoop
+from tests.unit.participants.local import environments
 
 
 @pytest.fixture
@@ -18,3 +19,10 @@ def store():
 @pytest.fixture(autouse=True)
 def nothing_said_yet(monkeypatch):
     monkeypatch.setattr(run, "_warned", set())
+
+
+@pytest.fixture
+def clean_environments():
+    environments.new_process()
+    yield
+    environments.new_process()

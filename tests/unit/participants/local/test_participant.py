@@ -16,7 +16,8 @@ from quiesce import (
 from quiesce.inspection import show
 from quiesce.local import LocalRollouts, play, recorded
 from quiesce.testing import IN_PROCESS, Conformance
-from tests.unit.participants.local.job import TURNS, life
+from tests.unit.participants.local.environments import PARTIAL, Tally, own
+from tests.unit.participants.local.job import TURNS, Life, life
 
 
 class TestLocalRollouts(Conformance):
@@ -45,6 +46,44 @@ async def test_a_pause_holds_model_calls(store, generations, waited_s):
             assert len(living.asked) == 1
         await playing
     assert len(living.asked) == TURNS
+
+
+async def go_back(engine):
+    await engine.restore(if_none="start", if_diverged="go_back")
+
+
+async def freeze(engine):
+    async with engine.paused("weights", generations="freeze"):
+        pass
+
+
+async def stay_paused(engine):
+    await engine.save(then="stay_paused")
+    await engine.let_go()
+
+
+@pytest.mark.parametrize("use", [go_back, freeze, stay_paused])
+async def test_an_option_that_does_nothing_warns_once(store, caplog, use):
+    async with life(store) as living:
+        await living.save()
+        async with living.engine.paused("weights"):
+            pass
+        assert caplog.messages == []
+        await use(living.engine)
+        await use(living.engine)
+    (warning,) = caplog.messages
+    assert f'="{use.__name__}") does not' in warning
+
+
+async def test_a_restore_that_is_handed_over_keeps_the_histories(tmp_path):
+    async with life(FolderStore(tmp_path)) as first:
+        before = await first.play()
+        await first.save()
+    driver, trainer = Life(FolderStore(tmp_path)), Life(FolderStore(tmp_path))
+    await trainer.engine.restore(await driver.engine.restore(until="gym_restored"))
+    assert await trainer.play() == before
+    await driver.engine.close()
+    await trainer.engine.close()
 
 
 async def test_no_restore_replaces_a_rollout_that_is_being_played(store):
@@ -83,6 +122,33 @@ async def test_what_the_first_release_stored_is_replayed(caplog):
     async with life(await stored(first["history"])) as living:
         assert await living.play(lambda: living.game(turns=1)) == first["seen"]
     assert (living.asked, caplog.messages) == ([], [])
+
+
+@pytest.mark.parametrize(("version", "label"), [(None, 0), (5, -1)])
+async def test_calls_of_the_first_release_have_no_known_version(version, label):
+    first = json.loads(Path(__file__).with_name("format_1.json").read_text())
+    async with life(await stored(first["history"])) as living:
+        await living.play(lambda: living.game(turns=2))
+        if version:
+            async with living.engine.paused("weights") as held:
+                await held.set_policy_version(version)
+    assert living.rollouts.provenance("g", 0).policy_version == (label, label)
+
+
+RELEASED = json.loads(Path(__file__).with_name("format_1_sessions.json").read_text())
+
+
+@pytest.mark.usefixtures("clean_environments")
+@pytest.mark.parametrize("name", RELEASED)
+async def test_a_state_of_the_first_release_is_trusted_only_if_it_is_complete(name):
+    async def loop():
+        env = (PARTIAL | {"plain": own(Tally)})[name]()
+        return [env.step(1) for _ in range(5)]
+
+    async with life(await stored(RELEASED[name])) as living:
+        assert await living.play(loop) == [1, 2, 3, 4, 5]
+    counts = living.rollouts.counts()
+    assert (counts["started_over"], counts["sessions_rerun"]) == (0, name != "plain")
 
 
 async def test_a_damaged_history_is_refused():

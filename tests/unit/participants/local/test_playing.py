@@ -233,6 +233,35 @@ async def test_a_reply_that_cannot_be_pickled_is_asked_for_again(store, caplog):
     assert caplog.text.count("a reply of type lock cannot be pickled") == 1
 
 
+def aborted(reply):
+    return reply == "abort"
+
+
+async def test_an_aborted_generation_is_repeated_and_never_saved(store):
+    async def loop(*replies):
+        left = iter(replies)
+        return await recorded("x", lambda: asyncio.sleep(1, next(left)), repeat_if=aborted)
+
+    assert await saved_at(store, 1.5, lambda _: loop("abort", "abort", "card")) == "card"
+    async with life(store) as second:
+        assert second.rollouts._histories["g/0"].calls == {}
+        assert await second.play(lambda: loop("abort", "other")) == "other"
+        assert second.rollouts.counts()["calls_repeated"] == 1
+        assert await loop("abort", "outside of play") == "outside of play"
+        with pytest.raises(RuntimeError, match="has rejected 61 replies"):
+            await second.play(lambda: loop(*["abort"] * 99), "h")
+
+
+@pytest.mark.parametrize(("repeat_if", "expected"), [(None, "abort"), (aborted, "card")])
+async def test_a_saved_abort_is_replayed_only_to_a_loop_that_handles_it(store, repeat_if, expected):
+    def loop(reply, repeat_if):
+        return recorded("x", lambda: asyncio.sleep(0, reply), repeat_if=repeat_if)
+
+    await saved_at(store, 1, lambda _: loop("abort", None))
+    async with life(store) as second:
+        assert await second.play(lambda: loop("card", repeat_if)) == expected
+
+
 async def test_outside_of_play_nothing_is_recorded(store):
     async with life(store) as living:
         assert await living.game() != await living.game()

@@ -1,4 +1,5 @@
 import asyncio
+import pickle
 import random
 import threading
 import uuid
@@ -173,7 +174,9 @@ async def test_replies_that_repeat_the_conversation_do_not_grow_with_its_square(
         before = await first.play(loop)
         await first.save()
     (session,) = first.rollouts._histories["g/0"].sessions.values()
-    assert sum(len(reply) for _, reply in session.replies) < 2 * len(session.state)
+    limit = 2 * len(pickle.dumps(random.choices(range(100_000), k=60 * 500)))
+    assert sum(len(reply) for _, reply in session.replies) < limit
+    assert sum(len(state.delta) for state in session.states) < limit
     async with life(store) as second:
         assert await second.play(loop) == before
 
@@ -306,7 +309,8 @@ async def test_a_session_that_cannot_be_pickled_is_played_again(store, caplog):
         return counter.add(1) == counter.total
 
     assert await twice(store, loop) == (True, True)
-    (said,) = caplog.messages
+    said, started_over = caplog.messages
+    assert "starts over: Plain.add gave another reply" in started_over
     assert "sessions of Plain are not saved" in said
     assert "'lock' cannot be pickled" in said
 
@@ -344,6 +348,7 @@ async def test_an_environment_outlives_its_rollout(store):
     [
         (lambda: checkpointed(Counter), "name the methods"),
         (checkpointed, "name the methods"),
+        (lambda: checkpointed("add", complete="yes"), "complete must be True or False"),
         (lambda: checkpointed("step")(Counter), "Counter has no plain method 'step'"),
     ],
 )

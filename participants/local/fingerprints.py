@@ -1,0 +1,165 @@
+"""Digests of live objects that ignore their classes' pickling hooks (E9).
+
+Equal data has the same digest in every process, so a digest shows what a pickle has dropped.
+"""
+
+from __future__ import annotations
+
+import copyreg
+import inspect
+import marshal
+import weakref
+from collections.abc import Collection, Iterator, Mapping
+from enum import Enum
+from hashlib import sha256
+from types import MappingProxyType, NoneType
+from typing import Any
+
+from quiesce.participants.local import libraries
+
+SCALARS = frozenset({str, bytes, int, float, complex, bool, NoneType})
+MAX_OBJECTS = 20_000  # bounds the time that one call of a session spends here
+_SCALARS_PER_OBJECT, _BYTES_PER_OBJECT = 16, 512  # these take about as long as one object
+_MARSHAL_VERSION = 2  # later versions depend on reference counts and interning
+_CONTAINERS = (dict, MappingProxyType, list, tuple, set, frozenset)
+
+
+def attributes(thing: Any) -> dict[str, Any]:
+    """Return the instance dict and the slots, whatever `__getstate__` the class has."""
+    state: Any = object.__getstate__(thing)
+    own, slots = state if isinstance(state, tuple) else (state, {})
+    return {**(own or {}), **slots}
+
+
+def sorted_attributes(thing: Any, leave_out: Collection[str] = ()) -> dict[str, Any]:
+    """For a digest, because `__setstate__` may assign them in another order."""
+    return {name: part for name, part in sorted(attributes(thing).items()) if name not in leave_out}
+
+
+class Fingerprint:
+    """The digest of everything that a value refers to.
+
+    Args:
+        named: Objects that count by their name and are not entered.
+        max_objects: How much to read. The digest covers only what fits.
+
+    Attributes:
+        unreadable: Describes the first part that the digest does not cover, if there is one.
+        handle: Describes the first process, connection or open file, if there is one.
+        classes: Those of the instances that were read.
+    """
+
+    def __init__(
+        self, value: Any, named: Mapping[str, object] | None = None, max_objects: int = MAX_OBJECTS
+    ) -> None:
+        self.unreadable = self.handle = ""
+        self.classes: set[type] = set()
+        self._hash, self._budget = sha256(), max_objects
+        # The objects stay referenced, so that no id is used twice.
+        self._seen: dict[int, tuple[object, object]] = {
+            id(thing): (name, thing) for name, thing in (named or {}).items()
+        }
+        stack = [value]
+        while stack and self._spend(1):
+            thing = stack.pop()
+            try:
+                stack += self._visit(thing)
+            except Exception:  # noqa: BLE001  whatever its class raises
+                self._cannot_read(thing)
+        self.digest = self._hash.hexdigest()[:32]
+
+    def _visit(self, thing: Any) -> list[Any]:
+        """Add one object to the digest, and return its parts."""
+        kind = type(thing)
+        if kind in SCALARS:
+            size = len(thing) if isinstance(thing, str | bytes) else 0
+            self._add(thing if self._spend(size // _BYTES_PER_OBJECT) else size)
+            return []
+        if libraries.is_stateless(kind):
+            self._add(["stateless"])
+            return []
+        if id(thing) in self._seen:
+            self._add(["seen", self._seen[id(thing)][0]])
+            return []
+        if not libraries.is_constant(thing):
+            self._seen[id(thing)] = len(self._seen), thing
+        self._add(kind.__qualname__)
+        if kind in _CONTAINERS:
+            return self._members(thing)
+        if libraries.is_handle(kind):
+            self.handle = self.handle or _described(thing)
+            return self._cannot_read(thing)
+        return self._parts(thing)
+
+    def _parts(self, thing: Any) -> list[Any]:
+        kind = type(thing)
+        if isinstance(thing, Enum):
+            return [thing.name]
+        if isinstance(thing, type) or inspect.ismodule(thing) or inspect.isroutine(thing):
+            return [thing.__name__, *_captured(thing)]
+        if isinstance(thing, weakref.ref):
+            return [thing()]
+        self.classes.add(kind)
+        if hasattr(kind, "nbytes") and hasattr(kind, "tolist") and not hasattr(kind, "keys"):
+            return self._elements(thing)
+        own = sorted_attributes(thing)
+        if isinstance(thing, _CONTAINERS):
+            return [*self._members(thing), own]
+        if isinstance(thing, BaseException):
+            return [thing.args, own]
+        if not libraries.is_native(kind) and not libraries.is_library(kind):
+            return [own]
+        if libraries.has_custom_pickling(kind):
+            return self._cannot_read(thing)
+        reduce: Any = copyreg.dispatch_table.get(kind) or (lambda one: one.__reduce_ex__(4))
+        parts = [list(part) if isinstance(part, Iterator) else part for part in reduce(thing)]
+        return parts if libraries.is_library(kind) else [*parts, own]
+
+    def _members(self, container: Any) -> list[Any]:
+        self._add(len(container))
+        if not self._spend(len(container) // _SCALARS_PER_OBJECT):
+            return []
+        if isinstance(container, Mapping):
+            members = [*container.keys(), *container.values()]
+        elif isinstance(container, set | frozenset):
+            members = sorted(container, key=repr)
+        else:
+            members = list(container)
+        if not SCALARS.issuperset(map(type, members)):
+            return members
+        self._add(members)
+        return []
+
+    def _elements(self, array: Any) -> list[Any]:
+        """The pickle of an array or a tensor also depends on its layout and its address."""
+        self._add([str(array.dtype), tuple(array.shape)])
+        if not self._spend(array.nbytes // _BYTES_PER_OBJECT):
+            return []
+        is_flat = hasattr(array, "tobytes") and not array.dtype.hasobject
+        return [array.tobytes() if is_flat else array.tolist(), sorted_attributes(array)]
+
+    def _add(self, plain: Any) -> None:
+        self._hash.update(marshal.dumps(plain, _MARSHAL_VERSION))
+
+    def _spend(self, objects: int) -> bool:
+        if objects > self._budget:
+            self.unreadable = self.unreadable or "more data than can be compared after each call"
+            return False
+        self._budget -= objects
+        return True
+
+    def _cannot_read(self, thing: Any) -> list[Any]:
+        self.unreadable = self.unreadable or _described(thing)
+        return []
+
+
+def _captured(routine: Any) -> list[Any]:
+    """Return the instance of a bound method, or the variables of a closure."""
+    if inspect.isfunction(routine):
+        return [cell.cell_contents for cell in routine.__closure__ or ()]
+    owner = getattr(routine, "__self__", None)
+    return [] if owner is None else [owner]
+
+
+def _described(thing: Any) -> str:
+    return f"a {type(thing).__module__}.{type(thing).__qualname__}"

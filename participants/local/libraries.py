@@ -1,0 +1,123 @@
+"""What quiesce knows about other packages' classes, by module name, without importing them."""
+
+from __future__ import annotations
+
+import copyreg
+import inspect
+import io
+import struct
+import sys
+from collections.abc import Callable
+from enum import Enum
+from functools import lru_cache
+from logging import Logger
+from types import MemberDescriptorType, NoneType
+from typing import Any
+
+# Their objects and functions reach state in another process.
+EXTERNAL = (
+    "_socket", "aiohttp", "asyncio.subprocess", "dbm", "docker", "grpc", "http.client", "httpx",
+    "httpx2", "mcp", "multiprocessing", "pexpect", "psycopg", "psycopg2", "pymongo", "ray", "redis",
+    "requests", "shelve", "socket", "sqlalchemy", "sqlite3", "_sqlite3", "subprocess",
+    "urllib.request", "urllib3", "websockets", "xmlrpc", "zmq",
+)  # fmt: skip
+# Any instance is as good as another: tokenizers, clients of model APIs, loggers, locks and pools.
+STATELESS = {
+    "_thread": ("lock", "RLock"),
+    "anthropic": ("BaseClient",),
+    "asyncio": ("Lock", "Semaphore"),
+    "concurrent": ("ThreadPoolExecutor",),
+    "logging": ("Logger", "LoggerAdapter"),
+    "loguru": ("Logger",),
+    "openai": ("BaseClient",),
+    "sentencepiece": ("SentencePieceProcessor",),
+    "threading": ("Semaphore",),
+    "tiktoken": ("Encoding",),
+    "tokenizers": ("Tokenizer",),
+    "transformers": ("PreTrainedTokenizerBase", "ProcessorMixin"),
+}
+# Their own pickles are complete.
+DATA = sys.stdlib_module_names | {
+    "PIL", "attr", "msgspec", "numpy", "pandas", "pyarrow", "pydantic", "pydantic_core", "scipy",
+    "torch",
+}  # fmt: skip
+_HOOKS = ("__reduce_ex__", "__reduce__", "__getstate__", "__setstate__")
+_POINTER_BYTES = struct.calcsize("P")
+
+
+def _cached(test: Callable[[Any], bool]) -> Callable[[Any], bool]:
+    return lru_cache(4096)(test)  # bounded, because some programs make a class for each rollout
+
+
+def module_of(thing: Any) -> str:
+    """Return the name of the module that defines a module, class, function or instance."""
+    if inspect.ismodule(thing):
+        return thing.__name__
+    if inspect.isroutine(thing):
+        owner = getattr(thing, "__objclass__", type(getattr(thing, "__self__", None)))
+        return getattr(thing, "__module__", None) or owner.__module__
+    return str((thing if isinstance(thing, type) else type(thing)).__module__)
+
+
+def is_within(module: str, packages: tuple[str, ...]) -> bool:
+    return any(module == package or module.startswith(f"{package}.") for package in packages)
+
+
+def package_of(thing: Any) -> str:
+    return module_of(thing).partition(".")[0]
+
+
+def is_library(thing: Any) -> bool:
+    return package_of(thing) in DATA
+
+
+def is_constant(value: Any) -> bool:
+    """What is hashed by its value does not change, and the rest of these is pickled by name."""
+    kind: Any = type(value)
+    by_value = kind.__hash__ not in (None, object.__hash__)
+    return by_value or isinstance(value, NoneType | type | Logger) or inspect.isroutine(value)
+
+
+@_cached
+def is_stateless(kind: type) -> bool:
+    return any(base.__name__ in STATELESS.get(package_of(base), ()) for base in kind.__mro__)
+
+
+@_cached
+def is_handle(kind: type) -> bool:
+    """Return whether instances stand for a process, a connection or an open file."""
+    if issubclass(kind, BaseException | io.StringIO | io.BytesIO):
+        return False
+    is_external = any(is_within(module_of(base), EXTERNAL) for base in kind.__mro__)
+    return is_external or issubclass(kind, io.IOBase)
+
+
+@_cached
+def is_native(kind: type) -> bool:
+    """Return whether instances have fields in C, which their attributes do not show."""
+    slots = sum(
+        isinstance(member, MemberDescriptorType)
+        for base in kind.__mro__
+        if "__slots__" in vars(base)
+        for member in vars(base).values()
+    )
+    pointers = slots + (kind.__dictoffset__ > 0) + (kind.__weakrefoffset__ > 0)
+    python_bytes = object.__basicsize__ + pointers * _POINTER_BYTES
+    return kind.__basicsize__ > python_bytes or kind.__itemsize__ > 0
+
+
+@_cached
+def has_custom_pickling(kind: type) -> bool:
+    hooks = [getattr(kind, name, None) for name in _HOOKS] + [copyreg.dispatch_table.get(kind)]
+    return not all(is_library(hook) for hook in hooks if hook is not None)
+
+
+@_cached
+def may_omit_state(kind: type) -> bool:
+    """Return whether the pickle of an instance can lack some of its state."""
+    if is_stateless(kind) or issubclass(kind, Enum | type):
+        return False
+    # The pickle of an array or of a `Random` lacks the attributes that a subclass adds.
+    extends_native = is_native(kind) and not is_library(kind)
+    inherits_reduce = extends_native and getattr(kind, "__reduce__") is not object.__reduce__  # noqa: B009
+    return has_custom_pickling(kind) or is_handle(kind) or inherits_reduce

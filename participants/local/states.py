@@ -1,0 +1,186 @@
+"""Exports a session's state, and verifies it when it is restored (E9, E10)."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Collection
+from contextlib import suppress
+from typing import Any
+
+from attrs import evolve, frozen
+
+from quiesce.participants.local import aliases, libraries
+from quiesce.participants.local.fingerprints import SCALARS, Fingerprint
+from quiesce.participants.local.outside_state import OutsideState
+from quiesce.participants.local.pickles import Holder
+
+
+class Untrusted(Exception):
+    """The state may be partial, so the session's calls have to be made again. It says why."""
+
+
+@frozen
+class Export:
+    """A pickled state.
+
+    Attributes:
+        fingerprint: Of all that the pickle may lack, "" if there is nothing of that kind, or None
+            if it was not taken.
+        has_reply: The pickle also has the last reply, because the two share an object.
+    """
+
+    data: bytes
+    fingerprint: str | None
+    has_reply: bool = False
+
+
+class SessionState:
+    """Moves the state of one holder into pickles and back.
+
+    Args:
+        outside: None if the author has declared the pickle complete. Nothing is verified then.
+        parameters: Names in `leave_out` that may mean an argument and no attribute.
+    """
+
+    def __init__(
+        self, holder: Holder, outside: OutsideState | None, parameters: Collection[str]
+    ) -> None:
+        self.holder, self.is_declared_complete = holder, outside is None
+        self._outside, self._parameters = outside, parameters
+        self._first_left_out = holder.left_out()
+        self._first: Export | None = None
+
+    def remember_first(self) -> None:
+        """Call it before the session's first call."""
+        with suppress(Exception):  # it may have nothing to export yet
+            seen: list[Any] = []
+            self._first = Export(self.holder.export(seen), None)
+            if self._outside is not None:
+                self._first = evolve(self._first, fingerprint=self._fingerprint(seen))
+
+    def reset(self) -> bool:
+        """Go back to the state before the first call. Returns whether that is verified."""
+        if self._first is None:
+            return False
+        try:
+            self.holder.put_back(self._first.data)
+            return self._outside is None or self._current_fingerprint() == self._first.fingerprint
+        except Exception:  # noqa: BLE001  its import may be why the rollout starts over
+            return False
+
+    def export(self, reply: Any) -> Export:
+        """Raises Untrusted, also if the state cannot be pickled."""
+        seen: list[Any] = []
+        try:
+            data, fingerprint = self.holder.export(seen), None
+        except Exception as error:
+            raise Untrusted(str(error)) from error
+        if self._outside is not None:
+            fingerprint = self._fingerprint(seen)
+            if reason := self._outside.find_change(self._paths(seen)):
+                raise Untrusted(reason)
+        if aliases.shares_a_part(self.holder, reply):
+            return Export(self.holder.export_with(reply), fingerprint, has_reply=True)
+        return Export(data, fingerprint)
+
+    def restore(self, export: Export, *, only_verify: bool = False) -> Any:
+        """Load a state, and return the reply that was pickled with it, if any.
+
+        Raises:
+            Untrusted: The result is not the state that was saved. The holder is as it was before.
+        """
+        holder, before = self.holder, self.holder.parts()
+        undo = None
+        if hasattr(holder.thing, "__setstate__") and (only_verify or self._outside is not None):
+            with suppress(ValueError):  # it may have nothing to export yet
+                undo = holder.export()
+        reply = holder.put_back(export.data, has_reply=export.has_reply)
+        try:
+            if self._outside is not None:
+                self._verify(export, self._outside)
+                if not only_verify and (name := aliases.reconnect(holder, before, reply)):
+                    raise Untrusted(f"{name!r} changes, and other code refers to it too")
+        except Untrusted:
+            only_verify = True
+            raise
+        finally:
+            if only_verify:
+                if undo is not None:
+                    holder.put_back(undo)
+                holder.set_parts(before)
+        return reply
+
+    def _verify(self, export: Export, outside: OutsideState) -> None:
+        if export.fingerprint == "":
+            return
+        seen: list[Any] = []
+        try:
+            self.holder.export(seen)
+        except ValueError as error:
+            raise Untrusted(str(error)) from error
+        if self._fingerprint(seen) != (export.fingerprint or ""):
+            known = "differs from the saved one" if export.fingerprint else "cannot be verified"
+            raise Untrusted(f"the restored state {known}, because its pickle may omit some of it")
+        if export.fingerprint is None and (reason := self._find_unwatched(outside, seen)):
+            raise Untrusted(f"{reason}, and the snapshot does not say whether that had changed")
+
+    def _find_unwatched(self, outside: OutsideState, seen: list[Any]) -> str:
+        left_out = self.holder.left_out()
+        for name in self.holder.leave_out:
+            part = left_out.get(name, "" if name in self._parameters else None)
+            if not isinstance(part, str) and not libraries.is_stateless(type(part)):
+                return f"it leaves out {name!r}"
+        return outside.find_possible_change(self._paths(seen))
+
+    def _current_fingerprint(self) -> str:
+        seen: list[Any] = []
+        self.holder.export(seen)
+        return self._fingerprint(seen)
+
+    def _fingerprint(self, seen: list[Any]) -> str:
+        """Return the digest of all that the pickle may lack, or raise Untrusted.
+
+        Args:
+            seen: The instances in the pickle.
+        """
+        assert self._outside is not None, "a pickle that is declared complete is not verified"
+        holder, thing = self.holder, self.holder.thing
+        self._outside.watch_classes(map(type, [thing, *seen]))
+        suspects = {
+            repr(name): part
+            for name, part in sorted(holder.left_out().items())
+            if not self._needs_no_check(name, part)
+        }
+        try:
+            if (own := holder.unsaved_parts()) is not None:
+                suspects["its state"] = own
+        except ValueError as error:
+            raise Untrusted(str(error)) from error
+        if custom := [part for part in seen if libraries.may_omit_state(type(part))]:
+            suspects["its state, at some depth,"] = custom
+        if aliases.has_views(seen):
+            raise Untrusted("two of its arrays share memory, and a pickle would separate them")
+        digests = []
+        for name, part in suspects.items():
+            found = Fingerprint(part, {"session": thing})
+            if found.unreadable:
+                raise Untrusted(f"{name} has {found.unreadable}, which cannot be verified")
+            self._outside.watch_classes(found.classes)
+            digests.append(found.digest)
+        return "".join(digests)
+
+    def _needs_no_check(self, name: str, part: Any) -> bool:
+        """A left-out id or lock that the constructor made is as good as the one it makes again."""
+        has_no_state = type(part) in SCALARS or libraries.is_stateless(type(part))
+        return has_no_state and name in self._first_left_out and part is self._first_left_out[name]
+
+    def _paths(self, seen: list[Any]) -> list[str]:
+        """Return the paths among the attributes of the session and of the instances in it."""
+        instances = [one for one in seen if not libraries.is_library(type(one))]
+        parts = [*seen, *self.holder.parts().values()]
+        parts += [part for one in instances for part in getattr(one, "__dict__", {}).values()]
+        return [
+            os.fsdecode(part)
+            for part in parts
+            if isinstance(part, os.PathLike) or (type(part) is str and part.startswith(("/", "./")))
+        ]

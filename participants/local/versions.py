@@ -1,0 +1,92 @@
+"""Which weights the model serves, and which of them a restore has rolled back (E13, E14)."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from attrs import evolve, frozen
+
+from quiesce.participants.local.catch_up import Schedule
+from quiesce.participants.local.history import UNKNOWN_VERSION, History, Label
+
+
+@frozen
+class Provenance:
+    """Where the replies of a finished local rollout came from.
+
+    The first two fields have an entry for each recorded call that returned a reply, in the order in
+    which the calls began.
+
+    Attributes:
+        policy_version: The version of the weights that generated the reply, or -1 for unknown.
+        rolled_back: 1 if those weights are newer than the checkpoint of a restore, otherwise 0.
+        restored_at: For each restore of the rollout, how many of these calls were made before it.
+        started_over: Why the rollout's saved calls were last dropped, or "" if they never were.
+    """
+
+    policy_version: tuple[int, ...]
+    rolled_back: tuple[int, ...]
+    restored_at: tuple[int, ...]
+    started_over: str
+
+    @property
+    def restored(self) -> bool:
+        """Whether the rollout continued from a snapshot."""
+        return bool(self.restored_at)
+
+
+class PolicyVersions:
+    """The versions that the trainer has set.
+
+    Attributes:
+        current: The label of a call that begins now.
+        is_set: Whether the job has ever set a version. None if its snapshot does not say.
+        by_step: The version that the model served when a step was reported.
+        is_rollback_pending: The restored labels have not been compared with the checkpoint yet.
+    """
+
+    def __init__(self, schedule: Schedule) -> None:
+        self.is_set = schedule.sets_versions
+        self.current = 0 if self.is_set is False else UNKNOWN_VERSION
+        self.by_step = {int(step): version for step, version in schedule.versions.items()}
+        self.is_rollback_pending = bool(self.is_set)
+        self._is_confirmed = False  # by the trainer, since the restore
+
+    def set(self, version: int) -> None:
+        self.current, self.is_set, self._is_confirmed = version, True, True
+
+    def doubt(self) -> None:
+        """The trainer has resumed from a checkpoint about which the snapshot knows nothing."""
+        if not self._is_confirmed:
+            self.current, self.is_set = UNKNOWN_VERSION, self.is_set or None
+
+    def note_step(self, step: int) -> None:
+        if self._is_confirmed:
+            self.by_step[step] = self.current
+
+    def of_checkpoint(self, step: int) -> int:
+        """Return the version of a step's checkpoint, or an older one if it was not noted."""
+        return self.by_step.get(self._last_noted(step), 0)
+
+    def forget_before(self, step: int) -> None:
+        oldest = self._last_noted(step)
+        self.by_step = {at: version for at, version in self.by_step.items() if at >= oldest}
+
+    def provenance(self, history: History, calls: Sequence[str]) -> Provenance:
+        labels = [history.labels.get(call, Label()) for call in calls]
+        return Provenance(
+            tuple(label.policy_version if self.is_set else 0 for label in labels),
+            tuple(int(label.rolled_back) for label in labels),
+            tuple(sum(one.restores <= n for one in labels) for n in range(history.restores)),
+            history.started_over,
+        )
+
+    def _last_noted(self, step: int) -> int:
+        return max((at for at in self.by_step if at <= step), default=step)
+
+
+def with_rollback(history: History, version: int) -> History:
+    """Mark the calls whose weights are newer than this version."""
+    newer = {call: one for call, one in history.labels.items() if one.policy_version > version}
+    marked = {call: evolve(label, rolled_back=True) for call, label in newer.items()}
+    return history.labelled(marked) if marked else history

@@ -1,0 +1,252 @@
+"""The processes of `check_local_loop`.
+
+This one imports the author's module and does nothing else. Each run is a fork of it, which is as
+new as a process after a crash.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import multiprocessing
+import os
+import pickle
+import random
+import reprlib
+import signal
+import sys
+import traceback
+import zlib
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import suppress
+from functools import partial, wraps
+from importlib import import_module
+from multiprocessing.connection import Connection
+from pathlib import Path
+from typing import Any, TypeVar
+from unittest import mock
+
+from attrs import evolve, frozen
+
+from quiesce.participants.local import deltas, pickles
+from quiesce.participants.local.catch_up import Schedule
+from quiesce.participants.local.history import Change, History, Moved, Session
+from quiesce.participants.local.keeper import Keeper
+from quiesce.participants.local.playing import play
+from quiesce.participants.local.run import LiveSession, SessionCall
+
+T = TypeVar("T")
+Loop = Callable[[], Awaitable[Any]]
+GROUP, NAME = "check", "check/0"
+
+
+class RunFailed(Exception):
+    pass
+
+
+@frozen
+class Played:
+    """One run.
+
+    Attributes:
+        cuts: The sessions as a snapshot would have had them after each of their calls.
+        result: Pickled.
+        new_calls: How many recorded calls were made and not replayed.
+        rerun: Whether saved calls of a session were made again.
+    """
+
+    history: History
+    cuts: list[dict[str, Session]]
+    result: bytes
+    new_calls: int
+    rerun: bool
+
+
+class Recorder(Keeper):
+    """Notes every state that the sessions of its one rollout go through."""
+
+    def __init__(self, saved: History | None) -> None:
+        super().__init__(catch_up_timeout_s=1.0)
+        self._take([saved] if saved else [], Schedule())
+        self.cuts: list[dict[str, Session]] = []
+        self.new_calls = 0
+
+    @property
+    def history(self) -> History:
+        return self._histories[NAME]
+
+    async def add(self, name: str, changes: Sequence[Change]) -> None:
+        for change in changes:
+            await super().add(name, [change])
+            if isinstance(change, Moved):
+                self.cuts.append(dict(self.history.sessions))
+
+    async def ask(self, name: str, changes: Sequence[Change], call: str) -> bool:
+        self.new_calls += 1
+        return await super().ask(name, changes, call)
+
+
+class SharedGenerators:
+    """Gives each new call of a session the same global random numbers in every run.
+
+    A rollout that seeds these generators relies on their state, so they are then left alone.
+    """
+
+    def __init__(self) -> None:
+        modules: list[Any] = [random]
+        with suppress(ImportError):
+            modules.append(import_module("numpy.random"))
+        self._seeds = [module.seed for module in modules]
+        self.are_seeded = False
+        for module in modules:
+            module.seed = self._noticing(module.seed)
+
+    def _noticing(self, seed: Callable[..., None]) -> Callable[..., None]:
+        @wraps(seed)
+        def noticed(*args: Any, **kwargs: Any) -> None:
+            self.are_seeded = True
+            seed(*args, **kwargs)
+
+        return noticed
+
+    def control(self, *, is_seeded: bool) -> None:
+        """Call it once in a fork. is_seeded: the undisturbed run has seeded the generators."""
+        self.are_seeded = is_seeded
+        for seed in self._seeds:
+            seed()
+        begin = LiveSession.begin
+
+        def seeded(session: LiveSession, call: SessionCall) -> int:
+            number = begin(session, call)
+            if (place := session.place_of_new_call(number)) and not self.are_seeded:
+                for seed in self._seeds:
+                    seed(zlib.crc32(place.encode()))
+            return number
+
+        mock.patch.object(LiveSession, "begin", seeded).start()
+
+
+def run(loop: Loop, saved: History | None) -> Played:
+    async def main() -> Played:
+        keeper = Recorder(saved)
+        result = pickles.dumps(await play(keeper, GROUP, 0, loop), {})
+        rerun = keeper.counts()["sessions_rerun"] > 0
+        return Played(keeper.history, keeper.cuts, result, keeper.new_calls, rerun)
+
+    return asyncio.run(main())
+
+
+def in_fork(function: Callable[[], T], limit_s: float) -> T:
+    """Raises RunFailed. The processes that the function starts end with it."""
+
+    def child(pipe: Connection) -> None:
+        os.setsid()
+        try:
+            pipe.send(function())
+        except Exception:  # noqa: BLE001  the author's code may raise anything
+            pipe.send(RunFailed(traceback.format_exc(limit=-3)))
+
+    receiving, sending = multiprocessing.Pipe(duplex=False)
+    if not (pid := os.fork()):
+        try:
+            child(sending)
+        finally:
+            os._exit(0)
+    sending.close()
+    try:
+        if not receiving.poll(limit_s):
+            raise RunFailed(f"it did not end within {limit_s:g} s")
+        answer: T | RunFailed = receiving.recv()
+    except EOFError:
+        raise RunFailed("its process ended") from None
+    finally:
+        for kill in (os.killpg, os.kill):
+            with suppress(ProcessLookupError):
+                kill(pid, signal.SIGKILL)
+        os.waitpid(pid, 0)
+        receiving.close()
+    if isinstance(answer, RunFailed):
+        raise answer
+    return answer
+
+
+def judge(whole: Played, again: Played) -> tuple[str, str]:
+    """Return the verdict of a restored run, and its reason."""
+    if again.history.started_over:
+        return "started over", again.history.started_over
+    problem = next(_other_replies(whole.history, again.history), "")
+    if not problem and again.new_calls > whole.new_calls - len(whole.history.calls):
+        problem = "the model gets a request that the undisturbed run did not send"
+    if problem := problem or _difference("the result", again.result, whole.result):
+        return "wrong", problem
+    reasons = [session.rerun for session in again.history.sessions.values() if session.rerun]
+    return "exact", f"its calls were made again, because {reasons[0]}" if again.rerun else ""
+
+
+def _other_replies(whole: History, again: History) -> Iterator[str]:
+    for name, session in whole.sessions.items():
+        kind, ours, theirs = name.partition(":")[0], b"", b""
+        replies = again.sessions.get(name, Session()).replies
+        for number, (call, delta) in enumerate(session.replies):
+            what = f"call {number + 1}, {kind}.{call.partition(':')[0]},"
+            if number >= len(replies) or replies[number][0] != call:
+                yield f"{what} is not made as in the undisturbed run"
+                return
+            ours, theirs = deltas.decode(replies[number][1], ours), deltas.decode(delta, theirs)
+            if problem := _difference(f"the reply of {what}", ours, theirs, is_reply=True):
+                yield problem
+
+
+class _Placeholders(dict[str, object]):
+    """Stands for the objects that a reply refers to by name."""
+
+    def __missing__(self, name: str) -> object:
+        return f"<{name or 'the session'}>"
+
+
+def _difference(what: str, data: bytes, expected: bytes, *, is_reply: bool = False) -> str:
+    if data == expected:
+        return ""
+    ours, theirs = (pickles.loads(one, _Placeholders()) for one in (data, expected))
+    if pickles.are_equal(ours, theirs, {}):
+        return ""
+    short = reprlib.Repr()
+    short.maxlist = short.maxtuple = short.maxdict = 20
+    short.maxstring = short.maxother = 120
+    shown = [short.repr(value[0] if is_reply else value) for value in (ours, theirs)]
+    return f"{what} is {shown[0]}, not {shown[1]}"
+
+
+def main() -> None:
+    path, limit_s = Path(sys.argv[1]), float(sys.argv[2])
+    generators = SharedGenerators()  # before the author's module imports their functions
+    loop: Loop = pickle.load(sys.stdin.buffer)
+
+    def undisturbed() -> tuple[Played, bool]:
+        generators.control(is_seeded=False)
+        return run(loop, None), generators.are_seeded
+
+    try:
+        whole, is_seeded = in_fork(undisturbed, limit_s)
+    except RunFailed as failure:
+        sys.exit(f"The loop fails without any restore: {failure}")
+    if not whole.history.calls and not whole.cuts:
+        sys.exit("The loop saves nothing. Use `recorded` and `checkpointed` in it.")
+
+    def restored(sessions: dict[str, Session]) -> tuple[str, str]:
+        generators.control(is_seeded=is_seeded)
+        # With all of the model's replies, a run that asks for another one has gone astray.
+        return judge(whole, run(loop, evolve(whole.history, sessions=sessions)))
+
+    verdicts = []
+    for sessions in whole.cuts or [{}]:
+        calls = sum(len(session.replies) for session in sessions.values())
+        try:
+            verdicts.append((calls, *in_fork(partial(restored, sessions), limit_s)))
+        except RunFailed as failure:
+            verdicts.append((calls, "wrong", f"the restored loop failed: {failure}"))
+    path.write_text(json.dumps(verdicts))
+
+
+if __name__ == "__main__":
+    main()
