@@ -6,7 +6,8 @@ import gc
 import inspect
 import sys
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
+from contextlib import suppress
 from typing import Any
 
 from quiesce.participants.local import libraries, pickles
@@ -24,12 +25,26 @@ def shares_a_part(holder: Holder, reply: Any) -> bool:
     )
 
 
-def reconnect(holder: Holder, before: dict[str, Any], reply: Any) -> str:
+def pickle_shared_parts(holder: Holder) -> dict[str, bytes]:
+    """Return the pickles of the mutable attributes that have another reference, by name."""
+    parts, pickled = holder.parts(), {}
+    for name in parts.keys() - set(holder.leave_out):
+        is_shared = sys.getrefcount(parts[name]) > _UNSHARED_REFERENCES + 1
+        if is_shared and not libraries.is_constant(parts[name]):
+            with suppress(Exception):  # the export reports what cannot be pickled
+                pickled[name] = pickles.dumps(parts[name], holder.outside())
+    return pickled
+
+
+def reconnect(
+    holder: Holder, before: dict[str, Any], reply: Any, untouched: Collection[str]
+) -> str:
     """After a restore, give the holder back the equal attributes that other code refers to.
 
     Args:
         before: The attributes that the restore has replaced with copies.
         reply: It hands the loop the new copies that it contains.
+        untouched: Attributes that only the loop changes, such as its timings. They may differ.
 
     Returns:
         The name of an attribute whose other owner now has an outdated object, or "".
@@ -39,8 +54,9 @@ def reconnect(holder: Holder, before: dict[str, Any], reply: Any) -> str:
         if name not in after or id(after[name]) in in_reply:
             continue
         if not pickles.are_equal(before[name], after[name], holder.outside()):
-            return name
-        if sys.getrefcount(after[name]) <= _UNSHARED_REFERENCES + 1:  # the holder has it too
+            if name not in untouched:
+                return name
+        elif sys.getrefcount(after[name]) <= _UNSHARED_REFERENCES + 1:  # the holder has it too
             holder.set_parts(after := after | {name: before[name]})
     return ""
 

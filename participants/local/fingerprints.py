@@ -162,4 +162,4 @@ def _captured(routine: Any) -> list[Any]:
 
 
 def _described(thing: Any) -> str:
-    return f"a {type(thing).__module__}.{type(thing).__qualname__}"
+    return f"a {libraries.module_of(type(thing))}.{type(thing).__qualname__}"

@@ -24,6 +24,7 @@ class State:
     delta: bytes
     fingerprint: str | None = None
     has_reply: bool = False
+    untouched: tuple[str, ...] = ()
 
 
 @frozen

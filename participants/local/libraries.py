@@ -35,6 +35,7 @@ STATELESS = {
     "tiktoken": ("Encoding",),
     "tokenizers": ("Tokenizer",),
     "transformers": ("PreTrainedTokenizerBase", "ProcessorMixin"),
+    "verifiers": ("Client",),
 }
 # Their own pickles are complete.
 DATA = sys.stdlib_module_names | {
@@ -55,8 +56,8 @@ def module_of(thing: Any) -> str:
         return thing.__name__
     if inspect.isroutine(thing):
         owner = getattr(thing, "__objclass__", type(getattr(thing, "__self__", None)))
-        return getattr(thing, "__module__", None) or owner.__module__
-    return str((thing if isinstance(thing, type) else type(thing)).__module__)
+        return getattr(thing, "__module__", None) or module_of(owner)
+    return str(getattr(thing if isinstance(thing, type) else type(thing), "__module__", ""))
 
 
 def is_within(module: str, packages: tuple[str, ...]) -> bool:

@@ -12,10 +12,10 @@ from pathlib import Path
 from typing import Any
 
 from quiesce.participants.local import libraries
-from quiesce.participants.local.code_usage import Usage, Variable, usage_of
+from quiesce.participants.local.code_usage import Variable, usage_of
 from quiesce.participants.local.fingerprints import Fingerprint
 
-MAX_OBJECTS = 1000  # of one variable; a large constant must not slow down every call
+MAX_OBJECTS = 200  # of one variable; a large constant must not slow down every call
 MAX_FILES = 64  # of one session, for the same reason
 _CLOCK_TICK_S = 0.02  # file times come from a coarser clock
 
@@ -35,13 +35,13 @@ class OutsideState:
             self._classes.add(kind)
             if not libraries.is_library(kind) and not libraries.is_stateless(kind):
                 codec = ("__getstate__",) if hasattr(kind, "__setstate__") else ()
-                self._watch(usage_of(kind, None), saved=usage_of(kind, codec))
+                self._watch(kind, None, codec)
 
     def watch_shared(self, instance: object, methods: tuple[str, ...]) -> None:
         """Watch an instance that rollouts share. Its own attributes are outside of each session."""
-        usage = usage_of(type(instance), methods)
-        self._watch(usage, saved=usage_of(type(instance), ()))
-        for name in usage.attributes & getattr(instance, "__dict__", {}).keys():
+        for name in (
+            self._watch(type(instance), methods, ()) & getattr(instance, "__dict__", {}).keys()
+        ):
             self._watch_variable(Variable(name, id(instance), instance))
 
     def find_change(self, paths: Iterable[str]) -> str:
@@ -66,8 +66,15 @@ class OutsideState:
                 return f"it reads {variable.name!r}, which is outside of the session"
         return self._reason or next((f"it names {path}" for path in paths), "")
 
-    def _watch(self, usage: Usage, saved: Usage) -> None:
-        """saved: what the class's codec reads, which the pickle therefore has."""
+    def _watch(
+        self, kind: type, methods: tuple[str, ...] | None, codec: tuple[str, ...]
+    ) -> set[str]:
+        """Returns the attributes that the methods read. What the codec reads is in the pickle."""
+        try:
+            usage, saved = usage_of(kind, methods), usage_of(kind, codec)
+        except Exception as error:  # noqa: BLE001  its code may name objects of any kind
+            self._reason = f"the code of {kind.__qualname__} cannot be analysed ({error!r})"
+            return set()
         if usage.external and not saved.external:
             self._reason = f"it uses {min(usage.external)}, so its state may be in another process"
         if usage.seeds:
@@ -75,6 +82,7 @@ class OutsideState:
         self._assigned |= usage.assigns
         for variable in usage.reads - saved.reads:
             self._watch_variable(variable)
+        return usage.attributes
 
     def _watch_variable(self, variable: Variable) -> None:
         if variable not in self._digests and not _is_random_generator(variable.value()):
@@ -89,7 +97,7 @@ def _fingerprint(variable: Variable) -> Fingerprint:
 
 def _is_random_generator(value: Any) -> bool:
     """Draws from a shared generator are as good after a restore as before, unless it is seeded."""
-    return isinstance(value, random.Random) or type(value).__module__.startswith("numpy.random")
+    return isinstance(value, random.Random) or libraries.module_of(value).startswith("numpy.random")
 
 
 def _modification_times(paths: Iterable[str]) -> Iterator[tuple[str, float]]:

@@ -189,7 +189,9 @@ class LiveSession:
         is_first, is_last = self._export is None, saved.calls == self._calls
         if self._export is None:
             self._last_state = deltas.decode(saved.delta, self._last_state)
-            self._export = Export(self._last_state, saved.fingerprint, saved.has_reply)
+            self._export = Export(
+                self._last_state, saved.fingerprint, saved.has_reply, saved.untouched
+            )
         try:
             if is_last or (is_first and not self._state.is_declared_complete):
                 reply = self._state.restore(self._export, only_verify=not is_last)
@@ -209,6 +211,8 @@ class LiveSession:
     def begin(self, call: SessionCall) -> int:
         """Returns the number to give to `record`."""
         self._has_made_calls = True
+        if not self._begun and not self.rerun:
+            self._state.begin_calls()
         self._begun.append(call)
         return len(self._begun) - 1
 
@@ -282,7 +286,7 @@ class LiveSession:
             self._distrust(str(reason))
             return ()
         delta, self._last_state = deltas.encode(export.data, self._last_state), export.data
-        return (State(self._calls, delta, export.fingerprint, export.has_reply),)
+        return (State(self._calls, delta, export.fingerprint, export.has_reply, export.untouched),)
 
     def _check_that_nothing_is_shared(self) -> None:
         """A restore would give each session a copy of its own (E3)."""

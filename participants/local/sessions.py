@@ -122,7 +122,9 @@ class _Options:
         names = ("__init__", *self.methods) if self.leave_out else ()
         signatures = [inspect.signature(getattr(type(instance), name)) for name in names]
         parameters = {name for signature in signatures for name in signature.parameters}
-        state = SessionState(Holder(holder, self.leave_out), outside, parameters)
+        state = SessionState(
+            Holder(holder, self.leave_out), outside, parameters, is_loops_own=holder is not instance
+        )
         playing.run.open_session(state, digest([BRANCH.get(), made_of], "arguments"))
 
 

@@ -27,11 +27,13 @@ class Export:
         fingerprint: Of all that the pickle may lack, "" if there is nothing of that kind, or None
             if it was not taken.
         has_reply: The pickle also has the last reply, because the two share an object.
+        untouched: The shared attributes of a loop's own object that the calls did not change.
     """
 
     data: bytes
     fingerprint: str | None
     has_reply: bool = False
+    untouched: tuple[str, ...] = ()
 
 
 class SessionState:
@@ -40,15 +42,28 @@ class SessionState:
     Args:
         outside: None if the author has declared the pickle complete. Nothing is verified then.
         parameters: Names in `leave_out` that may mean an argument and no attribute.
+        is_loops_own: The holder was named with `session=`, so the loop changes it too.
     """
 
     def __init__(
-        self, holder: Holder, outside: OutsideState | None, parameters: Collection[str]
+        self,
+        holder: Holder,
+        outside: OutsideState | None,
+        parameters: Collection[str],
+        *,
+        is_loops_own: bool,
     ) -> None:
         self.holder, self.is_declared_complete = holder, outside is None
         self._outside, self._parameters = outside, parameters
         self._first_left_out = holder.left_out()
         self._first: Export | None = None
+        self._tracks_shared_parts = is_loops_own and outside is not None
+        self._shared_parts: dict[str, bytes] = {}
+
+    def begin_calls(self) -> None:
+        """Call it before the calls that the next export will follow."""
+        if self._tracks_shared_parts:
+            self._shared_parts = aliases.pickle_shared_parts(self.holder)
 
     def remember_first(self) -> None:
         """Call it before the session's first call."""
@@ -79,9 +94,11 @@ class SessionState:
             fingerprint = self._fingerprint(seen)
             if reason := self._outside.find_change(self._paths(seen)):
                 raise Untrusted(reason)
-        if aliases.shares_a_part(self.holder, reply):
-            return Export(self.holder.export_with(reply), fingerprint, has_reply=True)
-        return Export(data, fingerprint)
+        now = aliases.pickle_shared_parts(self.holder) if self._shared_parts else {}
+        untouched = tuple(name for name, _ in now.items() & self._shared_parts.items())
+        if has_reply := aliases.shares_a_part(self.holder, reply):
+            data = self.holder.export_with(reply)
+        return Export(data, fingerprint, has_reply, untouched)
 
     def restore(self, export: Export, *, only_verify: bool = False) -> Any:
         """Load a state, and return the reply that was pickled with it, if any.
@@ -98,7 +115,9 @@ class SessionState:
         try:
             if self._outside is not None:
                 self._verify(export, self._outside)
-                if not only_verify and (name := aliases.reconnect(holder, before, reply)):
+                if not only_verify and (
+                    name := aliases.reconnect(holder, before, reply, export.untouched)
+                ):
                     raise Untrusted(f"{name!r} changes, and other code refers to it too")
         except Untrusted:
             only_verify = True

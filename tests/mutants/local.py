@@ -9,6 +9,11 @@ KEEPER, CATCH_UP = "participants/local/keeper.py", "participants/local/catch_up.
 OF_PLAYING = "tests/unit/participants/local/test_playing.py"
 OF_SESSIONS = "tests/unit/participants/local/test_sessions.py"
 OF_CATCH_UP = "tests/unit/participants/local/test_catch_up.py"
+STATES, OUTSIDE = "participants/local/states.py", "participants/local/outside_state.py"
+OF_STATES = "tests/unit/participants/local/test_states.py"
+OF_VERSIONS = "tests/unit/participants/local/test_versions.py"
+PARTIAL = f"{OF_STATES}::test_a_partial_pickle_is_not_trusted"
+SHARED = f"{OF_STATES}::test_an_object_that_the_loop_shares_with_its_session_stays_shared"
 
 # fmt: off
 ROWS = (
@@ -24,13 +29,13 @@ ROWS = (
     Safeguard(RUN, "if len(self._replies) == len(self._begun):", "if True:",
               "E3: no state is taken during a call",
               f"{OF_SESSIONS}::test_a_shared_tool_saves_the_state_that_it_is_given_between_calls"),
-    Safeguard(RUN, "self._left[0][0] == call and ", "",
+    Safeguard(RUN, "self._left[0][0] == call.key and ", "",
               "E4: a session answers only its saved calls, in their order",
               f"{OF_SESSIONS}::test_calls_in_another_order_do_not_get_the_saved_replies"),
     Safeguard(RUN, "if shared := mine.keys() &", "if shared := set() &",
               "E3: what two sessions share is not split into copies",
               f"{OF_SESSIONS}::test_sessions_that_share_an_object_are_played_again"),
-    Safeguard("participants/local/sessions.py", "args[0], made_of)", "args[0], {})",
+    Safeguard("participants/local/sessions.py", "args[0], made_of, outside)", "args[0], {}, outside)",
               "E4: no other task gets a session",
               f"{OF_SESSIONS}::test_a_session_belongs_to_what_it_was_made_of"),
     Safeguard(PLAYING, "if run.diverged or run.saw_failure:", "if run.diverged:",
@@ -51,5 +56,34 @@ ROWS = (
     Safeguard(KEEPER, "in consumed.items() if at <= step", "in consumed.items()",
               "E8: a history stays until a checkpoint contains its step",
               f"{OF_CATCH_UP}::test_histories_stay_until_a_checkpoint_contains_their_step"),
+    Safeguard(STATES, 'if self._fingerprint(seen) != (export.fingerprint or ""):', "if False:",
+              "E9: a state that differs from the saved one is not trusted", PARTIAL),
+    Safeguard(STATES, "if found.unreadable:", "if False:",
+              "E9: a state that cannot be read is not trusted", PARTIAL),
+    Safeguard(STATES, "if export.fingerprint is None and (", "if False and (",
+              "E9: a state without a digest is trusted only if it is plain",
+              "tests/unit/participants/local/test_participant.py"
+              "::test_a_state_of_the_first_release_is_trusted_only_if_it_is_complete"),
+    Safeguard(OUTSIDE, "if now.digest != digest:", "if False:",
+              "E10: state in a global is not lost", PARTIAL),
+    Safeguard(OUTSIDE, "if at >= self._began", "if False",
+              "E10: state in a file is not lost", PARTIAL),
+    Safeguard(RUN, "self._compare(number, outcome)", "pass",
+              "E11: another reply starts the rollout over",
+              f"{OF_STATES}::test_another_reply_starts_the_rollout_over"),
+    Safeguard(PLAYING, "Playing(rollouts, empty, not_reset)", "Playing(rollouts, empty)",
+              "E11: a second run gets no state of the first",
+              f"{OF_STATES}::test_an_environment_that_cannot_be_reset_is_refused_a_second_run"),
+    Safeguard("participants/local/aliases.py", "if name not in untouched:", "if False:",
+              "E12: the loop is not left with an outdated object", SHARED),
+    Safeguard(KEEPER, "if version != self._policy.current:", "if False:",
+              "E13: a call that overlaps an update has no version",
+              f"{OF_VERSIONS}::test_a_call_that_overlaps_an_update_has_no_version"),
+    Safeguard(KEEPER, "if self._is_repeating:", "if False:",
+              "E14: a repeated step's version does not hide a rollback",
+              f"{OF_VERSIONS}::test_a_repeated_step_does_not_bring_its_old_weights_back"),
+    Safeguard(PLAYING, " and not (repeat_if and repeat_if(reply))", "",
+              "E15: an aborted generation is not saved",
+              f"{OF_PLAYING}::test_an_aborted_generation_is_repeated_and_never_saved"),
 )
 # fmt: on

@@ -304,6 +304,26 @@ async def test_constants_and_returned_arrays_cost_no_step(store):
     assert (after[:3], after[4][1:], rollouts.counts()) == (before[:3], (5, True), NOTHING_REDONE)
 
 
+@checkpointed("step", session=lambda _, state: state)
+class Dealer:
+    def step(self, state):
+        state["cards"].append(1)
+
+
+@pytest.mark.parametrize(("held", "rerun"), [("timings", 0), ("cards", 1)])
+async def test_the_loop_may_hold_parts_of_its_own_state(store, held, rerun):
+    async def loop():
+        state = {"cards": [], "timings": []}
+        part = state[held]
+        for number in range(5):
+            state["timings"].append(random.random() * await turn(number))
+            Dealer().step(state)
+        return state["cards"] if held == "timings" else part
+
+    _, after, rollouts = await restored(store, loop)
+    assert (after, rollouts.counts()) == ([1] * 5, NOTHING_REDONE | {"sessions_rerun": rerun})
+
+
 @dataclasses.dataclass
 class Move:
     points: int

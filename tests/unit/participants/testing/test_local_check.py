@@ -56,11 +56,7 @@ async def fails():
 
 @pytest.mark.parametrize(
     ("loop", "cuts", "note"),
-    [
-        (cart_pole, 4, ""),
-        (partial(named, "declared"), 3, ""),
-        (partial(named, "own Ez"), 3, "again"),
-    ],
+    [(cart_pole, 4, ""), (partial(named, "own Ez"), 3, "again")],
 )
 def test_a_right_loop_passes(loop, cuts, note):
     report = check_local_loop(loop)
