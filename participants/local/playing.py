@@ -256,10 +256,12 @@ async def _made(
     repeat_if: Callable[[T], bool] | None,
 ) -> T:
     run, enclosing = playing.run, EnclosingCall()
-    while not await playing.tell("ask", key):
+    while not playing.over:
+        if await playing.tell("ask", key):
+            break
         await playing.call("until_open")
-        if playing.over:  # the rollout has ended or started over, and may use this key again
-            return await call()
+    else:  # the rollout has ended or started over, and its next run may use this key
+        return await call()
     token, failure = ENCLOSING_CALL.set(enclosing), None
     try:
         with current(None):

@@ -35,7 +35,7 @@ ROWS = (
     Safeguard(RUN, "if shared := mine.keys() &", "if shared := set() &",
               "E3: what two sessions share is not split into copies",
               f"{OF_SESSIONS}::test_sessions_that_share_an_object_are_played_again"),
-    Safeguard("participants/local/sessions.py", "args[0], made_of, outside)", "args[0], {}, outside)",
+    Safeguard("participants/local/sessions.py", "made_of, outside)", "{}, outside)",
               "E4: no other task gets a session",
               f"{OF_SESSIONS}::test_a_session_belongs_to_what_it_was_made_of"),
     Safeguard(PLAYING, "if run.diverged or run.saw_failure:", "if run.diverged:",
