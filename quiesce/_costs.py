@@ -6,72 +6,142 @@ import asyncio
 import contextlib
 import json
 from collections.abc import Callable, Iterable
+from functools import partial
 from pathlib import Path
+
+from attrs import field, frozen, validators
 
 from quiesce.fsm.ports import strict
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.observer import Outcome
 from quiesce.fsm.ports.outcome import Aborted, NotPaused, Paused, Restored, Saved, Unresolved
 from quiesce.fsm.ports.participant import Participant
+from quiesce.fsm.running.trace import Trace
 from quiesce.participants.controller.costs import RESTORE, Costs, Note
 from quiesce.participants.controller.keeper import BookKeeper
 from quiesce.participants.controller.participant import Controller
+from quiesce.participants.controller.recoveries import Waiting
+from quiesce.participants.local.participant import LocalRollouts
 from quiesce.storage.disk import durable
 
 log = logger("quiesce")
 
-NOTE = "progress"  # its key in the status
+NOTE, LOCAL_NOTE = "progress", "local_progress"  # their keys in the status
 STATUS_BYTES = 64 << 20
 MIN_INTERVAL_S, MAX_INTERVAL_S = 2.0, 60.0
 SHARE = 0.01  # of the time, for looking at a large data plane
+
+
+@frozen
+class LocalNote:
+    """How many recorded calls of local rollouts are not in this snapshot."""
+
+    snapshot: str | None = None
+    unsaved_calls: int = field(default=0, validator=[validators.ge(0), validators.lt(2**63)])
 
 
 class Accounts:
     """Of one engine. write: puts the status, and the note in it, on the disk."""
 
     def __init__(self, participants: Iterable[Participant], write: Callable[[], None]) -> None:
+        participants = tuple(participants)
         states = (each.rl for each in participants if isinstance(each, Controller))
         self._books = next((rl for rl in states if isinstance(rl, BookKeeper)), None)
         self.costs = Costs() if self._books is None else self._books.costs
+        self._local = [each for each in participants if isinstance(each, LocalRollouts)]
+        for local in self._local:
+            local.accounts.on_redone = partial(self.costs.redone, tokens=0)
+            local.accounts.on_start_over = self._started_over_locally
         self._write = write
         self._following: asyncio.Task[None] | None = None
+        self._snapshot: str | None = None  # the last one that was saved or restored
+        self._inherited: LocalNote | None = None  # of the previous process, until the restore
+        self._staying: tuple[Trace, float] | None = None  # with the seconds counted so far
 
     def status(self) -> dict[str, object]:
-        return {"costs": self.costs.totals(), NOTE: strict.write(self.costs.note())}
+        self.count_stay()
+        return {
+            "costs": self.costs.totals(),
+            "waiting": strict.write(self.waiting()),
+            NOTE: strict.write(self.costs.note()),
+            LOCAL_NOTE: strict.write(self._local_note()),
+        }
 
-    def ended(self, outcome: Outcome) -> None:
+    def waiting(self) -> Waiting:
+        return Waiting() if self._books is None else self._books.waiting()
+
+    def take_over(self, note: Note, local: LocalNote) -> None:
+        self.costs.take_over(note)
+        self._inherited = local
+
+    def ended(self, outcome: Outcome, staying: Trace | None) -> None:
+        """staying: the trace of this outcome's operation, if that still holds its participants."""
+        self.count_stay()
         self.costs.count("held_s", *_held(outcome))
-        if self._books is not None and (self._following is None or self._following.done()):
-            self._following = asyncio.create_task(self._follow(self._books))
+        if isinstance(outcome, Saved) and outcome.pause_s and staying is not None:
+            self._staying = staying, 0.0
+        if isinstance(outcome, Restored):
+            self._count_local_loss(outcome.snapshot)
+        if isinstance(outcome, Saved | Restored):
+            self._snapshot, self._inherited = outcome.snapshot, None
+        has_rollouts = self._books is not None or self._local
+        if has_rollouts and (self._following is None or self._following.done()):
+            self._following = asyncio.create_task(self._follow())
+
+    def count_stay(self) -> None:
+        """Add the time for which a save has held its rollouts since it returned its outcome."""
+        if self._staying is not None:
+            trace, counted_s = self._staying
+            phases = trace.phases()
+            held_s = phases.get("stay", 0.0) + phases.get("resume", 0.0)
+            self.costs.count("held_s", "save", held_s - counted_s)
+            self._staying = None if "resume" in phases else (trace, held_s)
 
     def close(self) -> None:
         if self._following is not None:
             self._following.cancel()
             self._following = None
 
-    async def _follow(self, books: BookKeeper) -> None:
+    def _local_note(self) -> LocalNote:
+        calls = sum(each.unsaved_calls() for each in self._local)
+        return self._inherited or LocalNote(self._snapshot, calls)
+
+    def _started_over_locally(self, cause: str, calls: int) -> None:
+        self.costs.count("start_overs", cause)
+        self.costs.redone(cause, calls, 0)
+
+    def _count_local_loss(self, restored: str | None) -> None:
+        """A note from before a newer snapshot says nothing about what that snapshot lacks."""
+        note = self._inherited
+        if note is not None and note.unsaved_calls and note.snapshot == restored:
+            self.costs.redone(RESTORE, note.unsaved_calls, 0)
+            log.info("At least %d recorded calls are not in the snapshot.", note.unsaved_calls)
+
+    async def _follow(self) -> None:
         """A crash leaves no word of how far the run had come, so that is noted ahead (W52)."""
-        clock, interval_s = asyncio.get_running_loop().time, MIN_INTERVAL_S
-        written = self.costs.note()
+        clock, interval_s, books = asyncio.get_running_loop().time, MIN_INTERVAL_S, self._books
+        written = self.status()
         while True:
-            heard = books.bell.heard()
+            heard = None if books is None else books.bell.heard()
             await asyncio.sleep(interval_s)
             begun_s = clock()
-            with contextlib.suppress(OSError, TimeoutError):  # the pump reports the data plane
-                await books.see_progress()
-            if (note := self.costs.note()) != written:
-                written = note
+            if books is not None:
+                with contextlib.suppress(OSError, TimeoutError):  # the pump reports the data plane
+                    await books.see_progress()
+            if (status := self.status()) != written:
+                written = status
                 self._write()
             interval_s = min(max(MIN_INTERVAL_S, (clock() - begun_s) / SHARE), MAX_INTERVAL_S)
-            if not books.ledger.sent():
+            if books and heard and not (books.ledger.sent() or self._local):
                 await heard.wait()
 
 
-def note_in(status: Path) -> Note | None:
+def notes_in(status: Path) -> tuple[Note, LocalNote] | None:
     """A status is written without fsync, so a power cut may leave anything in it."""
     try:
-        noted = json.loads(durable.read_file(status, STATUS_BYTES))[NOTE]
-        return strict.read(Note, noted, NOTE)
+        noted = json.loads(durable.read_file(status, STATUS_BYTES))
+        note = strict.read(Note, noted[NOTE], NOTE)
+        return note, strict.read(LocalNote, noted.get(LOCAL_NOTE, {}), LOCAL_NOTE)
     except (OSError, ValueError, LookupError, TypeError, RecursionError) as error:
         log.debug("no costs in %s: %r", status, error)
         return None
@@ -84,7 +154,7 @@ def _held(outcome: Outcome) -> tuple[str, float]:
     if isinstance(outcome, Saved):
         return "save", outcome.pause_s
     if isinstance(outcome, Aborted | Unresolved):
-        return "failed_save", sum(outcome.phases.values()) - outcome.phases.get("precopy", 0)
+        return "failed_save", outcome.pause_s
     if isinstance(outcome, Restored) and outcome.snapshot is not None:
         return RESTORE, sum(outcome.phases.values())
     return "", 0.0

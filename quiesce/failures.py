@@ -23,6 +23,7 @@ from quiesce.fsm.ports.outcome import (
 )
 from quiesce.fsm.ports.token import RestoreToken
 from quiesce.participants.gym.protocol import wire
+from quiesce.timeline import who_waited
 
 log = logger("quiesce")
 
@@ -144,7 +145,8 @@ def _is_ours(outcome: SaveOutcome) -> bool:
 
 
 def _saved(outcome: Saved) -> str:
-    said = f"saved {outcome.snapshot}: everybody waited {outcome.pause_s:.1f} s"
+    waited = who_waited(outcome.pause_s, outcome.not_held, f"{outcome.pause_s:.1f} s")
+    said = f"saved {outcome.snapshot}: {waited}"
     if not outcome.left_out:
         return said
     by_reason = dict[str, list[str]]()

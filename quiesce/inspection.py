@@ -20,11 +20,12 @@ from quiesce.fsm.ports.outcome import SnapshotRejected, left_out
 from quiesce.fsm.ports.participant import Participant
 from quiesce.fsm.ports.store import SavedPart
 from quiesce.participants.controller.participant import Controller
+from quiesce.participants.controller.state import Loaded
 from quiesce.participants.data_plane.participant import DataPlanePart
 from quiesce.participants.gym.participant import Gym
 from quiesce.participants.local.participant import LocalRollouts
 from quiesce.participants.transfer_queue.contents import inspect as transfer_queue_part
-from quiesce.rehearsal import rehearse
+from quiesce.rehearsal import predict_restore
 from quiesce.storage.disk import durable
 from quiesce.storage.disk.paths import given_path
 from quiesce.storage.folder.reader import check_files, opened, read_manifest, verify_snapshot
@@ -59,8 +60,9 @@ def show(snapshot: Path, key: bytes | None = None) -> dict[str, Any]:
     """The manifest without its file list, and what each participant says of its part.
 
     starts_over: rollouts that a restore cannot continue, and why, as the restore itself would say.
-    refused: why a restore would refuse parts that are whole and do not belong together. Raises
-    `SnapshotRejected` for damage, but for that in bytes which nobody looks at here.
+    not_started: those that had not begun. refused: why a restore would refuse parts that are whole
+    and do not belong together. Raises `SnapshotRejected` for damage, but for that in bytes which
+    nobody looks at here.
     """
     snapshot = given_path(snapshot)
     manifest = read_manifest(snapshot, key)
@@ -70,17 +72,18 @@ def show(snapshot: Path, key: bytes | None = None) -> dict[str, Any]:
     head["size_bytes"] = sum(entry.size_bytes for entry in manifest.files)
     strays = strays_in(snapshot, manifest)
     parts = dict(_inspected(snapshot, manifest, strays))
-    starts_over, refused = dict[str, str](), None
+    predicted, refused = Loaded(), None
     try:
-        starts_over = dict(_rehearsed(manifest, parts))
+        predicted = _rehearsed(manifest, parts)
     except SnapshotRejected as error:
         refused = error.reason
     if "_reports" in parts.get("gym", {}):
         for name, rollout in parts["gym"]["rollouts"].items():
-            rollout["starts_over"] = starts_over.get(name)
+            rollout["starts_over"] = predicted.started_over.get(name)
     return {
         **head,
-        "starts_over": starts_over,
+        "starts_over": dict(predicted.started_over),
+        "not_started": list(predicted.not_started),
         "refused": refused,
         "strays": strays,
         "parts": {name: _public(part) for name, part in parts.items()},
@@ -159,10 +162,10 @@ def _inspected(
             yield name, _told_of(manifest.id, name, inspect, part)
 
 
-def _rehearsed(manifest: Manifest, parts: Mapping[str, Mapping[str, Any]]) -> Mapping[str, str]:
+def _rehearsed(manifest: Manifest, parts: Mapping[str, Mapping[str, Any]]) -> Loaded:
     skipped = (NOT_UNDERSTOOD, NOT_INSPECTED)
     understood = {k: v for k, v in parts.items() if v.get("note") not in skipped}
-    return rehearse(manifest, understood)
+    return predict_restore(manifest, understood)
 
 
 def _told_of(snapshot: str, name: str, inspect: Inspect, part: SavedPart) -> Mapping[str, Any]:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable, Iterable
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 
 from quiesce.engine import Engine
@@ -51,7 +51,7 @@ class LocalJob(LocalRollouts):
 
     @asynccontextmanager
     async def running(self, step: int | None = None) -> AsyncIterator[int]:
-        """Restore, save on the timer during the block, and close the engine.
+        """Restore, save on the timer and after the block, unless it raises, and close the engine.
 
         step: of the checkpoint that the trainer resumes from, if it has chosen one; 0 for none.
         Otherwise resume from the step that this yields: the newest snapshot's checkpoint, or the
@@ -70,6 +70,9 @@ class LocalJob(LocalRollouts):
             self.saved(step)
             async with self.engine.running():
                 yield step
+            # Without this save, the last snapshot lists finished rollouts as running.
+            with suppress(ValueError):  # the block may have closed the engine itself
+                await self.engine.save()
         finally:
             await self.engine.close()
 

@@ -8,6 +8,7 @@ docs/grafana.json is a dashboard for them.
 
 from __future__ import annotations
 
+import time
 from collections import Counter as Counted
 from collections.abc import Iterator
 
@@ -23,8 +24,10 @@ from quiesce.fsm.ports.outcome import (
     Saved,
     Skipped,
     SkipReason,
+    Unresolved,
 )
 from quiesce.participants.controller.costs import MEANINGS, Costs
+from quiesce.participants.local.participant import LocalRollouts
 from quiesce.watch import described
 
 try:
@@ -36,6 +39,8 @@ except ModuleNotFoundError as error:
 
 # From a pause of a few rollouts to one that waits for a straggler.
 BUCKETS_S = (0.01, 0.03, 0.1, 0.3, 1, 3, 10, 30, 100, 300)
+# Work that is done during these steps of a save may be missing from its snapshot.
+WRITING_STEPS = ("commit", "cut", "seal", "publish", "resume")
 
 
 class Metrics:
@@ -62,7 +67,7 @@ class Metrics:
         )  # fmt: skip
         self._saved_at = Gauge(
             "quiesce_last_saved_timestamp_seconds",
-            "What is older than this no crash can cost: a snapshot was saved or restored then.",
+            "No crash loses work from before this time: the instant of a snapshot, or a restore.",
             registry=registry,
         )  # fmt: skip
         self._saved_at.set_to_current_time()  # 0 would look like a job that never saved
@@ -83,25 +88,31 @@ class Metrics:
             "quiesce_unreleased_servers", "Servers that did not confirm their last release.",
             registry=registry,
         )  # fmt: skip
+        waiting = Gauge(
+            "quiesce_waiting_rollouts",
+            "Rollouts that have not continued since a server was lost or became unreachable.",
+            registry=registry,
+        )  # fmt: skip
         # Not through status(), for which a scrape would wait on the engine's thread.
         inner = engine._engine if isinstance(engine, BlockingEngine) else engine
         if (watch := getattr(inner, "_watch", None)) is not None:
             registry.register(_RunCosts(watch.accounts.costs))
+            waiting.set_function(lambda: watch.accounts.waiting().rollouts)
         engine.listen(self._ended)
 
     def _ended(self, outcome: Outcome) -> None:
         said = described(outcome)
         self._attempts.labels(said["outcome"], said.get("reason", "")).inc()
-        if isinstance(outcome, Saved | Aborted | Restored):
+        if isinstance(outcome, Saved | Aborted | Unresolved | Restored):
             for step, seconds in outcome.phases.items():
                 self._steps.labels(step).observe(seconds)
         if isinstance(outcome, Paused | NotPaused):
             self._held.observe(outcome.pause_s)
             for step, seconds in outcome.phases.items():  # apart from the steps of saves
                 self._steps.labels(f"paused_{step}").observe(seconds)
-        if isinstance(outcome, Saved | Aborted | Paused | NotPaused):
+        if isinstance(outcome, Saved | Aborted | Unresolved | Paused | NotPaused):
             self._unreleased.set(sum(map(len, outcome.unreleased.values())))
-        if isinstance(outcome, Saved | Restored) or _is_unchanged(outcome):
+        if isinstance(outcome, Restored) or _is_unchanged(outcome):
             self._saved_at.set_to_current_time()
         if isinstance(outcome, Saved):
             self._saved(outcome)
@@ -109,9 +120,12 @@ class Metrics:
     def _saved(self, outcome: Saved) -> None:
         self._pause.observe(outcome.pause_s)
         self._size.set(outcome.size_bytes)
-        gym = outcome.facts.get("gym", {})
-        self._rollouts.labels("continues").set(gym.get("continuations", 0))
-        self._rollouts.labels("finished").set(gym.get("finished", 0))
+        age_s = sum(outcome.phases.get(step, 0.0) for step in WRITING_STEPS)
+        self._saved_at.set(time.time() - age_s)
+        gym, local = (outcome.facts.get(name, {}) for name in ("gym", LocalRollouts.name))
+        unfinished = local.get("rollouts", 0) - local.get("finished", 0)
+        self._rollouts.labels("continues").set(gym.get("continuations", 0) + unfinished)
+        self._rollouts.labels("finished").set(gym.get("finished", 0) + local.get("finished", 0))
         self._rollouts.labels("starts_over").set(len(outcome.left_out))
         for reason, count in Counted(outcome.left_out.values()).items():
             self._left_out.labels(reason).inc(count)

@@ -11,11 +11,14 @@ import random
 from bisect import bisect_right
 from collections.abc import Callable, Sequence
 from itertools import accumulate
+from statistics import mean
 
 from attrs import frozen
 
 GROUPS, TURNS = 400, 10_000  # more of them change the third digit
 _FLEET_TURNS = 1_000_000  # the most that one estimate simulates
+_DRAIN_TURNS = 50_000  # that `drain_s` simulates
+WRITE_S = 0.5  # a pause without its drain
 SPREAD = 0.5  # of a turn's length, and of the number of turns: sigma of the logarithm
 
 Rollout = Sequence[float]  # when each of its turns ended, in seconds since its group began
@@ -25,12 +28,13 @@ Redone = Callable[[Rollout, float], float]  # seconds lost by a crash so long af
 @frozen
 class Job:
     """turn_s: model call and tools. mtbf_s: between crashes of the whole job. pause_s: from the
-    first rollout that is held to the last that goes on. siblings: rollouts of one prompt."""
+    first rollout that is held to the last that goes on. Its default fits `drain="none"`; with
+    `drain="calls"`, add `drain_s`. siblings: rollouts of one prompt."""
 
     turn_s: float
     turns: int
     mtbf_s: float
-    pause_s: float = 0.5
+    pause_s: float = WRITE_S
     siblings: int = 8
 
 
@@ -41,6 +45,19 @@ class Cost:
 
     redone_s: float
     lost: float
+
+
+def drain_s(turn_s: float, rollouts: int) -> float:
+    """Return how long a save with `drain="calls"` waits, on average, for the last of so many turns
+    in flight. It is several turns long, because a save is more likely to meet a long turn."""
+    draw = random.Random(4)
+
+    def remaining() -> float:
+        # Weighting a log-normal length by itself multiplies it by exp(sigma ** 2).
+        return scattered(draw) * math.exp(SPREAD * SPREAD) * draw.random()
+
+    saves = max(1, _DRAIN_TURNS // rollouts)
+    return turn_s * mean(max(remaining() for _ in range(rollouts)) for _ in range(saves))
 
 
 def waited_s(job: Job) -> float:
@@ -75,11 +92,16 @@ def turns_are_kept(job: Job, interval_s: float) -> Cost:
     draw = random.Random(2)
 
     def redone_s(ends: Rollout, at_s: float) -> float:
-        saved = bisect_right(ends, at_s - draw.uniform(0, interval_s))
-        return min(at_s, ends[-1]) - (ends[saved - 1] if saved else 0.0)
+        if ends[-1] <= at_s:
+            return 0.0  # the rollout that took its place accounts for it
+        saved_at_s = at_s - draw.uniform(0, interval_s)
+        saved = bisect_right(ends, saved_at_s)
+        # If it began after the snapshot, the rollouts that ran in its place before are lost too.
+        return at_s - (ends[saved - 1] if saved else min(0.0, saved_at_s))
 
     cost = _cost(job, redone_s)
-    return Cost(cost.redone_s, min(1.0, cost.lost + waited_s(job) / interval_s))
+    period_s = interval_s + job.pause_s  # the timer starts when a save has ended
+    return Cost(cost.redone_s, min(1.0, cost.lost + waited_s(job) / period_s))
 
 
 def _cost(job: Job, redone_s: Redone) -> Cost:

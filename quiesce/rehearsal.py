@@ -14,7 +14,7 @@ from quiesce.participants.controller import restoring
 from quiesce.participants.controller.loader import Place
 from quiesce.participants.controller.participant import check_index
 from quiesce.participants.controller.restoring import Books
-from quiesce.participants.controller.state import Found
+from quiesce.participants.controller.state import Found, Loaded
 from quiesce.participants.data_plane.participant import CAPTURE_ROW, TRAINING_ROW, check_counts
 from quiesce.participants.gym.protocol import merge
 from quiesce.storage.format.manifest import Manifest
@@ -23,7 +23,12 @@ Parts = Mapping[str, Mapping[str, Any]]
 
 
 def rehearse(manifest: Manifest, parts: Parts) -> Mapping[str, str]:
-    """The rollouts that start over after a restore, and why, as far as that can be told here.
+    """The rollouts that start over after a restore, and why. See `predict_restore`."""
+    return predict_restore(manifest, parts).started_over
+
+
+def predict_restore(manifest: Manifest, parts: Parts) -> Loaded:
+    """Return what a restore does with each rollout, as far as the snapshot alone can tell.
 
     parts: what each participant's `inspect` says; it may be somebody else's, under one of our
     names. Raises SnapshotRejected naming the participant whose `restore` would refuse, and why.
@@ -37,12 +42,11 @@ def rehearse(manifest: Manifest, parts: Parts) -> Mapping[str, str]:
         who = "controller"
         check_index(manifest.facts.get(who, {}), parts.get(who, {}))
         if (books := parts.get(who, {}).get("_books")) is not None:
-            started_over = _controller(manifest, books, gym, rows.get("_has"))
-            return started_over if gym or "gym" not in manifest.formats else {}
+            loaded = _controller(manifest, books, gym, rows.get("_has"))
+            return loaded if gym or "gym" not in manifest.formats else Loaded()
     except (ValueError, InvariantError) as error:
         raise SnapshotRejected(manifest.id, who, str(error)) from error
-    restarts: Mapping[str, str] = gym.get("_restarts", {})
-    return restarts
+    return Loaded(started_over=gym.get("_restarts", {}))
 
 
 def _gym(manifest: Manifest, parts: Parts) -> dict[str, Any]:
@@ -54,7 +58,7 @@ def _gym(manifest: Manifest, parts: Parts) -> dict[str, Any]:
 
 def _controller(
     manifest: Manifest, books: Books, gym: dict[str, Any], has: Mapping[str, Any] | None
-) -> Mapping[str, str]:
+) -> Loaded:
     """has: the rows that were saved, by kind; None: they are kept elsewhere, and will be there."""
     anchor, entries = manifest.anchor, books.ledger.entries()
     kept = {
@@ -79,4 +83,4 @@ def _controller(
     if after.loader is not None and Place.is_one(after.loader):
         drawn = Place.read(after.loader).drawn
         restoring.balance(after.ledger, after.replay, drawn, after.forks.made)
-    return loaded.started_over
+    return loaded

@@ -43,7 +43,7 @@ class Spans:
         begun_ns = now_ns - _ns(max((span.end_s for span in spans), default=0.0))
         whole = self._tracer.start_span(f"quiesce {happened.table}", start_time=begun_ns)
         for key, value in described(outcome).items():
-            if isinstance(value, str | int | float):
+            if isinstance(value, str | int | float) or (key == "not_held" and value):
                 whole.set_attribute(f"quiesce.{key}", value)
         self._below(trace.set_span_in_context(whole), begun_ns, spans)
         whole.end(now_ns)

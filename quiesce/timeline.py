@@ -151,14 +151,24 @@ def headline(
     attempt: Mapping[str, Any], spans: Sequence[Span] = (), usual: Usual | None = None
 ) -> str:
     """usual: then it is said, too, whether that was long, and what made it so."""
-    pause = attempt.get("pause_s")
-    waited = "" if pause is None else f": everybody waited {pause * 1e3:.0f} ms"
-    if usual is not None and pause is not None:
+    pause, not_held = attempt.get("pause_s"), attempt.get("not_held")
+    not_held = list(map(str, not_held)) if isinstance(not_held, list) else []
+    waited = "" if pause is None else f": {who_waited(pause, not_held, f'{pause * 1e3:.0f} ms')}"
+    if usual is not None and pause:
         waited += f", usually {usual.pause_s * 1e3:.0f} ms"
         if pause > LONGER * usual.pause_s and (slower := usual.slower(spans)):
             span, more_s = slower
             waited += f"; {span.who} took {milliseconds(more_s)} more to {span.what}"
     return f"{attempt['outcome']} {attempt.get('snapshot') or ''}{waited}".rstrip()
+
+
+def who_waited(pause_s: float, not_held: Sequence[str], duration: str) -> str:
+    """Describe a save's pause. duration: `pause_s` as text."""
+    if not not_held:
+        return f"everybody waited {duration}"
+    if not pause_s:
+        return "no rollout was held"
+    return f"everybody but {', '.join(not_held)} waited {duration}"
 
 
 def milliseconds(seconds: float) -> str:

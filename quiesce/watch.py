@@ -20,7 +20,7 @@ from typing import Any
 
 from attrs import asdict
 
-from quiesce._costs import Accounts, note_in
+from quiesce._costs import Accounts, LocalNote, notes_in
 from quiesce._liveness import liveness, this_process
 from quiesce.fsm.ports import observer
 from quiesce.fsm.ports.logs import logger
@@ -92,7 +92,8 @@ class Watch(observer.Observer):
         """Append an outcome to the history, and write the status."""
         self._has_root = True
         self._last = described(outcome)
-        self.accounts.ended(outcome)
+        staying = None if self._engine.activity() is None else self._engine.last_trace
+        self.accounts.ended(outcome, staying)
         if self._blocked_s:
             self._last["event_loop_blocked_s"] = round(self._blocked_s, 1)
             self._blocked_s = 0.0
@@ -145,9 +146,9 @@ class Watch(observer.Observer):
 
     def _take_over_costs(self, root: Path) -> None:
         """Before this process writes its first status over that of the last one (W52)."""
-        notes = list[Note | None]()
-        if self._disk.does(lambda: notes.append(note_in(root / STATUS))) and notes[0] is not None:
-            self.accounts.costs.take_over(notes[0])
+        notes = list[tuple[Note, LocalNote] | None]()
+        if self._disk.does(lambda: notes.append(notes_in(root / STATUS))) and notes[0] is not None:
+            self.accounts.take_over(*notes[0])
 
     async def _look(self) -> None:
         said_s = 0.0
@@ -167,6 +168,7 @@ class Watch(observer.Observer):
                 # Loading weights takes a while; a block that outlasts any drain may hang.
                 usual = activity.step == "hold" and said_s < self._engine.config.prepare_timeout_s
                 log.log(logging.INFO if usual else logging.WARNING, "%s", sentence(activity))
+        self.accounts.count_stay()
         self._write()
         self._looking = None
 
@@ -322,16 +324,17 @@ def described(outcome: Outcome) -> dict[str, Any]:
         anchor = None if outcome.anchor is None else asdict(outcome.anchor)
         return said | {"snapshot": outcome.snapshot, "anchor": anchor}
     unreleased = {name: sorted(names) for name, names in outcome.unreleased.items()}
+    pause = {"pause_s": round(outcome.pause_s, 6)}
     if isinstance(outcome, Aborted):
-        return said | _of_cause(outcome.cause) | {"unreleased": unreleased}
+        return said | _of_cause(outcome.cause) | pause | {"unreleased": unreleased}
     if isinstance(outcome, Paused | NotPaused):
         return said | _of_pause(outcome) | {"unreleased": unreleased}
     said |= {"snapshot": outcome.snapshot, "unreleased": unreleased}
     if isinstance(outcome, Saved):
-        said |= {"durable": outcome.durable, "pause_s": round(outcome.pause_s, 6)}
-        said["size_bytes"] = outcome.size_bytes
+        said |= {"durable": outcome.durable, **pause, "size_bytes": outcome.size_bytes}
+        said["not_held"] = list(outcome.not_held)
         said["left_out"] = dict(Counter(outcome.left_out.values()))  # by reason
-    return said
+    return said | pause
 
 
 def _of_pause(outcome: Paused | NotPaused) -> dict[str, Any]:

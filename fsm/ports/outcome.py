@@ -219,9 +219,10 @@ class Saved:
 
     durable: the directory entry is on disk too; pruning waits for that.
     unreleased: per participant, the servers whose release is not confirmed (release_pending).
-    phases: seconds per step, in order; `pause_s` is what rollouts waited. size_bytes: of its
-    files, those that it shares with older snapshots too. silent: the servers that `save_before`
-    left out.
+    phases: seconds per step, in order; `pause_s` is how long rollouts were held, and 0 if the save
+    held none. size_bytes: of its files, those that it shares with older snapshots too. silent: the
+    servers that `save_before` left out. not_held: the participants whose rollouts kept running,
+    such as local ones.
     """
 
     snapshot: str
@@ -232,6 +233,7 @@ class Saved:
     facts: Mapping[str, Mapping[str, Any]] = field(factory=dict)
     size_bytes: int = 0
     silent: tuple[str, ...] = ()
+    not_held: tuple[str, ...] = ()
 
     @property
     def left_out(self) -> dict[str, str]:
@@ -241,11 +243,15 @@ class Saved:
 
 @frozen
 class Aborted:
-    """The attempt ended before publish and everyone was released (but for `unreleased`)."""
+    """The attempt ended before publish and everyone was released (but for `unreleased`).
+
+    pause_s: as in `Saved`.
+    """
 
     cause: Cause
     phases: Mapping[str, float]
     unreleased: Mapping[str, frozenset[str]] = field(factory=dict)
+    pause_s: float = 0.0
 
     @property
     def reason(self) -> AbortReason:
@@ -256,12 +262,13 @@ class Aborted:
 class Unresolved:
     """The rename is still under way; rollouts were released when the hold ended (S2).
 
-    Further attempts are skipped until `status()` says which way it went.
+    Further attempts are skipped until `status()` says which way it went. pause_s: as in `Saved`.
     """
 
     snapshot: str
     phases: Mapping[str, float]
     unreleased: Mapping[str, frozenset[str]] = field(factory=dict)
+    pause_s: float = 0.0
 
 
 @frozen

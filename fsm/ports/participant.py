@@ -39,6 +39,8 @@ class Operation(Protocol):
     def facts(self) -> Mapping[str, Facts]: ...
     @property
     def unreleased(self) -> Mapping[str, frozenset[str]]: ...
+    @property
+    def ranks(self) -> Sequence[Sequence[Participant]]: ...
     def remaining_s(self) -> float: ...
     def waiting_for(self, participant: str, names: Iterable[str]) -> None: ...
     def called(self, participant: str, server: str, operation: str, **times: Any) -> None: ...
@@ -76,6 +78,11 @@ class Context:
     @property
     def unreleased(self) -> Mapping[str, frozenset[str]]:
         return self._operation.unreleased
+
+    @property
+    def independent(self) -> frozenset[str]:
+        """The other participants that no participant calls, and that so change by themselves."""
+        return frozenset(each.name for each in self._operation.ranks[0]) - {self.participant}
 
     def remaining_s(self) -> float:
         """Seconds until the deadline of the running step. Never negative."""
@@ -191,7 +198,8 @@ class Participant:
     writes; a snapshot of another version is refused with both numbers.
     called_by / calls: names of participants that call this one, or that it calls. Stopping goes
     from callers to callees, opening from callees to callers (S5).
-    restore_step: the step of RESTORE in which `restore` runs.
+    restore_step: the step of RESTORE in which `restore` runs. saves_hold_rollouts: set it to False
+    if its rollouts keep running during a save, so that they are not reported as held (S17).
     """
 
     name: str
@@ -199,6 +207,7 @@ class Participant:
     called_by: frozenset[str] = frozenset()
     calls: frozenset[str] = frozenset()
     restore_step: str = "restore_gym"
+    saves_hold_rollouts: bool = True
 
     # -- both ----------------------------------------------------------------------------------
 

@@ -14,6 +14,7 @@ from collections.abc import Mapping
 from attrs import evolve, frozen
 
 from quiesce.fsm.ports.outcome import AbortReason, Cause, SnapshotRejected
+from quiesce.fsm.ports.participant import hook_of
 from quiesce.fsm.running.machine import Machine
 from quiesce.fsm.running.operation import HookFailed, Operation, being_cancelled, judge
 from quiesce.fsm.running.performing import Performing
@@ -21,6 +22,7 @@ from quiesce.fsm.tables.save import CANCELLED, LATE, OK
 from quiesce.fsm.tables.table import NO_DEADLINE, RUN, Table
 
 UNSTOPPABLE = frozenset({"publish"})  # steps that are never cancelled, only left behind (S2)
+STOPPING_HOOKS = ("pause", "prepare", "drain")
 # A step that does not end when it is cancelled is left behind after this long.
 CANCEL_GRACE_S = 5.0
 
@@ -64,7 +66,8 @@ class Drive:
     left_s: what another process has left of a deadline, instead of what the configuration gives.
     cause: of the end; before that, of what went wrong last. cancelled: from outside, which the
     table answers; the caller raises it once everybody has been released. pause_s: how long rollouts
-    did not run.
+    were held; 0 if no participant holds any. not_held: the participants whose rollouts keep running
+    (S17).
     """
 
     def __init__(
@@ -75,6 +78,16 @@ class Drive:
         self.cause: Cause | None = None
         self.cancelled = False
         self.pause_s = 0.0
+        participants, is_save = self.operation.participants, self.operation.kind == "save"
+        self.not_held = tuple(
+            name for name, each in participants.items() if is_save and not each.saves_hold_rollouts
+        )
+        self._holds_rollouts = any(
+            hook_of(each, hook)
+            for name, each in participants.items()
+            if name not in self.not_held
+            for hook in STOPPING_HOOKS
+        )
         self._left_s = left_s or {}
         self._until_s: dict[str, float] = {}  # the instant of each deadline that has begun
         self._entered_s = self.trace.clock()
@@ -191,7 +204,7 @@ class Drive:
             self.cause = event.cause or self._judge(step, error)[1]
             self._turned = row.target != self.machine.table.next(row.source, OK)
         took_s = self.trace.clock() - self._entered_s
-        if moved and self.machine.table.states[row.source].rollouts != RUN:
+        if moved and self._holds_rollouts and self.machine.table.states[row.source].rollouts != RUN:
             self.pause_s += took_s
         why = str(event.cause) if event.cause else ""
         times = {"begun_s": self._entered_s, "took_s": took_s}

@@ -47,13 +47,15 @@ def of_save(drive: Drive, saving: Saving) -> SaveOutcome:
     if saving.publication is not None and saving.publication.published:
         assert saving.draft is not None
         facts, durable = drive.operation.public_facts(), saving.publication.durable
-        draft, pause_s = saving.draft, drive.pause_s
-        return Saved(draft.id, durable, phases, pause_s, unreleased, facts, draft.size_bytes)
+        return Saved(
+            saving.draft.id, durable, phases, drive.pause_s, unreleased, facts,
+            saving.draft.size_bytes, not_held=drive.not_held,
+        )  # fmt: skip
     if drive.machine.state == "publish_unresolved":
         assert saving.draft is not None
-        return Unresolved(saving.draft.id, phases, unreleased)
+        return Unresolved(saving.draft.id, phases, unreleased, drive.pause_s)
     assert drive.cause is not None, "an attempt that was not published has a cause"
-    return Aborted(drive.cause, phases, unreleased)
+    return Aborted(drive.cause, phases, unreleased, drive.pause_s)
 
 
 def of_failed_pause(

@@ -82,7 +82,6 @@ class RlController(Forking):
             max_start_overs=max_start_overs, turns=turns, keep_rollouts=keep_rollouts,
         )  # fmt: skip
         self._assemble, self._route = assemble, route
-        self.adrift = set[str]()  # rollouts that no agent server may have just now
         self.dropping = list[str]()  # groups
         self._missed = set[tuple[str, int]]()  # runs that the last cut found on none
         self.avoided = frozenset[str]()  # servers that are given up
@@ -201,7 +200,7 @@ class RlController(Forking):
                 await self.plane.clear(TRAIN, [entry.rollout_id])  # its group was dropped meanwhile
                 return False
             self.ledger.seal(slot, entry.rollout_id, reply.result_digest, row, reply.rows)
-            self.costs.ended_turns += len(reply.rows)
+            self.costs.ended_turns += len(self._generated(reply.rows, [entry]))
             if reply.is_outage:
                 self.ledger.mask(slot, entry.rollout_id)
                 self.costs.count("rollouts_masked", reply.end)
@@ -273,7 +272,8 @@ class RlController(Forking):
             rows = owned(await self.plane.keys(CAPTURE), [entry.rollout_id for entry in members])
             self.ledger.drop(slot, group, reason, rows)
             self.costs.count("rollouts_dropped", reason, len(members))
-            self.costs.ended_turns += live_turns(chain.from_iterable(rows.values()), members)
+            generated = self._generated(chain.from_iterable(rows.values()), members)
+            self.costs.ended_turns += live_turns(generated, members)
             self.replay.remove(group)
             self.forks.release(group, self.ledger)
             if put_back and not self.forks.has(members[0]):
@@ -285,6 +285,7 @@ class RlController(Forking):
     async def claim(self, step: int, groups: int | Collection[str]) -> tuple[str, ...] | None:
         """Complete groups for this step: the oldest, so many, or these. None: not all of them are
         complete. A step that has claimed already gets the same ones again."""
+        self.losses.step_requested(step)
         if (claimed := self.replay.of_step(step)) is not None:
             return claimed
         if self.replay.ready(groups) is None:
@@ -315,10 +316,11 @@ class RlController(Forking):
         history names (calls that were given up). An error of write_anchor, or OSError of the data
         plane, is raised and leaves the steps claimed. Refused("restored"): a restore came in
         between, and nothing was written."""
-        steps = range(self.step + 1, step + 1)
-        unclaimed = [number for number in (*steps, step) if self.replay.of_step(number) is None]
+        due = range(self.step + 1, step + 1)
+        unclaimed = [number for number in (*due, step) if self.replay.of_step(number) is None]
         if unclaimed:
             raise InvariantError(f"step {unclaimed[0]} has claimed nothing")
+        steps = sorted(number for number in map(int, self.replay.claims) if number <= step)
         groups = [group for number in steps for group in self.replay.of_step(number) or ()]
         members = [entry.rollout_id for group in groups for entry in self.ledger.group(group)]
         self.committing = True

@@ -21,12 +21,13 @@ MEANINGS: Mapping[Name, str] = {
     "tokens_redone": "Tokens that those calls had generated",
     "rollouts_dropped": "Rollouts of groups that were given up",
     "rollouts_masked": "Rollouts that a group went on without",
-    "rollouts_recovered": "Rollouts that went on after their server was lost",
+    "rollouts_recovered": "Rollouts that continued after their server was lost",
     "start_overs": "Histories that were thrown away",
     "ends": "Replies of agent servers",
     "held_s": "Seconds for which rollouts were held",
 }
 RESTORE = "restore"
+STEP_MISMATCH = "step_mismatch"  # a restore took a step as trained, and the trainer repeats it
 UNUSED = "unused"  # captured, and in no history
 MAX_COUNT = 2.0**63
 
@@ -53,7 +54,6 @@ class Costs:
         self._counts = dict[str, float]()
         self.ended_turns = 0
         self._seen_turns, self._tokens_per_turn = 0, 0.0
-        self._restoring: tuple[int, int, Mapping[str, int]] | None = None
 
     def totals(self) -> dict[str, float]:
         """One flat dict for a logger: the total of each name, and `name/cause` for its parts."""
@@ -70,7 +70,7 @@ class Costs:
             self._counts[key] = self._counts.get(key, 0) + amount
 
     def recovered(self, cause: str) -> None:
-        """A rollout goes on from an earlier point, without a start-over."""
+        """A rollout has continued from an earlier point, without a start-over."""
         self.count("rollouts_recovered", cause)
 
     def started_over(self, cause: str, turns: int, tokens: int) -> None:
@@ -90,7 +90,8 @@ class Costs:
         self._tokens_per_turn = tokens_per_turn or self._tokens_per_turn
 
     def note(self) -> Note:
-        return Note(dict(self._counts), self._seen_turns, self._tokens_per_turn)
+        turns = max(self._seen_turns, self.ended_turns)
+        return Note(dict(self._counts), turns, self._tokens_per_turn)
 
     def take_over(self, note: Note) -> None:
         """From the process before this one."""
@@ -104,23 +105,14 @@ class Costs:
 
     def load(self, saved: Note) -> None:
         self._merge(saved)
-        self.ended_turns, self._restoring = saved.turns, None
+        self.ended_turns = saved.turns
 
-    def stage(self, live_turns: int, start_overs: int, dropped: Mapping[str, int]) -> None:
-        """What a restore has decided. It may yet be rolled back: `resume` counts it."""
-        self._restoring = live_turns, start_overs, dropped
-
-    def resume(self) -> None:
-        """What the run was last seen to have, and the snapshot has not, is lost."""
-        if self._restoring is None:
-            return
-        (live_turns, start_overs, dropped), self._restoring = self._restoring, None
+    def restored(self, live_turns: int) -> int:
+        """Count and return the turns that the run was last seen to have and the snapshot lacks."""
         lost = max(0, self._seen_turns - self.ended_turns - live_turns)
         self.redone(RESTORE, lost, round(lost * self._tokens_per_turn))
         self.see(live_turns, None)
-        self.count("start_overs", RESTORE, start_overs)
-        for reason, rollouts in dropped.items():
-            self.count("rollouts_dropped", reason, rollouts)
+        return lost
 
     def _merge(self, note: Note) -> None:
         for key, count in note.counts.items():

@@ -3,6 +3,7 @@
 The ledger in the cut is the authority; Gym's part says how far each rollout came:
 
     ledger      Gym's part              then
+    not started anything                starts as run n+1
     finished    anything                kept; dropped in Gym
     unfinished  finished result *       answered at once, as run n+1
     unfinished  continuation *          continues as run n+1
@@ -24,8 +25,9 @@ from quiesce.participants.controller.forks import ForkedGroups
 from quiesce.participants.controller.rollout import Rollout
 from quiesce.participants.gym.protocol.placement import service_of
 
-# Why a rollout starts over, in words for people. Others come from Gym, as codes of its restarts.
+# The reason of a rollout that had not started at the cut. Saved ledgers hold this text.
 BEGAN_AFTER = "began after the snapshot"
+# Why a rollout starts over, in words for people. Others come from Gym, as codes of its restarts.
 NOT_IN_GYM = "Gym has no part of it"
 OTHER_RUN = "Gym's part is of another run"
 OTHER_SERVER = "Gym's part is on another server"
@@ -77,12 +79,12 @@ def join(entry: Rollout, gym: GymPart, capture: Collection[str], train: Collecti
     if not entry.unfinished:
         # Rows that are not kept are cleared by the data plane's own reconcile.
         return evolve(entry, rows=(), row_key=entry.row_key if entry.held else "")
+    if entry.begins_anew:
+        # Whatever Gym has of it belongs to a history that was discarded, and counted, before.
+        return entry.anew(BEGAN_AFTER, counted=False)
     if name in gym.restarts:
         return entry.anew(gym.restarts[name])
     if part is None:
-        # Not sent yet at the cut: if it ever began, then after it, and no history is lost.
-        if entry.begins_anew:
-            return entry.anew(BEGAN_AFTER, counted=False)
         return entry.anew(NOT_IN_GYM)
     if service_of(part["server"]) != service_of(entry.server):
         return entry.anew(OTHER_SERVER)
@@ -109,6 +111,8 @@ def _what_became(before: Rollout, after: Rollout) -> str:
         return f"dropped, {after.reason if as_named else 'its group started over too often'}"
     if not after.unfinished:
         return "finished, kept"
+    if after.begins_anew and after.reason == BEGAN_AFTER:
+        return "had not started at the snapshot"
     if after.begins_anew:
         return f"starts over, {after.reason}"
     runs = f"run {before.attempt_index} → run {after.attempt_index}"

@@ -2,23 +2,25 @@
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from contextlib import asynccontextmanager
 
 from quiesce.fsm.ports.logs import logger
-from quiesce.fsm.ports.outcome import InvariantError
+from quiesce.fsm.ports.outcome import Anchor, InvariantError
 from quiesce.participants.controller import restoring
 from quiesce.participants.controller.acks import AckOutbox
+from quiesce.participants.controller.anchors import AnchorCheck
 from quiesce.participants.controller.costs import Costs
 from quiesce.participants.controller.dispatch import Bell, DispatchGate
 from quiesce.participants.controller.forks import ForkedGroups
 from quiesce.participants.controller.gym_calls import GymCalls
-from quiesce.participants.controller.join import BEGAN_AFTER
 from quiesce.participants.controller.loader import Loader, starts_anew
+from quiesce.participants.controller.losses import RestoreLosses, discarded_work
+from quiesce.participants.controller.recoveries import Recoveries, Waiting
 from quiesce.participants.controller.recovery_ledger import Ledger, Slot
 from quiesce.participants.controller.replay_index import ReplayIndex
 from quiesce.participants.controller.restoring import Books, balance
+from quiesce.participants.controller.rollout import Rollout
 from quiesce.participants.controller.state import Found, Loaded, Records, RlCut
 from quiesce.participants.controller.turns import live_turns, tokens_in
 from quiesce.participants.data_plane.participant import CAPTURE, TRAIN, Barrier, DataPlane
@@ -29,7 +31,7 @@ SAMPLE_ROWS = 16  # for the size of a turn
 
 
 class BookKeeper:
-    """`RlState` and `Watched`. `RlController` adds what rollouts and training do to the books."""
+    """`RlState`, `Watched` and `Anchored`. `RlController` adds rollouts and training."""
 
     def __init__(
         self,
@@ -48,6 +50,9 @@ class BookKeeper:
         self._first = loader.state_dict()  # where a start from nothing begins
         self.ledger, self.replay, self.forks = Ledger(), ReplayIndex(), ForkedGroups()
         self.group_size, self.costs = group_size, Costs()
+        self.losses, self.recoveries = RestoreLosses(self.costs), Recoveries(self.costs)
+        self._anchors = AnchorCheck()
+        self.adrift = set[str]()  # rollouts that no agent server may have just now
         self.incarnation = 0
         self._replaced: int | None = None  # the incarnation that a restore under way replaced
         self.gate, self.bell = DispatchGate(), Bell()
@@ -82,8 +87,10 @@ class BookKeeper:
         self.gate.close()
 
     def open_dispatch(self, unavailable: frozenset[str]) -> None:
+        if self._replaced is not None:
+            self.recoveries.clear()  # run numbers repeat after a restore
         self._replaced = None
-        self.costs.resume()
+        self.losses.report()
         self.gate.open(unavailable)
         self.bell.ring()
 
@@ -93,7 +100,8 @@ class BookKeeper:
     def state(self) -> RlCut:
         counts = self.conservation()
         place = self.loader.state_dict()
-        books = Books(self.ledger, self.replay, place, self.costs.saved(), self.forks)
+        late_steps = self._anchors.late_steps(self.replay)
+        books = Books(self.ledger, self.replay, place, self.costs.saved(), self.forks, late_steps)
         finished = [entry for entry in self.ledger.entries() if not entry.unfinished]
         return RlCut(
             books.records(),
@@ -104,7 +112,7 @@ class BookKeeper:
 
     async def load(self, state: Records | None, found: Found | None) -> Loaded:
         books = Books.read(state) if state is not None else Books(loader=self._first)
-        loaded, dropped = Loaded(), books.ledger.totals.dropped
+        loaded = Loaded()
         if found is not None:
             # What was restored, not what is left: a row that is gone since must not look like one
             # that the snapshot never had. It fails the restore when the data plane reconciles.
@@ -119,11 +127,13 @@ class BookKeeper:
                 rows_saved=capture is not None and train is not None,
                 other_prompts=starts_anew(self.loader, books.loader),
             )
+        discarded = await discarded_work(self.plane, loaded)
         async with self.barrier.cut():  # a change under way ends in the books that it began with
             self._replace(books)
+            self.losses.roll_back()
             if found is not None:
                 self._replaced, self.incarnation = self.incarnation, found.incarnation
-                self._stage_costs(loaded, dropped)
+                self.losses.stage(loaded, len(self._generated(loaded.keep_capture)), discarded)
             elif self._replaced is not None:  # rolled back: the runs of before go on
                 self.incarnation, self._replaced = self._replaced, None
         return loaded
@@ -134,6 +144,15 @@ class BookKeeper:
         if self._turns is None:
             return None if self.ledger.sent() else self.barrier.mutations
         return self.barrier.mutations, self._turns()
+
+    # -- Anchored ------------------------------------------------------------------------------
+
+    def anchor_saved(self, anchor: Anchor | None) -> None:
+        self._anchors.observe(anchor, self.replay)
+        self._anchors.warn_of_mismatch(self.replay, self.ledger.totals)
+
+    def anchor_restored(self, anchor: Anchor | None) -> None:
+        self._anchors.observe(anchor, self.replay)
 
     # -- costs ---------------------------------------------------------------------------------
 
@@ -146,14 +165,23 @@ class BookKeeper:
         sample = keys[:: len(keys) // SAMPLE_ROWS + 1]
         tokens = await tokens_in(self.plane, sample)
         if ledger is self.ledger and not self.gate.closed:
-            self.costs.see(live_turns(keys, ledger.entries()), tokens / (len(sample) or 1))
+            turns = live_turns(self._generated(keys), ledger.entries())
+            self.costs.see(turns, tokens / (len(sample) or 1))
+            self.recoveries.see_turns(keys, ledger)
 
-    def _stage_costs(self, loaded: Loaded, dropped: Mapping[str, int]) -> None:
-        """dropped: groups by reason, in the snapshot."""
-        start_overs = sum(reason != BEGAN_AFTER for reason in loaded.started_over.values())
-        since = Counter(self.ledger.totals.dropped) - Counter(dropped)
-        rollouts = {reason: groups * self.group_size for reason, groups in since.items()}
-        self.costs.stage(len(loaded.keep_capture), start_overs, rollouts)
+    def waiting(self) -> Waiting:
+        """Return what a lost or unreachable server is holding up. Safe from any thread."""
+        entries = filter(None, map(self.ledger.get, self.adrift.copy()))
+        adrift = {entry.rollout_id: entry.server for entry in entries if entry.unfinished}
+        rollouts = self.recoveries.waiting(self.ledger) | adrift.keys()
+        servers = {*self.recoveries.unreachable, *adrift.values()} if rollouts else ()
+        return Waiting(len(rollouts), tuple(sorted(servers)))
+
+    def _generated(self, keys: Iterable[str], members: Iterable[Rollout] | None = None) -> set[str]:
+        """Return these capture rows without those that unfinished forks copied from a parent."""
+        own = set(keys)
+        entries = self.ledger.entries() if members is None else members
+        return own.difference(self.forks.shared_rows(entries, own))
 
     # -- changes -------------------------------------------------------------------------------
 

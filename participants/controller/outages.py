@@ -30,6 +30,8 @@ class Outages:
         """Count the end of a run. True: it was an outage, and is masked or has started over."""
         rl, name = self._rl, request.rollout_id
         rl.costs.count("ends", reply.end)
+        if rl.in_flight(request) is not None:
+            rl.recoveries.see_end(reply)
         met = self._met.pop(name, 0)
         if not reply.is_outage:
             return False

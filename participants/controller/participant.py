@@ -17,6 +17,7 @@ from quiesce.participants.controller.loader import OtherDataSet
 from quiesce.participants.controller.recovery_ledger import references
 from quiesce.participants.controller.restoring import NAMES, Books
 from quiesce.participants.controller.state import (
+    Anchored,
     Found,
     Loaded,
     Records,
@@ -50,7 +51,7 @@ class Controller(Participant):
         ack_limit_s: float = 2.0,
     ) -> None:
         self.rl, self.calls, self.ack_limit_s = rl, frozenset(calls), ack_limit_s
-        self._saved: tuple[Fence, object] | None = None  # the last cut, and what it had seen
+        self._saved: tuple[object, ...] | None = None  # the last cut: fence, changes, anchor
         self._before: Records | None = None  # the bookkeeping that a restore replaced
         self._all_back: Fence | None = None  # the save that found no run left to wait for (L13)
 
@@ -63,7 +64,8 @@ class Controller(Participant):
         if self.rl.committing:
             raise Skip(SkipReason.OPTIMIZER_COMMIT)
         seen = self.rl.changes()
-        if seen is not None and attempt.last_saved and self._saved == (attempt.last_saved, seen):
+        unchanged = seen is not None and self._saved == (attempt.last_saved, seen, attempt.anchor)
+        if unchanged and not attempt.independent:
             raise Skip(SkipReason.NOTHING_CHANGED)
 
     async def precopy(self, attempt: Attempt) -> None:
@@ -79,12 +81,14 @@ class Controller(Participant):
         runs = attempt.facts.get("gym", {}).get("_runs")  # only after a loss
         if runs is not None and self._all_back == attempt.fence and isinstance(self.rl, Recovered):
             self.rl.check_recovered(set(runs))
+        if isinstance(self.rl, Anchored):
+            self.rl.anchor_saved(attempt.anchor)
         cut = self.rl.state()
         seen = self.rl.changes() if isinstance(self.rl, Watched) else None
         index = {"records": {n: len(r) for n, r in cut.records.items()}, "counts": dict(cut.counts)}
         async with attempt.part() as part:
             await attempt.in_thread(partial(_write, part, cut.records, index))
-        self._saved = (attempt.fence, seen)
+        self._saved = (attempt.fence, seen, attempt.anchor)
         return {**index, "_settled": list(cut.settled), "_train": list(cut.train)}
 
     async def resume(self, attempt: Attempt | Restore) -> None:
@@ -92,6 +96,8 @@ class Controller(Participant):
         restore this is what makes the pumps send unfinished rollouts as run n+1."""
         if isinstance(attempt, Restore) and isinstance(self.rl, RlController):
             self.rl.rollbacks = attempt.facts.get("gym", {}).get("_rollbacks", ())
+        if isinstance(attempt, Restore) and attempt.snapshot and isinstance(self.rl, Anchored):
+            self.rl.anchor_restored(attempt.snapshot.anchor)
         silent = attempt.unreleased.values()
         self.rl.open_dispatch(frozenset(name for names in silent for name in names))
 

@@ -86,9 +86,9 @@ class Recovering:
         server = home(name, others or [entry.server])
         async with rl.mutation("recover") as slot:
             if rl.in_flight(request) is not None:
-                _log.info("%s is recovered on %s: %s", name, server, wire.explained(reason))
+                _log.info("%s is resubmitted to %s: %s", name, server, wire.explained(reason))
                 rl.ledger.recover(slot, name, server)
-                rl.costs.recovered(reason)
+                rl.recoveries.resubmitted(name, entry.attempt_index + 1, reason)
 
     async def start_over(self, request: wire.RunRequest, reason: str) -> None:
         """L1: it is no fault of a rollout that its server is away."""
@@ -99,6 +99,7 @@ class Recovering:
             reason = NO_ANSWER  # which sends it to the next server
         excused = away and self._count(entry, OK) == OK
         await self._rl.start_over(request, reason, counted=not excused)
+        self._rl.recoveries.forget(request.rollout_id)
         if not excused:
             self.forget(request.rollout_id)
 
@@ -115,6 +116,7 @@ class Recovering:
 
     def _hear(self, outlook: Outlook) -> None:
         self._outlook, self._rl.avoided = outlook, outlook.lost
+        self._rl.recoveries.unreachable = outlook.silent
         for name in outlook.lost:
             self._rl.gate.admit(name)  # runs that wait for it are told that it is given up
 

@@ -228,11 +228,13 @@ class Ledger:
     ) -> None:
         """The step that used these groups is durable. rows: their capture rows, to be cleared."""
         slot.check("optimizer_commit")
-        _must(step == self.totals.trained_step + 1, f"step {step} is not the next one")
+        # An earlier one has claimed after a restore whose anchor had its number (R12).
+        _must(step <= self.totals.trained_step + 1, f"step {step} is not the next one")
         for entry in chain.from_iterable(map(self.group, groups)):
             self._change(evolve(entry, state="trained", rows=rows.get(entry.rollout_id, ())))
         trained = self.totals.trained + len(groups)
-        self.totals = evolve(self.totals, trained=trained, trained_step=step)
+        last_step = max(step, self.totals.trained_step)
+        self.totals = evolve(self.totals, trained=trained, trained_step=last_step)
 
     def drop(
         self, slot: Slot, group: str, reason: str, rows: Mapping[str, tuple[str, ...]]

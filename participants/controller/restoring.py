@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
@@ -12,6 +13,7 @@ from quiesce.fsm.ports.outcome import InvariantError, Refused
 from quiesce.participants.controller.costs import Note
 from quiesce.participants.controller.forks import ForkedGroups
 from quiesce.participants.controller.join import (
+    BEGAN_AFTER,
     OTHER_PROMPTS,
     ROWS_MISSING,
     GymPart,
@@ -24,6 +26,7 @@ from quiesce.participants.controller.rollout import Rollout, State
 from quiesce.participants.controller.state import Found, Loaded, Records
 from quiesce.participants.gym.protocol.merge import some
 from quiesce.participants.gym.protocol.placement import home, service_of
+from quiesce.participants.gym.protocol.wire import capture_key
 
 NAMES = ("ledger", "totals", "loader", "replay")
 GAVE_UP = "gave_up"  # a group of which a rollout started over too often, or cannot end well
@@ -32,13 +35,15 @@ RESTORED = "restored"  # the books were replaced since
 
 @frozen
 class Books:
-    """All of the bookkeeping, as it is saved. loader: its place; None: where it is."""
+    """All of the bookkeeping, as it is saved. loader: its place; None: where it is. late_steps:
+    claimed after the anchor's checkpoint was written, although its number covers them (R12)."""
 
     ledger: Ledger = field(factory=Ledger)
     replay: ReplayIndex = field(factory=ReplayIndex)
     loader: Mapping[str, Any] | None = None
     costs: Note = field(factory=Note)
     forks: ForkedGroups = field(factory=ForkedGroups)
+    late_steps: tuple[int, ...] = ()
 
     @classmethod
     def read(cls, records: Records) -> Books:
@@ -52,7 +57,10 @@ class Books:
         replay = strict.read(ReplayIndex, records["replay"][0], "the replay index")
         costs = (records.get("costs") or [{}])[0]  # an older snapshot has none
         forks = ForkedGroups.read(records.get("forks", ()))
-        return cls(ledger, replay, loader, strict.read(Note, costs, "the run's costs"), forks)
+        late = tuple(records.get("late_steps", ()))
+        if any(type(step) is not int or replay.of_step(step) is None for step in late):
+            raise ValueError(f"late_steps names a step that has claimed nothing: {late!r}")
+        return cls(ledger, replay, loader, strict.read(Note, costs, "the run's costs"), forks, late)
 
     def records(self) -> Records:
         return {
@@ -62,6 +70,7 @@ class Books:
             "replay": [strict.write(self.replay)],
             "costs": [strict.write(self.costs)],
             **({"forks": self.forks.records()} if self.forks.made else {}),
+            **({"late_steps": self.late_steps} if self.late_steps else {}),
         }
 
 
@@ -81,8 +90,11 @@ def resolve(
     too, so none that it names may be missing. Raises ValueError for that, and when the ledger and
     the trainer's checkpoint do not fit (R6). other_prompts: the job goes on with another data set,
     so every untrained group is dropped (R11)."""
+    claims = dict(books.replay.claims)
     totals, entries = _at_anchor(books, found.anchor_step)
     gym = GymPart.read(found.gym)
+    if rows_saved:
+        entries = _with_unreceived_as_unsent(entries, gym, capture)
     joined = [_moved(join(entry, gym, capture, train), gym, servers) for entry in entries]
     lacking = [entry for entry in joined if entry.begins_anew and entry.reason in ROWS_MISSING]
     if rows_saved and lacking:
@@ -105,7 +117,8 @@ def resolve(
     kept = tuple(entry.rollout_id for entry in joined if not entry.unfinished)
     loaded = _loaded(entries, after, gym, kept)
     rows = dict.fromkeys((*loaded.keep_capture, *books.forks.shared_rows(after, capture)))
-    return restored, evolve(loaded, keep_capture=tuple(rows))
+    steps = _discarded_steps(claims, entries)
+    return restored, evolve(loaded, keep_capture=tuple(rows), discarded_steps=steps)
 
 
 def too_late(step: int) -> Refused:
@@ -131,7 +144,11 @@ def _at_anchor(books: Books, anchor_step: int | None) -> tuple[Totals, list[Roll
     """Steps that the anchor contains are trained; claims of later ones are undone (R6)."""
     totals = books.ledger.totals
     anchor = totals.trained_step if anchor_step is None else anchor_step
+    late = tuple(
+        group for step in books.late_steps for group in books.replay.claims.pop(str(step), ())
+    )
     trained, undone = books.replay.roll_back(anchor)
+    undone, books.replay.buffered = late + undone, late + books.replay.buffered
     if totals.trained_step > anchor:
         raise ValueError(
             f"the ledger has trained step {totals.trained_step}, whose rows are gone, but the "
@@ -145,6 +162,33 @@ def _at_anchor(books: Books, anchor_step: int | None) -> tuple[Totals, list[Roll
     ]
     totals = evolve(totals, trained=totals.trained + len(trained), trained_step=anchor)
     return totals, entries
+
+
+def _discarded_steps(
+    claims: Mapping[str, Sequence[str]], entries: Sequence[Rollout]
+) -> dict[str, tuple[str, ...]]:
+    """Return the training rows of each claimed step that `_at_anchor` has marked as trained."""
+    rows = defaultdict[str, list[str]](list)
+    step_of = {group: step for step, groups in claims.items() for group in groups}
+    for entry in entries:
+        if entry.state == "trained" and entry.group in step_of:
+            rows[step_of[entry.group]].append(entry.row_key)
+    return {step: tuple(keys) for step, keys in rows.items()}
+
+
+def _with_unreceived_as_unsent(
+    entries: Sequence[Rollout], gym: GymPart, capture: Collection[str]
+) -> list[Rollout]:
+    """A new run that was sent as the save began waited at its closed server, and never started."""
+    known, with_turns = gym.rollouts(), {key.partition("/")[0] for key in capture}
+    return [
+        evolve(entry, state="reserved")
+        if (entry.state, entry.expect) == ("dispatched", "fresh")
+        and entry.rollout_id not in known
+        and capture_key(entry.rollout_id, entry.attempt_index) not in with_turns
+        else entry
+        for entry in entries
+    ]
 
 
 def _moved(entry: Rollout, gym: GymPart, servers: Sequence[str]) -> Rollout:
@@ -178,7 +222,13 @@ def _loaded(
         keep_train=tuple(entry.row_key for entry in after if entry.held),
         continued=tuple(continued),
         answered=tuple(answered),
-        started_over=begun,
+        started_over={name: reason for name, reason in begun.items() if reason != BEGAN_AFTER},
         kept=kept,
+        not_started=tuple(name for name, reason in begun.items() if reason == BEGAN_AFTER),
+        dropped={
+            new.rollout_id: new.reason
+            for old, new in zip(before, after, strict=True)
+            if new.state == "dropped" and not old.over
+        },
         decisions=tuple(map(sentence, before, after)),
     )

@@ -10,6 +10,8 @@ from typing import Any, Protocol, runtime_checkable
 
 from attrs import field, frozen
 
+from quiesce.fsm.ports.outcome import Anchor
+
 Facts = Mapping[str, Any]
 Records = Mapping[str, Sequence[Any]]
 
@@ -53,7 +55,9 @@ class Loaded:
     discard: rollouts that every Gym server drops. keep_capture, keep_train: keys of the rows that
     stay in the data plane. continued: rollouts that go on as run n+1; answered: those whose
     result Gym has. started_over: rollout to reason. kept: finished before the snapshot.
-    decisions: a sentence for people about each rollout.
+    not_started: had not begun at the snapshot, so they lose nothing. dropped: rollout to the reason
+    why this restore drops it. discarded_steps: the training rows of each uncommitted step that the
+    anchor contains. decisions: a sentence for people about each rollout.
     """
 
     discard: tuple[str, ...] = ()
@@ -63,6 +67,9 @@ class Loaded:
     answered: tuple[str, ...] = ()
     started_over: Mapping[str, str] = field(factory=dict)
     kept: tuple[str, ...] = ()
+    not_started: tuple[str, ...] = ()
+    dropped: Mapping[str, str] = field(factory=dict)
+    discarded_steps: Mapping[str, tuple[str, ...]] = field(factory=dict)
     decisions: tuple[str, ...] = ()
 
 
@@ -99,6 +106,17 @@ class Watched(Protocol):
 
     def changes(self) -> object:
         """Equal values: nothing worth saving happened in between. None: not known."""
+
+
+@runtime_checkable
+class Anchored(Protocol):
+    """Optional: compares the trainer's step numbers with its anchors (R12)."""
+
+    def anchor_saved(self, anchor: Anchor | None) -> None:
+        """Called in the cut, before `state`, with the anchor of the new snapshot."""
+
+    def anchor_restored(self, anchor: Anchor | None) -> None:
+        """Called before dispatch opens, with the anchor of the restored snapshot."""
 
 
 @runtime_checkable

@@ -78,6 +78,11 @@ class StepLoader:
         self._to_draw = [number for number in numbers if number not in drawn]
         return numbers
 
+    def has(self, number: int) -> bool:
+        """Return whether this prompt belongs to a step that no checkpoint contains."""
+        steps = self._at.steps.values()
+        return any(0 <= number - handed.first < len(handed.digests) for handed in steps)
+
     def forget(self, step: int) -> None:
         """A checkpoint contains all steps up to this one."""
         steps = {name: handed for name, handed in self._at.steps.items() if int(name) > step}
@@ -159,9 +164,10 @@ class StepRollouts:
         """Training rows of this step: for each task `group_size` of them, in the tasks' order.
         With `max_masked`, a row with the column `masked` stands for a member that its group lacks.
 
-        step: of the trainer, counted without gaps; the first one may be any. Rollouts of other
-        tasks that a snapshot has of this step are dropped, with a warning. Raises ValueError for a
-        second batch of a step and for a task that is not JSON, before anything is changed;
+        step: of the trainer, counted without gaps. The first one follows the anchor's, so it is 1
+        after `Anchor(0, ...)`. Rollouts of other tasks that a snapshot has of this step are
+        dropped, with a warning. Raises ValueError for a second batch of a step and for a task that
+        is not JSON, before anything is changed;
         Refused("gave_up") when a rollout started over too often or its result cannot be sent.
 
         To be called again with the same tasks after it was cancelled, after a time-out and after a
@@ -170,6 +176,7 @@ class StepRollouts:
         for number, task in enumerate(tasks):
             as_json(task, "task", f"task {number} of step {step} is not JSON")
         await self._drop(step, self._loader.outdated(step, tasks))
+        self.rl.losses.step_requested(step)
         async with self.rl.mutation("draw") as slot:  # all of them or none
             if self._loader.drawn == 0:
                 self.rl.ledger.begin(slot, step - 1)
@@ -210,12 +217,14 @@ class StepRollouts:
                 len(numbers),
             )
         groups = self._groups()
-        for number in numbers:
-            if number in groups:
-                await self.rl.drop(groups[number], OTHER_PROMPTS)
+        for number, group in groups.items():
+            # A restore also brings back steps that the trainer may then pass over (R12).
+            passed_over = not self._loader.has(number) and group in self.rl.replay.buffered
+            if number in numbers or passed_over:
+                await self.rl.drop(group, OTHER_PROMPTS)
 
     async def saved(self, step: int) -> None:
         """The trainer's checkpoint of this step is on the disk: rows up to it may go. To be called
-        inside `exclusive`, with the anchor set before it is left."""
+        inside `exclusive`, with the anchor set to the same step before it is left."""
         await self.rl.commit(step, partial(asyncio.sleep, 0))  # it is written already
         self._loader.forget(step)

@@ -21,7 +21,7 @@ from quiesce.participants.histories.replies import Tokens
 from quiesce.participants.replay.journal import Entry, Record
 
 SHORTEST_REPEAT = 80  # characters; less is read faster than a reference to it
-NO_JOURNAL = "No calls are on record: the rollout made none, or only its result was kept."
+NO_JOURNAL = "This history has no calls: none were made or kept, or the rollout is a local one."
 NO_REQUESTS = (
     "Only replies are on record: an older release saved this rollout, or its agent server has "
     "record_requests=False."

@@ -11,6 +11,7 @@ from typing import get_args
 from attrs import evolve
 
 from quiesce.fsm.ports.logs import logger
+from quiesce.participants.local.accounting import CallAccounts
 from quiesce.participants.local.catch_up import CatchUp, Schedule, group_of
 from quiesce.participants.local.history import (
     UNKNOWN_VERSION,
@@ -32,7 +33,7 @@ class Keeper:
 
     def __init__(self, catch_up_timeout_s: float) -> None:
         self._catch_up_timeout_s = catch_up_timeout_s
-        self._numbers = itertools.count()
+        self._numbers, self.accounts = itertools.count(), CallAccounts()
         self._playing: dict[str, Counter[str]] = {}  # with their recorded calls in flight
         self._overlapping: set[tuple[str, str]] = set()  # calls in flight in the current pause
         self._events = Counter[str]()
@@ -45,6 +46,7 @@ class Keeper:
         self._versions: dict[str, int] = {}
         for history in histories:
             self._put(history)
+        self.accounts.restored(self._histories.values())
         self._unclaimed = set(self._histories)
         self._consumed: dict[str, int] = {}
         # In the order of their ends, each with the recorded calls that returned a reply.
@@ -107,13 +109,19 @@ class Keeper:
             }
         )
 
+    def unsaved_calls(self) -> int:
+        """Return how many recorded calls the newest snapshot lacks."""
+        return self.accounts.unsaved_calls(self._histories)
+
     # -- the trainer ---------------------------------------------------------------------------
 
     def consumed(self, step: int, groups: Iterable[str]) -> None:
         """This step has trained on these groups or discarded them, and the model serves its
         weights. A group keeps the first step that named it, so a running total will do."""
         self._reach(step)
-        self._consumed = dict.fromkeys(_checked(groups), step) | self._consumed
+        names = _checked(groups)
+        self.accounts.consumed(step, names)
+        self._consumed = dict.fromkeys(names, step) | self._consumed
         self._catch_up.reached(step)
         if step > self._saved_step:
             self._mark_rollback(self._policy.of_checkpoint(self._saved_step))
@@ -135,7 +143,10 @@ class Keeper:
         self._saved_step = step
         self._policy.forget_before(step)
         consumed = self._catch_up.consumed | self._consumed
-        self.forget(group for group, at in consumed.items() if at <= step)
+        trained = {group for group, at in consumed.items() if at <= step}
+        unplayed = (self._histories[name] for name in self._unclaimed if group_of(name) in trained)
+        self.accounts.checkpointed(step, unplayed)
+        self.forget(trained)
         self._catch_up.reached(step)
         if self._played and step > self._catch_up.last_step and self._unclaimed:
             log.info(
@@ -150,6 +161,7 @@ class Keeper:
         gone = _checked(groups)
         self._consumed = {g: step for g, step in self._consumed.items() if g not in gone}
         self._failed -= gone
+        self.accounts.forgotten(gone)
         self._catch_up.release_groups(gone)
         self._drop({name for name in self._histories if group_of(name) in gone})
 
@@ -207,9 +219,11 @@ class Keeper:
             reason = "it has another task than in the snapshot"
             log.warning("%s starts over: %s", name, reason)
             self._events["started_over"] += 1
+            self.accounts.started_over(saved, "other_task")
             self._put(empty.emptied(reason))
         elif name in self._unclaimed and (saved.calls or saved.sessions):
             self._put(evolve(saved, restores=saved.restores + 1))
+        self.accounts.begun(name)
         self._playing[name], self._played = Counter(), True
         self._unclaimed.discard(name)
         self._catch_up.begins(name, known=saved is not None)
@@ -249,6 +263,7 @@ class Keeper:
         await self.add(name, changes)
         self._events["started_over"] += 1
         if name in self._histories:
+            self.accounts.started_over(self._histories[name], "replay_mismatch")
             self._put(self._histories[name].emptied(reason))
 
     async def end(self, name: str, changes: Sequence[Change], returned: Sequence[str]) -> None:

@@ -27,6 +27,7 @@ class LocalRollouts(Keeper, Participant):
     """
 
     name = "local_rollouts"
+    saves_hold_rollouts = False
 
     def __init__(self, *, catch_up_timeout_s: Duration = "30m") -> None:
         super().__init__(seconds("catch_up_timeout_s", catch_up_timeout_s))
@@ -62,6 +63,7 @@ class LocalRollouts(Keeper, Participant):
     async def cut(self, attempt: Attempt) -> Facts:
         histories, versions = dict(self._histories), dict(self._versions)
         schedule = self._schedule()
+        self.accounts.cut(histories.values(), attempt.anchor)
         async with attempt.part() as part:
             await attempt.in_thread(partial(_write, part, histories, versions, schedule))
         return {"rollouts": len(histories), "finished": len(schedule.finished), **self.counts()}
@@ -73,6 +75,9 @@ class LocalRollouts(Keeper, Participant):
                 "they continue, and their later calls are not in that snapshot. Hold their model "
                 "calls with engine.paused()",
             )
+
+    async def after_publish(self, attempt: Attempt) -> None:  # noqa: ARG002
+        self.accounts.published()
 
     async def resume(self, attempt: Attempt | Restore) -> None:
         if isinstance(attempt, Restore) and self._staged is not None:

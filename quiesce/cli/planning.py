@@ -4,14 +4,18 @@ from __future__ import annotations
 
 import argparse
 from collections.abc import Iterator, Mapping
+from typing import get_args
 
-from attrs import asdict
+from attrs import asdict, evolve
 
 from quiesce import planning
 from quiesce.cli.command import OK, USAGE, Command, Failed, answer, at_least, duration_s
+from quiesce.fsm.ports.config import Drain, EngineConfig
 from quiesce.fsm.ports.spelling import number
-from quiesce.planning import Cost, Job
+from quiesce.planning import WRITE_S, Cost, Job
 
+DEFAULTS = EngineConfig()
+DRAIN_TIMEOUT_S = DEFAULTS.prepare_timeout_s
 OTHERS_S = (5, 30, 300)
 MAX_INTERVAL_S = 86_400  # the longest that Config accepts
 MAX_GROUP_TURNS = 100_000  # larger groups take too long to simulate
@@ -31,8 +35,17 @@ def _arguments(parser: argparse.ArgumentParser) -> None:
         "--mtbf", required=True, metavar="TIME", help="mean time between crashes, such as 8h"
     )
     parser.add_argument(
-        "--pause", type=duration_s, default=0.5, metavar="TIME",
-        help="how long a save holds rollouts, as quiesce trace reports it (default: 500ms)",
+        "--drain", choices=get_args(Drain), default=DEFAULTS.drain,
+        help="your Config's drain: whether a save waits for model calls (default: %(default)s)",
+    )  # fmt: skip
+    parser.add_argument(
+        "--rollouts", type=at_least(1, most=10**6), default=1000, metavar="N",
+        help="rollouts in flight; the drain waits for the slowest (default: 1000)",
+    )  # fmt: skip
+    parser.add_argument(
+        "--pause", type=duration_s, metavar="TIME",
+        help="how long a save holds rollouts, as quiesce trace reports it (default: estimated "
+        "from --drain and --rollouts)",
     )  # fmt: skip
     parser.add_argument(
         "--siblings", type=at_least(1, most=4096), default=8, metavar="N",
@@ -46,29 +59,62 @@ def _arguments(parser: argparse.ArgumentParser) -> None:
 
 def _run(given: argparse.Namespace) -> int:
     job = _job(given)
-    best_s = min(max(1.0, planning.best_interval_s(job)), MAX_INTERVAL_S)
+    best_s = _best_interval_s(job)
     others_s = (each for each in OTHERS_S if each > job.pause_s and each != round(best_s))
-    saving = {each: planning.turns_are_kept(job, each) for each in sorted([*others_s, best_s])}
-    if saving[best_s].lost >= 1:
+    saves = {f"quiesce, every {each:.0f} s": (job, each) for each in sorted([*others_s, best_s])}
+    if _estimates_drain(given):
+        undrained = evolve(job, pause_s=WRITE_S)
+        interval_s = _best_interval_s(undrained)
+        saves[f'drain="none", every {interval_s:.0f} s'] = undrained, interval_s
+    saving = {name: planning.turns_are_kept(*save) for name, save in saves.items()}
+    if all(cost.lost >= 1 for cost in saving.values()):
         raise Failed(
             f"no interval helps a job that crashes every {job.mtbf_s:g} s, with turns of "
-            f"{job.turn_s:g} s and pauses of {job.pause_s:g} s; check the units",
+            f"{job.turn_s:g} s and pauses of {job.pause_s:.4g} s; check the units",
             USAGE,
         )
     ways = {
         "prompts start over": planning.prompts_start_over(job),
         SIBLINGS_KEPT: planning.siblings_are_kept(job),
-        **{f"quiesce, every {interval_s:.0f} s": cost for interval_s, cost in saving.items()},
+        **saving,
     }
-    facts = {
+    pauses = {name: {"pause_s": its.pause_s} for name, (its, _) in saves.items()}
+    facts = {  # all keys but `ways` are keys of Config
         "snapshot_attempt_interval_s": round(best_s),
-        "ways": {name: asdict(cost) for name, cost in ways.items()},
+        **({} if given.pause else {"drain": given.drain}),
+        "ways": {name: asdict(cost) | pauses.get(name, {}) for name, cost in ways.items()},
     }
     head = f"snapshot_attempt_interval_s = {best_s:.0f}"
-    if saving[best_s].lost > ways[SIBLINGS_KEPT].lost:
+    if saving[f"quiesce, every {best_s:.0f} s"].lost > ways[SIBLINGS_KEPT].lost:
         head += " at best; for this job, pauses cost more than crashes"
-    answer(given, facts, [head, "", *_table(ways, given.gpus), *_notes(job, ways)])
+    table = _table(ways, given.gpus)
+    answer(given, facts, [head, _assumption(given, job), "", *table, *_notes(given, job, ways)])
     return OK
+
+
+def _best_interval_s(job: Job) -> float:
+    return min(max(1.0, planning.best_interval_s(job)), MAX_INTERVAL_S)
+
+
+def _estimates_drain(given: argparse.Namespace) -> bool:
+    return given.pause is None and given.drain == "calls"
+
+
+def _pause_s(given: argparse.Namespace) -> float:
+    if _estimates_drain(given):
+        return WRITE_S + min(planning.drain_s(given.calls, given.rollouts), DRAIN_TIMEOUT_S)
+    return float(given.pause or WRITE_S)
+
+
+def _assumption(given: argparse.Namespace, job: Job) -> str:
+    if given.pause:
+        return f"for pauses of {job.pause_s:g} s, including any drain"
+    if given.drain == "none":
+        return f'for drain="none": a save pauses for about {job.pause_s:g} s, plus any tool calls'
+    return (
+        f'for drain="calls": a save waits about {job.pause_s:.3g} s for the slowest of '
+        f"{given.rollouts:,} calls in flight"
+    )
 
 
 def _job(given: argparse.Namespace) -> Job:
@@ -85,7 +131,7 @@ def _job(given: argparse.Namespace) -> Job:
             f"--mtbf {mtbf_s:g}h? For seconds, write {mtbf_s:g}s",
             USAGE,
         )
-    return Job(given.calls, given.turns, mtbf_s, given.pause, given.siblings)
+    return Job(given.calls, given.turns, mtbf_s, _pause_s(given), given.siblings)
 
 
 def _table(ways: Mapping[str, Cost], gpus: int) -> Iterator[str]:
@@ -95,10 +141,17 @@ def _table(ways: Mapping[str, Cost], gpus: int) -> Iterator[str]:
         yield f"{name:<28}{again:>12}{cost.lost:>12.2%}{cost.lost * gpus * 24:>18,.0f}"
 
 
-def _notes(job: Job, ways: Mapping[str, Cost]) -> Iterator[str]:
+def _notes(given: argparse.Namespace, job: Job, ways: Mapping[str, Cost]) -> Iterator[str]:
     if any(cost.lost >= 1 for cost in ways.values()):
         yield "note: at 100%, the next crash usually comes before the lost work is redone"
-    if job.pause_s > max(job.turn_s, 10):
+    if _estimates_drain(given) and job.pause_s >= DRAIN_TIMEOUT_S:
+        yield (
+            f"note: the drain ends at prepare_timeout_s ({DRAIN_TIMEOUT_S:g} s), and the snapshot "
+            "leaves out slower rollouts; that loss is not included"
+        )
+    if given.pause and given.drain == "calls" and job.pause_s < job.turn_s / 2:
+        yield 'note: a pause this short needs drain="none"; "calls" waits for the slowest call'
+    if given.pause and job.pause_s > max(job.turn_s, 10):
         pause = f"{job.pause_s:g}"
         yield f"note: a pause of {pause} s is longer than a turn; for milliseconds, write {pause}ms"
 

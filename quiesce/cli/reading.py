@@ -40,7 +40,7 @@ def _arguments(parser: argparse.ArgumentParser) -> None:
 
 def _run(given: argparse.Namespace) -> int:
     # With the formats of model servers, and httpx: other commands need none of it.
-    from quiesce.cli.transcript import counted, sections, summary
+    from quiesce.cli.transcript import counted, missing_calls_note, sections, summary
     from quiesce.cli.transcript_page import page
     from quiesce.cli.transcript_screen import Screen
     from quiesce.participants.histories.conversation import conversation
@@ -48,6 +48,8 @@ def _run(given: argparse.Namespace) -> int:
     file = None if given.html is None else path_of(given.html)
     found = one(given, given.id)
     told = conversation(found.history)
+    if note := missing_calls_note(found):
+        told["notes"] = [note]
     name, count = told["rollout_id"], len(told["turns"])
     wanted = given.turns or [range(NO_END)]
     turns = [number for number in range(1, count + 1) if any(number in some for some in wanted)]

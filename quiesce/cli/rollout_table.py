@@ -71,8 +71,11 @@ class Table:
             return rollout
         return with_run if self._alike[head.rollout_id, head.run] == 1 else with_both
 
-    def summary(self, snapshot: str | None, files: int) -> Iterator[str]:
-        """Of the rows that were printed. files: how many kept ones were read."""
+    def summary(self, snapshot: str | None, files: int, *, stopped: bool = False) -> Iterator[str]:
+        """Of the rows that were printed. files: how many kept ones were read. stopped: the trainer
+        is known to have ended."""
+        if stopped and self._states["running"]:
+            yield "the trainer has stopped: 'running' means unfinished when the snapshot was taken"
         for (state, reason), names in self._reasons.items():
             more = f" and {len(names) - MOST_NAMED:,} more" if len(names) > MOST_NAMED else ""
             yield f"{', '.join(names[:MOST_NAMED])}{more} ({state}): {reason}"

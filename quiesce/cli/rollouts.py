@@ -91,7 +91,7 @@ def _run(given: argparse.Namespace) -> int:
     else:
         table = Table(runs, every=given.all)
         tell(table.lines(map(facts_of, chosen)))
-        tell(table.summary(there.snapshot, len(there.files)))
+        tell(table.summary(there.snapshot, len(there.files), stopped=there.trainer_stopped))
     return OK
 
 

@@ -133,6 +133,8 @@ def lines(shown: Mapping[str, Any], *, whole: bool = False) -> Iterator[str]:
             yield from _indented(key, value)
     if shown["refused"]:
         yield f"a restore refuses it: {shown['refused']}"
+    if not_started := shown.get("not_started"):
+        yield f"not started yet: {len(not_started)}"
     if shown["starts_over"]:
         yield from _starting_over(shown["starts_over"], whole=whole)
 

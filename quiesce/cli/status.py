@@ -18,10 +18,12 @@ from quiesce._liveness import liveness
 from quiesce.cli.command import OK, Command, Failed, answer
 from quiesce.cli.places import path_of, place
 from quiesce.fsm.running.drive import Activity
-from quiesce.participants.controller.costs import MEANINGS
+from quiesce.participants.controller.costs import MEANINGS, RESTORE
+from quiesce.participants.controller.recoveries import Waiting
 from quiesce.storage.disk import durable
 
 LITTLE_BYTES = 2**20
+STOPPED = ("exited", "closed")
 
 
 @frozen
@@ -40,6 +42,7 @@ class _Status:
     now: Activity | None
     last: _Last | None
     costs: dict[str, float] | None = None
+    waiting: Waiting | None = None
 
 
 def _arguments(parser: argparse.ArgumentParser) -> None:
@@ -50,8 +53,7 @@ def _run(given: argparse.Namespace) -> int:
     root = _root(path_of(given.root))
     path = root / watch.STATUS
     try:
-        data: Any = json.loads(durable.read_file(path, STATUS_BYTES))
-        msgspec.convert(data, _Status)
+        data = _read(path)
         status = _checked(data)
         lines = [*_no_room(root), *status_lines(status), *_costs(status), watch.writer(data)]
     except FileNotFoundError:
@@ -68,11 +70,27 @@ def _run(given: argparse.Namespace) -> int:
     return OK
 
 
+def _read(path: Path) -> dict[str, Any]:
+    data: dict[str, Any] = json.loads(durable.read_file(path, STATUS_BYTES))
+    msgspec.convert(data, _Status)
+    return data
+
+
+def trainer_has_stopped(root: Path) -> bool:
+    """Return False also if that cannot be told."""
+    try:
+        return liveness(_read(root / watch.STATUS)) in STOPPED
+    except (OSError, ValueError, OverflowError, RecursionError):
+        return False
+
+
 def _checked(status: Mapping[str, Any]) -> dict[str, Any]:
     """The status, with the state of its writer. A process that has exited is doing nothing."""
     trainer = liveness(status)
     now, interrupted = (None, status["now"]) if trainer == "exited" else (status["now"], None)
     checked = {**status, "trainer": trainer, "now": now, "interrupted": interrupted}
+    if trainer in STOPPED:
+        checked["waiting"] = None
     return checked | {"stale": watch.is_stale(checked)}
 
 
@@ -102,6 +120,10 @@ def status_lines(status: Mapping[str, Any]) -> Iterator[str]:
             yield f"  waiting for {name}" + (f": {', '.join(awaited)}" if awaited else "")
         if now["left_s"] is not None and not stale:
             yield f"  at the deadline, in {now['left_s']:.1f} s: {now['then']}"
+    if (waiting := status.get("waiting")) and waiting.get("rollouts"):
+        servers = ", ".join(waiting.get("servers", ()))
+        why = f" (no answer from {servers} at the last try)" if servers else ""
+        yield f"rollouts waiting to continue after a server failure: {waiting['rollouts']}{why}"
     if (raised := status.get("raised")) == "CancelledError":
         yield "the latest attempt was cancelled"
     elif raised:
@@ -124,7 +146,9 @@ def _costs(status: Mapping[str, Any]) -> Iterator[str]:
         ]
         if parts:
             words = "seconds held" if name == "held_s" else name.replace("_", " ")
-            yield f"{words}: {_number(costs.get(name, 0))} ({', '.join(parts)})"
+            inexact = name == "turns_redone" and f"{name}/{RESTORE}" in costs
+            caveat = "; a crash also loses turns that were not counted yet" if inexact else ""
+            yield f"{words}: {_number(costs.get(name, 0))} ({', '.join(parts)}){caveat}"
 
 
 def _number(count: float) -> str:

@@ -82,6 +82,22 @@ def summary(found: Found, told: Conversation) -> list[Block]:
     return [block for block in blocks if block.text]
 
 
+def missing_calls_note(found: Found) -> str | None:
+    """Say why no calls can be shown, where the snapshot knows more than the history does."""
+    if found.history.journal.entries:
+        return None
+    if found.kind == "local":
+        calls = counted(found.turns or 0, "recorded call")
+        return f"This local rollout has {calls}. Their replies are pickled, so they are not shown."
+    if found.state == "reserved":
+        return "It had not started when the snapshot was taken."
+    if found.state == "starts_over":
+        return "The snapshot does not have its calls."
+    if found.turns:
+        return "Only its result was kept. Pass keep_rollouts to the controller to keep the calls."
+    return None
+
+
 def sections(told: Conversation, turns: Collection[int]) -> Iterator[Section]:
     """Of these turns; the setup comes with the first."""
     writer = _Writer()

@@ -16,6 +16,7 @@ from quiesce.finding.servers import servers_with, sessions_of
 from quiesce.fsm.ports import strict
 from quiesce.fsm.ports.outcome import SnapshotRejected
 from quiesce.fsm.ports.store import SavedPart
+from quiesce.participants.controller.join import BEGAN_AFTER
 from quiesce.participants.controller.rollout import Rollout
 from quiesce.participants.gym.protocol import placement, wire
 from quiesce.participants.gym.servers.program.saved import SAVE_POINTS
@@ -27,7 +28,7 @@ from quiesce.participants.histories.history import History, turns_of
 from quiesce.participants.local.catch_up import Schedule, group_of
 from quiesce.participants.local.history import from_record
 from quiesce.participants.local.participant import HISTORIES, SCHEDULE
-from quiesce.rehearsal import rehearse
+from quiesce.rehearsal import predict_restore
 from quiesce.storage.folder.reader import opened, read_manifest
 from quiesce.storage.format.fit import check_formats
 from quiesce.storage.format.manifest import Manifest
@@ -106,7 +107,9 @@ class _Snapshot:
             )  # fmt: skip
         if entry.state not in ("reserved", "dispatched"):
             found = evolve(found, state=entry.state)
-        if entry.reason and (entry.begins_anew or entry.state == "dropped"):
+        if entry.reason not in ("", BEGAN_AFTER) and (
+            entry.begins_anew or entry.state == "dropped"
+        ):
             found = evolve(found, reason=wire.explained(entry.reason))
         self._found[entry.rollout_id] = evolve(found, parent=None if fork is None else fork.parent)
         self._change(
@@ -115,11 +118,13 @@ class _Snapshot:
 
     def _add_start_overs(self, told: Mapping[str, Mapping[str, Any]], warn: Warn) -> None:
         try:
-            reasons = rehearse(self._manifest, told)
+            predicted = predict_restore(self._manifest, told)
         except SnapshotRejected as error:
             warn(f"a restore refuses {self._manifest.id}: {error.reason}")
             return
-        for name, reason in reasons.items():
+        for name in predicted.not_started:
+            self._found[name] = evolve(self._found[name], state="reserved")
+        for name, reason in predicted.started_over.items():
             found = self._found.get(name) or self._new(
                 history=History(rollout_id=name), state="running"
             )

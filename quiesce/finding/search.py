@@ -12,6 +12,7 @@ from attrs import evolve, frozen
 from quiesce.cli.buckets import looked_into
 from quiesce.cli.command import Failed
 from quiesce.cli.places import path_of, surveyed
+from quiesce.cli.status import trainer_has_stopped
 from quiesce.finding import kept_files
 from quiesce.finding.kept_files import KeptLine, Warn
 from quiesce.finding.saved import rollouts_in
@@ -59,6 +60,7 @@ class Search:
         self._say, self._warnings, self._forkable = warn, 0, forkable
         self.snapshot: str | None = None
         self.saved: list[Found] = []
+        self.trainer_stopped = False
         self._one_snapshot = False  # what has ended since then is not asked for
         self.files = [] if snapshot is not None else _kept_files_at(str(root))
         if not self.files:
@@ -85,6 +87,7 @@ class Search:
                         raise
                     continue
                 self.files = kept_files.files_in(where.root / FOLDER)
+                self.trainer_stopped = trainer_has_stopped(where.root)
                 if self.snapshot is None and not self.files:
                     raise Failed(
                         f"{where.name} has no snapshot on the current line, and no kept rollouts: "

@@ -7,7 +7,7 @@ import asyncio
 import httpx
 
 from quiesce.participants.controller import recovering
-from quiesce.participants.gym.protocol import recovery
+from quiesce.participants.gym.protocol import recovery, wire
 from tests.gym_world import Counter
 from tests.http_faults import job as base
 from tests.http_faults.processes import OWN, this_loop
@@ -155,8 +155,11 @@ async def test_a_rollout_that_kills_one_replica_after_the_other_is_given_up(root
 
 @simulated
 async def test_a_call_that_always_breaks_while_everybody_answers_is_recovered_only_twice(root):
+    runs = set()
+
     def break_off(name, request):
         if name == "tools" and request.content == b'{"n":2}':
+            runs.add(request.headers[wire.RUN])
             raise httpx.RemoteProtocolError("")
 
     job = Lone(root)
@@ -166,4 +169,5 @@ async def test_a_call_that_always_breaks_while_everybody_answers_is_recovered_on
     await trainer.restore()
     await job.ended()
     assert trainer.rl.ledger.totals.dropped == {"gave_up": 1}
-    assert trainer.rl.costs.totals()["rollouts_recovered"] == 2
+    assert runs == {"1.0", "1.1", "1.2"}
+    assert trainer.rl.costs.totals()["rollouts_recovered"] == 0, "it never got past that call"

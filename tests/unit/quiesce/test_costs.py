@@ -196,6 +196,30 @@ def test_seconds_held_add_up_in_the_status_and_the_metrics(tmp_path: Path, capsy
     assert json.loads(capsys.readouterr().out)["costs"] == costs
 
 
+def test_a_save_that_stays_paused_is_counted_until_it_lets_go(tmp_path: Path) -> None:
+    async def held_s() -> Any:
+        engine = Engine(Config(), FolderStore(tmp_path), [Slow("gym")])
+        await engine.save(then="stay_paused")
+        await asyncio.sleep(30)
+        await engine.let_go()
+        await asyncio.sleep(30)
+        await engine.close()
+        return engine.status()["costs"]["held_s/save"]
+
+    assert virtual_time.run(held_s()) == 32
+
+
+async def test_a_restore_logs_what_it_discards(caplog: pytest.LogCaptureFixture) -> None:
+    job, _ = await under_way()
+    await job.rl.see_progress()
+    await job.rl.load(job.save().records, Found(incarnation=2))
+    assert not caplog.records
+    job.rl.open_dispatch(frozenset())
+    (record,) = caplog.records
+    assert "2 start over" in record.getMessage()
+    assert "2 turns" in record.getMessage()
+
+
 def test_a_scrape_does_not_need_the_engines_thread(tmp_path: Path) -> None:
     engine = BlockingEngine(Config(), FolderStore(tmp_path), [MemoryParticipant("gym")])
     Metrics(engine, registry := CollectorRegistry())

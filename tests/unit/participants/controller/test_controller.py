@@ -12,7 +12,7 @@ from attrs import evolve
 from quiesce.fsm.ports.outcome import InvariantError, Refused, Unavailable
 from quiesce.participants.controller import acks
 from quiesce.participants.controller.controller import RlController
-from quiesce.participants.controller.join import BEGAN_AFTER, CAPTURE_MISSING
+from quiesce.participants.controller.join import CAPTURE_MISSING
 from quiesce.participants.controller.restoring import GAVE_UP
 from quiesce.participants.controller.state import Found
 from quiesce.participants.data_plane.participant import CAPTURE, TRAIN
@@ -338,8 +338,8 @@ async def test_each_part_of_a_snapshot_comes_back_and_restoring_twice_gives_the_
             "p0_g1: finished, kept",
             "p1_g0: run 0 → run 1, continues after call-0",
             "p1_g1: run 0 → run 1, finished in Gym, answered at once",
-            f"p2_g0: starts over, {BEGAN_AFTER}",
-            f"p2_g1: starts over, {BEGAN_AFTER}",
+            "p2_g0: had not started at the snapshot",
+            "p2_g1: had not started at the snapshot",
         )
         requests = {request.rollout_id: request for request in await send_all(again)}
         first = requests["p1_g0"]

@@ -95,10 +95,12 @@ def expected(case: Case) -> str:
         return "kept"
     if case.state in ("sealed", "claimed"):
         return "kept" if case.train else TRAIN_MISSING
+    if case.state == "reserved":
+        return BEGAN_AFTER
     if case.out:
         return "restart_only"
     if case.part is None:
-        return BEGAN_AFTER if case.state == "reserved" else NOT_IN_GYM
+        return NOT_IN_GYM
     if case.owner != "agent-0":
         return OTHER_SERVER
     if case.run != 3:
@@ -119,7 +121,9 @@ def test_every_combination(state: str | None) -> None:
         want = expected(case)
         told = {name: getattr(loaded, name) for name in ("continued", "answered", "kept")}
         begins = want not in told
-        assert loaded.started_over == ({NAME: want} if begins else {}), case
+        loses = begins and want != BEGAN_AFTER
+        assert loaded.started_over == ({NAME: want} if loses else {}), case
+        assert loaded.not_started == ((NAME,) if want == BEGAN_AFTER else ()), case
         assert told == {name: (NAME,) if name == want else () for name in told}, case
         survives = want in ("continued", "answered")
         assert loaded.keep_capture == ((ROW,) if survives else ()), case
@@ -130,7 +134,7 @@ def test_every_combination(state: str | None) -> None:
             assert (after.attempt_index, after.state, after.expect) == (4, "reserved", expect), case
             assert after.expect_call == ("call-7" if want == "continued" else None), case
             assert after.lineage == (4 if begins else 0), case
-            assert after.start_overs == (begins and want != BEGAN_AFTER), case
+            assert after.start_overs == loses, case
 
 
 def test_sentences_for_people() -> None:
@@ -142,7 +146,7 @@ def test_sentences_for_people() -> None:
     assert sentence(sealed, join(sealed, gym, (), {NAME})) == "p2_g1: finished, kept"
     reserved = entry("reserved")
     assert sentence(reserved, join(reserved, gym, (), ())) == (
-        "p2_g1: starts over, began after the snapshot"
+        "p2_g1: had not started at the snapshot"
     )
     assert sentence(entry("dispatched"), entry("dispatched").next_run("finished")) == (
         "p2_g1: run 3 → run 4, finished in Gym, answered at once"

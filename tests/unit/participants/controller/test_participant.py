@@ -212,7 +212,7 @@ async def test_a_failed_restore_puts_the_bookkeeping_back_and_stays_closed(
     assert again.rl.gate.closed
     again.gym_part.refusal = None
     restored = await again.engine.restore()
-    assert restored.facts["controller"]["started_over"].keys() == {"p0_g0", "p0_g1"}
+    assert restored.facts["controller"]["not_started"] == ["p0_g0", "p0_g1"]
     assert again.rl.ledger.get("p0_g0").attempt_index == 1, "run n+1 again (R3)"
 
 

@@ -2,16 +2,21 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import math
+import random
 import re
+import statistics
 from typing import Any
 
 import pytest
 from attrs import evolve
 
-from quiesce import Config, planning
+from quiesce import Config, Engine, MemoryStore, planning
 from quiesce.cli import main
+from quiesce.local import LocalRollouts, play, recorded
+from quiesce.participants.testing import virtual_time
 from quiesce.planning import (
     Job,
     best_interval_s,
@@ -57,10 +62,52 @@ def test_a_pause_costs_only_those_who_have_an_answer_before_it_is_over() -> None
 def test_the_command_says_the_interval_and_what_else_costs(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
-    given = ("--calls", "30", "--turns", "40", "--mtbf", "8h")
+    given = ("--calls", "30", "--turns", "40", "--mtbf", "8h", "--drain", "none")
     facts: dict[str, Any] = json.loads(planned(capsys, *given, "--json"))
     assert facts["snapshot_attempt_interval_s"] == 15
     assert "quiesce, every 15 s" in facts["ways"]
+
+
+def test_the_advice_is_for_the_default_drain_and_names_the_alternative(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    given = ("--calls=30", "--turns=4", "--mtbf=8h")
+    facts = json.loads(planned(capsys, *given, "--json"))
+    assert facts["drain"] == Config().drain
+    advised = facts["ways"][f"quiesce, every {facts['snapshot_attempt_interval_s']} s"]
+    assert advised["pause_s"] > 30
+    assert facts["ways"]['drain="none", every 15 s']["lost"] < advised["lost"] / 10
+    assert 'drain="calls"' in planned(capsys, *given)
+    measured = json.loads(planned(capsys, *given, "--pause=500ms", "--json"))
+    assert (measured["snapshot_attempt_interval_s"], "drain" in measured) == (15, False)
+
+
+def test_the_estimated_drain_is_that_of_an_engine_that_waits_for_calls() -> None:
+    draw, rollouts = random.Random(0), LocalRollouts()
+
+    async def loop() -> None:
+        while True:
+            await recorded(0, lambda: asyncio.sleep(30 * planning.scattered(draw)))
+
+    async def measured_s() -> float:
+        engine, pauses_s = Engine(Config(), MemoryStore(), [rollouts]), []
+        playing = [asyncio.create_task(play(rollouts, "g", n, loop)) for n in range(16)]
+        for _ in range(40):
+            await asyncio.sleep(150)
+            async with engine.paused("weights") as pause:
+                pass
+            pauses_s.append(pause.outcome.pause_s)
+        for task in playing:
+            task.cancel()
+        await engine.close()
+        return statistics.mean(pauses_s)
+
+    assert virtual_time.run(measured_s()) == pytest.approx(planning.drain_s(30, 16), rel=0.15)
+
+
+def test_a_crash_loses_half_an_interval_even_if_rollouts_are_shorter() -> None:
+    short = evolve(JOB, turns=2)
+    assert turns_are_kept(short, 3600).redone_s == pytest.approx(1800, rel=0.1)
 
 
 def test_it_says_when_snapshots_are_not_worth_it(capsys: pytest.CaptureFixture[str]) -> None:

@@ -1,0 +1,113 @@
+"""Logs and counts what a restore discards, once that restore has taken effect (R13)."""
+
+from __future__ import annotations
+
+import logging
+from collections import Counter
+from collections.abc import Mapping, Sequence, Sized
+
+from attrs import frozen
+
+from quiesce.fsm.ports.logs import logger
+from quiesce.participants.controller.anchors import SAME_NUMBER
+from quiesce.participants.controller.costs import RESTORE, STEP_MISMATCH, Costs
+from quiesce.participants.controller.state import Loaded
+from quiesce.participants.data_plane.participant import TRAIN, DataPlane, batches
+from quiesce.participants.gym.protocol.wire import explained
+
+_log = logger("quiesce.controller")
+
+
+@frozen
+class Work:
+    turns: int
+    tokens: int
+
+
+@frozen
+class _Staged:
+    loaded: Loaded
+    live_turns: int
+    steps: dict[int, Work]
+
+
+class RestoreLosses:
+    """A restore may be rolled back after `stage`, so only `report` counts anything."""
+
+    def __init__(self, costs: Costs) -> None:
+        self._costs = costs
+        self._staged: _Staged | None = None
+        self._discarded_steps: dict[int, Work] = {}
+
+    def stage(self, loaded: Loaded, live_turns: int, steps: dict[int, Work]) -> None:
+        """live_turns: of the rollouts that continue. steps: the result of `discarded_work`."""
+        self._staged = _Staged(loaded, live_turns, steps)
+
+    def roll_back(self) -> None:
+        self._staged = None
+
+    def report(self) -> None:
+        if self._staged is None:
+            return
+        staged, self._staged = self._staged, None
+        loaded, self._discarded_steps = staged.loaded, staged.steps
+        lost_turns = self._costs.restored(staged.live_turns)
+        self._costs.count("start_overs", RESTORE, len(loaded.started_over))
+        for reason, rollouts in Counter(loaded.dropped.values()).items():
+            self._costs.count("rollouts_dropped", reason, rollouts)
+        if loaded.decisions or lost_turns:
+            level = logging.WARNING if loaded.started_over or loaded.dropped else logging.INFO
+            _log.log(level, "%s", _summary(loaded, lost_turns))
+        if staged.steps:
+            _log.warning(
+                "The restore discarded the rows of steps %s (%d turns). The anchor says that the "
+                "checkpoint contains them, although the trainer had not committed them.",
+                *(sorted(staged.steps), sum(work.turns for work in staged.steps.values())),
+            )
+
+    def step_requested(self, step: int) -> None:
+        """Discarding a step was a loss only if the trainer then asks for it."""
+        if (work := self._discarded_steps.pop(step, None)) is not None:
+            self._costs.redone(STEP_MISMATCH, work.turns, work.tokens)
+            _log.warning(
+                "The trainer asks for step %d, which the restore discarded as trained, so %d saved "
+                "turns are lost. %s.",
+                *(step, work.turns, SAME_NUMBER),
+            )
+
+
+async def discarded_work(plane: DataPlane, loaded: Loaded) -> dict[int, Work]:
+    """Measure the discarded steps. Call it before the data plane deletes their rows."""
+    return {int(step): await _work_in(plane, keys) for step, keys in loaded.discarded_steps.items()}
+
+
+async def _work_in(plane: DataPlane, keys: Sequence[str]) -> Work:
+    """A row that cannot be read, or lacks the column `turns`, stands for one turn."""
+    turns = tokens = 0
+    try:
+        for batch in batches(keys):
+            for row in (await plane.get_rows(TRAIN, batch)).values():
+                count, ids = row.get("turns"), row.get("token_ids")
+                turns += count if type(count) is int else 1
+                tokens += len(ids) if isinstance(ids, Sized) else 0
+    except (KeyError, ValueError, OSError, TimeoutError):
+        return Work(len(keys), 0)
+    return Work(turns, tokens)
+
+
+def _summary(loaded: Loaded, lost_turns: int) -> str:
+    counts = [
+        f"{len(loaded.continued)} continue",
+        f"{len(loaded.kept) + len(loaded.answered)} finished",
+        f"{len(loaded.not_started)} not started",
+        f"{len(loaded.started_over)} start over{_reasons(loaded.started_over)}",
+        f"{len(loaded.dropped)} dropped{_reasons(loaded.dropped)}",
+    ]
+    lost = f" At least {lost_turns} turns are not in the snapshot." if lost_turns else ""
+    return f"Restored rollouts: {', '.join(counts)}.{lost}"
+
+
+def _reasons(by_rollout: Mapping[str, str]) -> str:
+    counts = Counter(by_rollout.values()).most_common()
+    reasons = "; ".join(f"{count}: {explained(reason)}" for reason, count in counts)
+    return f" ({reasons})" if reasons else ""

@@ -1,0 +1,82 @@
+"""Counts a recovery once its rollout has continued, and knows which are still waiting (L14)."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable
+
+from attrs import frozen
+
+from quiesce.participants.controller.costs import Costs
+from quiesce.participants.controller.recovery_ledger import Ledger
+from quiesce.participants.gym.protocol.wire import RunReply, capture_key
+
+
+@frozen
+class Waiting:
+    """How many rollouts have not continued since a server was lost or became unreachable, and the
+    servers that did not answer when they were last tried."""
+
+    rollouts: int = 0
+    servers: tuple[str, ...] = ()
+
+
+class Recoveries:
+    """A rollout is resubmitted about once a minute while its server is down. All of those runs
+    are one recovery, which is complete when a run captures a turn or ends without an outage.
+
+    unreachable: the servers that did not answer the last health check.
+    """
+
+    def __init__(self, costs: Costs) -> None:
+        self._costs = costs
+        self._pending: dict[str, list[tuple[int, str]]] = {}  # by rollout: run numbers and causes
+        self.unreachable = frozenset[str]()
+
+    def resubmitted(self, rollout_id: str, run: int, cause: str) -> None:
+        self._pending.setdefault(rollout_id, []).append((run, cause))
+
+    def waiting(self, ledger: Ledger) -> set[str]:
+        """Return the resubmitted rollouts that have not continued, started over or ended."""
+        return {
+            name
+            for name, runs in self._pending.copy().items()  # a scraper's thread may ask
+            if (entry := ledger.get(name)) and entry.unfinished and entry.lineage < runs[-1][0]
+        }
+
+    def see_turns(self, capture_keys: Iterable[str], ledger: Ledger) -> None:
+        if not self._pending:
+            return
+        with_turns, waiting = _runs_of(capture_keys), self.waiting(ledger)
+        for name in list(self._pending):
+            if name in waiting:
+                self._count(name, with_turns)
+            else:
+                del self._pending[name]
+
+    def see_end(self, reply: RunReply) -> None:
+        continued = _runs_of(reply.rows)
+        if not reply.is_outage:
+            continued.add(capture_key(reply.rollout_id, reply.attempt_index))
+        self._count(reply.rollout_id, continued)
+        self.forget(reply.rollout_id)
+
+    def forget(self, rollout_id: str) -> None:
+        self._pending.pop(rollout_id, None)
+
+    def clear(self) -> None:
+        self._pending.clear()
+
+    def _count(self, rollout_id: str, continued: Collection[str]) -> None:
+        """Count each run that continued, under the cause that first interrupted the rollout."""
+        stalled: list[tuple[int, str]] = []
+        for run, cause in self._pending.pop(rollout_id, ()):
+            stalled.append((run, cause))
+            if capture_key(rollout_id, run) in continued:
+                self._costs.recovered(stalled[0][1])
+                stalled = []
+        if stalled:
+            self._pending[rollout_id] = stalled
+
+
+def _runs_of(capture_keys: Iterable[str]) -> set[str]:
+    return {key.partition("/")[0] for key in capture_keys}

@@ -1,0 +1,102 @@
+"""Reports the recorded calls that local rollouts lose, and wrong step numbers (R12, R13)."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping
+
+from quiesce.fsm.ports.logs import logger
+from quiesce.fsm.ports.outcome import Anchor
+from quiesce.participants.local.catch_up import group_of
+from quiesce.participants.local.history import History
+
+log = logger("quiesce.local")
+
+SAME_NUMBER = (
+    "Give a step the same number in consumed(), in saved() or after_checkpoint(), and in "
+    "Anchor(step, ...). Count from 1, because step 0 is the model before training"
+)
+
+
+class CallAccounts:
+    """The engine sets the two callbacks, which take a cause and a number of recorded calls."""
+
+    def __init__(self) -> None:
+        self.on_redone: Callable[[str, int], None] = lambda *_: None
+        self.on_start_over: Callable[[str, int], None] = lambda *_: None
+        # Numbers of calls, by rollout.
+        self._at_cut: dict[str, int] = {}
+        self._in_snapshot: dict[str, int] = {}
+        self._discarded: dict[str, int] = {}
+        self._checkpoint: int | None = None  # the step of the last saved()
+        self._begun_since_checkpoint = set[str]()  # groups
+        self._warned = set[str]()
+
+    # -- snapshots -----------------------------------------------------------------------------
+
+    def cut(self, histories: Iterable[History], anchor: Anchor | None) -> None:
+        self._at_cut = _call_counts(histories)
+        if anchor is not None and self._checkpoint not in (None, anchor.step):
+            self._warn_once(
+                "The anchor is step %d, but the last saved() named step %d, so a restore may play "
+                "saved rollouts again or fail.",
+                *(anchor.step, self._checkpoint),
+            )
+
+    def published(self) -> None:
+        self._in_snapshot = self._at_cut
+
+    def restored(self, histories: Iterable[History]) -> None:
+        self._in_snapshot, self._discarded, self._checkpoint = _call_counts(histories), {}, None
+
+    def unsaved_calls(self, histories: Mapping[str, History]) -> int:
+        """Return how many calls a crash would lose now."""
+        saved = self._in_snapshot
+        return sum(max(0, len(one.calls) - saved.get(name, 0)) for name, one in histories.items())
+
+    # -- the trainer ---------------------------------------------------------------------------
+
+    def checkpointed(self, step: int, discarded: Iterable[History]) -> None:
+        """discarded: the restored histories that go with this checkpoint, without being played."""
+        if step != self._checkpoint:
+            self._checkpoint, self._begun_since_checkpoint, self._discarded = step, set(), {}
+        if counts := _call_counts(discarded):
+            log.info("Discarding %d restored rollouts that step %d contains.", len(counts), step)
+            self._discarded |= counts
+
+    def consumed(self, step: int, groups: Iterable[str]) -> None:
+        covered = self._checkpoint is not None and step <= self._checkpoint
+        if covered and not self._begun_since_checkpoint.isdisjoint(groups):
+            self._warn_once(
+                "Step %d consumes rollouts that began after the checkpoint of step %d, so a "
+                "restore would discard them as trained.",
+                *(step, self._checkpoint),
+            )
+
+    # -- a rollout -----------------------------------------------------------------------------
+
+    def begun(self, name: str) -> None:
+        if self._checkpoint is not None:
+            self._begun_since_checkpoint.add(group_of(name))
+        if calls := self._discarded.pop(name, 0):
+            self.on_redone("step_mismatch", calls)
+            self._warn_once(
+                "The trainer plays %s again, whose saved calls were discarded because the "
+                "checkpoint of step %d should contain them.",
+                *(name, self._checkpoint),
+            )
+
+    def started_over(self, history: History, cause: str) -> None:
+        self._in_snapshot.pop(history.name, None)
+        self.on_start_over(cause, len(history.calls))
+
+    def forgotten(self, groups: Iterable[str]) -> None:
+        self._begun_since_checkpoint.difference_update(groups)
+
+    def _warn_once(self, message: str, *arguments: object) -> None:
+        if message not in self._warned:
+            self._warned.add(message)
+            log.warning("%s %s.", message % arguments, SAME_NUMBER)
+
+
+def _call_counts(histories: Iterable[History]) -> dict[str, int]:
+    return {history.name: len(history.calls) for history in histories}

@@ -1,0 +1,46 @@
+"""Safeguards of what the status, the costs and the commands report."""
+
+from __future__ import annotations
+
+from tests.mutants.safeguard import Safeguard
+
+CONTROLLER = "participants/controller"
+ANCHORS = f"tests/unit/{CONTROLLER}/test_anchors.py::test_"
+LOCAL = "tests/unit/participants/local/test_accounting.py::test_"
+REPORTS = "tests/recovery/test_reports.py::test_"
+COSTS = "tests/unit/quiesce/test_costs.py::test_"
+FROM_ZERO = f"{ANCHORS}a_trainer_that_counts_from_zero_is_warned_and_keeps_its_saved_step"
+
+# fmt: off
+ROWS = (
+    Safeguard(f"{CONTROLLER}/anchors.py", "if step <= self._anchor.step", "if False",
+              "R12: a step that claimed after the checkpoint keeps its rows", FROM_ZERO),
+    Safeguard(f"{CONTROLLER}/anchors.py", "replay.claims.keys() - self._claimed_before",
+              "replay.claims", "R12: a step that the checkpoint contains is not trained twice",
+              f"{ANCHORS}a_checkpoint_that_was_not_committed_yet_contains_its_step"),
+    Safeguard(f"{CONTROLLER}/anchors.py", "if step < committed:", "if False:",
+              "R12: a snapshot that no restore takes is warned about",
+              f"{ANCHORS}every_snapshot_that_cannot_be_restored_is_warned_about"),
+    Safeguard(f"{CONTROLLER}/steps.py", "self.rl.losses.step_requested(step)", "pass",
+              "R13: a discarded step is counted before it is played again",
+              f"{ANCHORS}a_discarded_step_is_counted_if_the_trainer_plays_it_again"),
+    Safeguard(f"{CONTROLLER}/join.py", "    if entry.begins_anew:", "    if False:",
+              "R13: a rollout that had not started does not start over",
+              f"{REPORTS}tasks_that_never_began_do_not_start_over"),
+    Safeguard("quiesce/_costs.py", "self.costs.redone(RESTORE, note.unsaved_calls, 0)", "pass",
+              "R13: the calls that local rollouts lose are counted",
+              f"{LOCAL}a_crash_costs_the_calls_since_the_snapshot_once"),
+    Safeguard(f"{CONTROLLER}/recoveries.py", "if capture_key(rollout_id, run) in continued:",
+              "if True:", "L14: a rollout that waits for a dead server is not recovered",
+              f"{REPORTS}rollouts_wait_while_their_server_is_dead_and_are_then_recovered_once[tools]"),
+    Safeguard("fsm/running/drive.py", "if name not in self.not_held", "if True",
+              "S17: local rollouts are not reported as held by a save",
+              f"{LOCAL}a_save_counts_as_held_only_the_rollouts_that_it_holds[False-0]"),
+    Safeguard("quiesce/_costs.py", "self._staying = staying, 0.0", "pass",
+              "S17: a save that stays paused holds until it lets go",
+              f"{COSTS}a_save_that_stays_paused_is_counted_until_it_lets_go"),
+    Safeguard(f"{CONTROLLER}/participant.py", "unchanged and not attempt.independent", "unchanged",
+              "S7: an idle controller does not speak for participants that it does not call",
+              f"{ANCHORS}an_idle_controller_does_not_skip_the_save_of_an_independent_participant"),
+)
+# fmt: on
