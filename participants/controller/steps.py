@@ -13,6 +13,7 @@ from attrs import field, frozen
 from quiesce.fsm.ports import strict
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import Refused
+from quiesce.fsm.ports.pause_block import enclosing_pause
 from quiesce.participants.controller.controller import RlController
 from quiesce.participants.controller.gym_calls import GymCalls
 from quiesce.participants.controller.join import OTHER_PROMPTS
@@ -173,6 +174,11 @@ class StepRollouts:
         To be called again with the same tasks after it was cancelled, after a time-out and after a
         refusal: it goes on with what there is, and begins anew what was given up.
         """
+        if enclosing_pause() is not None:
+            _log.warning(
+                "Step %d waits until the block of paused() has ended. To evaluate inside the "
+                "block, use quiesce.rollouts.Runner.", step,
+            )  # fmt: skip
         for number, task in enumerate(tasks):
             as_json(task, "task", f"task {number} of step {step} is not JSON")
         await self._drop(step, self._loader.outdated(step, tasks))

@@ -9,6 +9,8 @@ from typing import Any
 import pytest
 
 from quiesce.fsm.ports.outcome import Refused
+from quiesce.fsm.ports.pause_block import inside_pause
+from quiesce.fsm.ports.store import Fence
 from quiesce.participants.controller.steps import StepRollouts
 from quiesce.participants.data_plane.barrier import AsyncBarrier
 from quiesce.participants.data_plane.memory import MemoryDataPlane
@@ -226,3 +228,10 @@ async def test_every_step_gets_its_rows_however_often_it_is_asked_for(seed: int)
             answer_oddly(job.gym, chance)
     counts = job.rl.conservation()
     assert counts["trained"] == 6 == counts["drawn"] - counts["dropped"]
+
+
+async def test_a_step_inside_a_pause_says_why_it_waits(caplog):
+    _, steps = opened()
+    with inside_pause(Fence("trainer", 1, 1)):
+        await steps.play(1, tasks(1))
+    assert "Step 1 waits until the block of paused() has ended" in caplog.text
