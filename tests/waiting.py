@@ -27,5 +27,6 @@ async def hung_up(listener: asyncio.Server, writers: Iterable[asyncio.StreamWrit
     loop ends is found by a later test's garbage collection."""
     listener.close()
     for writer in writers:
+        writer.close()  # a client that timed out while it connected never closes its end
         with suppress(ConnectionError):
             await writer.wait_closed()

@@ -234,7 +234,7 @@ class Keeper:
         if changes and name in self._histories:  # it may have been forgotten meanwhile
             self._put(self._histories[name].after(changes))
 
-    async def ask(self, name: str, changes: Sequence[Change], call: str) -> bool:
+    async def ask(self, name: str, changes: Sequence[Change], call: str = "") -> bool:
         """May a call go out now? If not, wait with `until_open` and ask again."""
         await self.add(name, changes)
         if not self._open.is_set():
@@ -255,18 +255,18 @@ class Keeper:
             await self._catch_up.over.wait()
         await self._open.wait()
 
-    async def answered(self, name: str, changes: Sequence[Change], call: str) -> None:
+    async def answered(self, name: str, changes: Sequence[Change], call: str = "") -> None:
         await self.add(name, changes)
         self._count(name, call, -1)
 
-    async def start_over(self, name: str, changes: Sequence[Change], reason: str) -> None:
+    async def start_over(self, name: str, changes: Sequence[Change], reason: str = "") -> None:
         await self.add(name, changes)
         self._events["started_over"] += 1
         if name in self._histories:
             self.accounts.started_over(self._histories[name], "replay_mismatch")
             self._put(self._histories[name].emptied(reason))
 
-    async def end(self, name: str, changes: Sequence[Change], returned: Sequence[str]) -> None:
+    async def end(self, name: str, changes: Sequence[Change], returned: Sequence[str] = ()) -> None:
         await self.add(name, changes)
         await self._catch_up.until_due(name)
         if name in self._histories and name in self._playing:

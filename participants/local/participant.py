@@ -69,15 +69,13 @@ class LocalRollouts(Keeper, Participant):
         return {"rollouts": len(histories), "finished": len(schedule.finished), **self.counts()}
 
     async def after_publish(self, attempt: Attempt) -> None:  # noqa: ARG002
+        self.accounts.published()
         if not self._is_released:
             warn_once(
                 'save(then="stay_paused") does not hold local rollouts',
                 "they continue, and their later calls are not in that snapshot. Hold their model "
                 "calls with engine.paused()",
             )
-
-    async def after_publish(self, attempt: Attempt) -> None:  # noqa: ARG002
-        self.accounts.published()
 
     async def resume(self, attempt: Attempt | Restore) -> None:
         if isinstance(attempt, Restore) and self._staged is not None:

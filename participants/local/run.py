@@ -107,13 +107,13 @@ class SessionCall:
     """A call of a session.
 
     Attributes:
-        key: The method and the digest of its JSON arguments.
+        signature: The method and the digest of its JSON arguments.
         arguments: The digest of its arguments that are data but not JSON, or "".
-        is_compared: The key stands for all arguments. If not, they are trusted until a new model
-            reply may have changed them.
+        is_compared: The signature stands for all arguments. If not, they are trusted until a new
+            model reply may have changed them.
     """
 
-    key: str
+    signature: str
     arguments: str
     is_compared: bool
 
@@ -156,7 +156,7 @@ class LiveSession:
         if not self._left:
             return None
         may_differ = not call.is_compared and self._run.is_live and not self.rerun
-        if self._left[0][0] == call.key and not may_differ:
+        if self._left[0][0] == call.signature and not may_differ:
             return self._replay(call)
         if self.halfway:
             self._run.diverge(f"{self._method(call)} is not called as in the saved rollout")
@@ -271,7 +271,7 @@ class LiveSession:
         replies, arguments = [], tuple(self._begun[number].arguments for number in new)
         for number in new:
             reply = self._replies[number]
-            replies.append((self._begun[number].key, deltas.encode(reply, self._last_reply)))
+            replies.append((self._begun[number].signature, deltas.encode(reply, self._last_reply)))
             self._last_reply = reply
         self._begun, self._replies, self._expected = [], {}, {}
         self._calls += len(new)
@@ -310,7 +310,7 @@ class LiveSession:
         )
 
     def _method(self, call: SessionCall) -> str:
-        return f"{self.holder.kind}.{call.key.partition(':')[0]}"
+        return f"{self.holder.kind}.{call.signature.partition(':')[0]}"
 
 
 def _warn_of_unsaved_reply(outcome: Outcome, error: Exception) -> None:

@@ -81,7 +81,7 @@ class Recorder(Keeper):
             if isinstance(change, Moved):
                 self.cuts.append(dict(self.history.sessions))
 
-    async def ask(self, name: str, changes: Sequence[Change], call: str) -> bool:
+    async def ask(self, name: str, changes: Sequence[Change], call: str = "") -> bool:
         self.new_calls += 1
         return await super().ask(name, changes, call)
 

@@ -45,7 +45,7 @@ async def model(request, number):
     answered late."""
     text = request["messages"][-1]["content"]
     if "fail" in text:
-        return httpx.Response(503)
+        return httpx.Response(400)
     if "slow" in text:
         await asyncio.sleep(0.02)
     return f"{text}#{number}" if text.startswith("same") else f"{text}!"
@@ -204,7 +204,7 @@ async def wait_for_and_ask_again(task, http):
 
 
 async def sdk_like_retries(task, http):
-    """Tries again after a pause with jitter, as client libraries do."""
+    """Changes a refused request and tries again, after a pause with jitter."""
     said = []
     for text in ("fail once", "fine", "fail", "good"):
         for attempt in range(3):
