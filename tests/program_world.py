@@ -9,8 +9,9 @@ import json
 from collections import defaultdict
 
 import httpx
+import pytest
 
-from quiesce import Config, Engine, FolderStore, Saved
+from quiesce import Config, Engine, FolderStore, Refused, Saved
 from quiesce.controller import DataPlanePart, MemoryDataPlane
 from quiesce.gym import Gym, GymServer, NemoGymActor, PolicyServer, ProgramServer, RunRequest
 from quiesce.participants.gym.protocol import placement
@@ -126,6 +127,13 @@ class DictSandbox:
         self.forgotten += [state.value for state in states]
 
 
+class SplittingSandbox(DictSandbox):
+    """Also lets a replay show each turn its own files. It has no home folder."""
+
+    async def split(self, name, contents):
+        return State({}, external=False), await self.save(name, contents)
+
+
 class Model:
     """Calls a tool in each of `turns` turns of a conversation. asked: every request. held: calls
     that wait for their event, by prompt and turn."""
@@ -209,8 +217,8 @@ class World:
     def home(self, rollout):
         return self.servers[placement.home(rollout, self.servers)]
 
-    def run(self, rollout=ROLLOUT, task=None):
-        """From where the restore has put it, if anywhere."""
+    def run(self, rollout=ROLLOUT, task=None, **more):
+        """From where the restore has put it, if anywhere. more: of the request."""
         server, place = self.home(rollout), {"attempt_index": 0, "expect": "fresh"}
         if (saved := server._known.entries.get(rollout)) is not None:
             last = saved.journal.last_call()
@@ -218,7 +226,7 @@ class World:
             place["expect_call"] = last and last.call
         request = RunRequest(
             rollout_id=rollout, incarnation=self.store.incarnation, lineage=0, task=task or {},
-            **place,
+            **place, **more,
         )  # fmt: skip
         self.runs.append(asyncio.create_task(server.run(request)))
         return self.runs[-1]
@@ -258,3 +266,12 @@ async def saved_at(root, sandbox, turn, **options):
         await world.stop_at(turn)
         await world.save()
     return world.model.asked
+
+
+async def starts_over(root, sandbox, why, **options):
+    async with World(root, sandbox, **options) as world:
+        with pytest.raises(Refused, match=why) as refused:
+            await world.run()
+    assert (refused.value.code, world.server.counts["started_over"]) == ("replay_mismatch", 1)
+    assert sandbox.running == {}
+    return world

@@ -9,7 +9,10 @@ CPU = "arm64" if platform.machine() == "aarch64" else "x64"
 
 
 def options(folder):
-    """For `ProgramServer` and `check_program`. It finds the model by ANTHROPIC_BASE_URL."""
+    """For `ProgramServer` and `check_program`. It finds the model by ANTHROPIC_BASE_URL.
+
+    Limit its turns with the server's `max_turns`: a handoff resets `--max-turns`.
+    """
     return {
         "command": [
             # Without install scripts, there is no `claude` but the platform's own.
@@ -18,6 +21,9 @@ def options(folder):
             *("--print", "{task}"),
         ],
         "env": {
+            # A call may wait for a long generation, a save or a weight update.
+            "API_TIMEOUT_MS": "86400000",
+            "CLAUDE_STREAM_IDLE_TIMEOUT_MS": "1800000",  # the most that it accepts
             # A restore would lose the folder that an earlier command changed into.
             "CLAUDE_BASH_MAINTAIN_PROJECT_WORKING_DIR": "1",
             "CLAUDE_CODE_DISABLE_NONESSENTIAL_TRAFFIC": "1",
@@ -25,6 +31,11 @@ def options(folder):
             "DISABLE_ERROR_REPORTING": "1",
             "DISABLE_TELEMETRY": "1",
         },
-        # Its commands name random files of its own, so a replay never finds them in the record.
-        "resume": "handoff",
+        # For a replay: its commands name files of its own that differ at each start, and it needs
+        # what the two commands produce with which it prepares its shell.
+        "random_names": [r"snapshot-bash-[\w-]+\.sh", r"claude-\w+-cwd$"],
+        "helper_commands": [
+            r"^\s*\\builtin echo '--- claude-code-snapshot-started",
+            r"^\{ 'eval' .* && env$",
+        ],
     }

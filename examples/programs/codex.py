@@ -14,6 +14,7 @@ name = "quiesce"
 base_url = "{url}/v1"
 env_key = "OPENAI_API_KEY"
 wire_api = "responses"
+stream_idle_timeout_ms = 86400000  # a call may wait for a weight update
 
 [analytics]
 enabled = false

@@ -6,7 +6,10 @@ python -m venv FOLDER && FOLDER/bin/pip install mini-swe-agent==2.4.6
 
 
 def options(folder):
-    """For `ProgramServer` and `check_program`. It finds the model by OPENAI_API_BASE."""
+    """For `ProgramServer` and `check_program`. It finds the model by OPENAI_API_BASE.
+
+    Limit its turns with the server's `max_turns`: a handoff resets `step_limit`.
+    """
     return {
         "command": [
             f"{folder}/bin/mini",

@@ -9,7 +9,13 @@ import platform
 CPU = "arm64" if platform.machine() == "aarch64" else "x64"
 PROVIDER = {
     "npm": "@ai-sdk/openai-compatible",
-    "options": {"baseURL": "{url}/v1", "apiKey": "unused"},
+    "options": {
+        "baseURL": "{url}/v1",
+        "apiKey": "unused",
+        # A call may wait for a long generation, a save or a weight update.
+        "timeout": False,
+        "headerTimeout": False,
+    },
     "models": {"policy": {}},
 }
 CONFIG = {

@@ -11,6 +11,7 @@ PROVIDER = {
     "apiKey": "unused",
     "models": [{"id": "policy"}],
 }
+SETTINGS = {"retry": {"provider": {"timeoutMs": 86_400_000}}}  # a call may wait for a weight update
 
 
 def options(folder):
@@ -22,5 +23,8 @@ def options(folder):
             *("--print", "{task}"),
         ],
         "env": {"PI_OFFLINE": "1", "PI_TELEMETRY": "0"},
-        "files": {"~/.pi/agent/models.json": json.dumps({"providers": {"quiesce": PROVIDER}})},
+        "files": {
+            "~/.pi/agent/models.json": json.dumps({"providers": {"quiesce": PROVIDER}}),
+            "~/.pi/agent/settings.json": json.dumps(SETTINGS),
+        },
     }

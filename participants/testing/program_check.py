@@ -27,6 +27,7 @@ from quiesce.participants.testing.in_process import InProcess
 from quiesce.participants.testing.loop_check.model import Model, ScriptedModel, numbered
 from quiesce.participants.testing.loop_check.report import EXACT, STARTED_OVER, WRONG, Cut
 from quiesce.participants.testing.one_rollout import TIMED, TOKEN, OneRollout, Reports
+from quiesce.participants.testing.request_differences import first_unexpected
 
 LIST_FILES = r"find . \( -name .git -o -name __pycache__ \) -prune -o -type f -exec cksum {} +"
 BY_HANDOFF = "by handoff"
@@ -63,13 +64,13 @@ def check_program(
 ) -> ProgramReport:
     """Can this program be saved and restored? One line of a test.
 
-    command, sandbox, options: as for `ProgramServer` (env, files, reward, resume). task: as that
-    server gets it. model: its answers, as for `check_loop`. limit_s: for each run.
+    command, sandbox, options: as for `ProgramServer` (env, files, reward and so on). task: as
+    that server gets it. model: its answers, as for `check_loop`. limit_s: for each run.
 
     The program runs once, and is saved at every model call. Each of those snapshots is restored
-    into a new sandbox and run to its end. The model must see the saved history and get the same
-    calls, and the files in the workspace and the reward must be the same. Files that differ between
-    two uninterrupted runs are not compared.
+    into a new sandbox and run to its end. Every request after the restore, the files in the
+    workspace and the reward must be the same as without it. Files and new lines of requests that
+    differ between two uninterrupted runs are not compared.
 
     Raises AssertionError with the report if a cut is wrong, if one makes the program start over and
     may_start_over is not set, or if the program fails by itself.
@@ -106,6 +107,7 @@ class _Life(OneRollout):
     def __init__(self, check: _Check, *, saves: bool = False) -> None:
         self.asked: dict[int, Request] = {}
         self.saves: dict[int, Reports] = {}
+        self.turns = 0
         self.script, self._saving = ScriptedModel(check.model), asyncio.Lock() if saves else None
         model = InProcess(ScriptedModel(self._answer))
         policy = PolicyServer(
@@ -137,6 +139,7 @@ class _Life(OneRollout):
             reply: wire.RunReply = await asyncio.wait_for(work, limit_s)
         finally:
             await self.server.aclose()
+        self.turns = reply.turns
         return reply
 
 
@@ -147,7 +150,7 @@ class _Check:
     options: dict[str, Any]
     model: Model
     folder: Path
-    _varying: set[str] | None = field(default=None, init=False)
+    _second: _Life | None = field(default=None, init=False)
 
     async def every_cut(self, limit_s: float) -> list[Cut]:
         whole = _Life(self, saves=True)
@@ -167,20 +170,35 @@ class _Check:
             else:
                 problem = (
                     restored.error
-                    or _other_calls(whole, again, restored)
+                    or await self._other_calls(whole, again, restored, limit_s)
                     or await self._other_files(whole, again, limit_s)
                     or difference(restored.result, reply.result, "result")
                 )
                 cuts.append(Cut(number, WRONG, problem) if problem else _good(number, again))
         return cuts
 
+    async def _second_run(self, limit_s: float) -> _Life:
+        """Return another uninterrupted run, which shows what varies by itself."""
+        if self._second is None:
+            self._second = _Life(self)
+            await self._second.finish(limit_s, self._second.run(0, expect="fresh"))
+        return self._second
+
+    async def _other_calls(
+        self, whole: _Life, again: _Life, restored: wire.RunReply, limit_s: float
+    ) -> str:
+        if restored.turns != whole.turns:
+            return f"it took {restored.turns} turns, not {whole.turns}"
+        # The open call's request is saved too, unless the run fell back to before it.
+        saved = restored.replayed + (not again.server.counts["fell_back"])
+        if not first_unexpected(again.asked, whole.asked, whole.asked, saved):
+            return ""
+        second = await self._second_run(limit_s)
+        return first_unexpected(again.asked, whole.asked, second.asked, saved)
+
     async def _other_files(self, whole: _Life, again: _Life, limit_s: float) -> str:
-        differ = _differing(whole, again)
-        if differ and self._varying is None:
-            other = _Life(self)
-            await other.finish(limit_s, other.run(0, expect="fresh"))
-            self._varying = _differing(whole, other)
-        differ -= self._varying or set()
+        if differ := _differing(whole, again):
+            differ -= _differing(whole, await self._second_run(limit_s))
         return f"other files at the end: {', '.join(sorted(differ)[:5])}" if differ else ""
 
 
@@ -195,13 +213,3 @@ def _good(number: int, life: _Life) -> Cut:
 
 def _differing(one: _Life, other: _Life) -> set[str]:
     return {path for path, _ in one.server.files.items() ^ other.server.files.items()}
-
-
-def _other_calls(whole: _Life, again: _Life, restored: wire.RunReply) -> str:
-    if restored.turns != len(whole.asked):
-        return f"it took {restored.turns} turns, not {len(whole.asked)}"
-    seen = {request.end: request for request in whole.asked.values()}
-    first = next(iter(again.asked.values()), None)
-    if restored.replayed and first is not None and seen.keys().isdisjoint(first.prefixes):
-        return "the model did not see the saved history"
-    return ""

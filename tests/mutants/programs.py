@@ -6,6 +6,10 @@ PROGRAM = "participants/gym/servers/program"
 SAVING, RESTORING, SAVED, SERVER = (
     f"tests/unit/{PROGRAM}/test_{name}.py" for name in ("saving", "restoring", "saved", "server")
 )
+BUDGET, MEMORY, FALLBACK, SLOW = (
+    f"tests/unit/{PROGRAM}/test_{name}.py"
+    for name in ("budget", "memory", "fallback", "slow_calls")
+)
 DOOR = "tests/security/test_door.py"
 
 # fmt: off
@@ -44,13 +48,14 @@ ROWS = (
     Safeguard(f"{PROGRAM}/past.py", " if entry.digest == key]", "]",
               "P6: another request gets no saved reply",
               f"{RESTORING}::test_a_replay_that_goes_another_way_is_handed_off"),
-    Safeguard(f"{PROGRAM}/life.py", "seen = self._splices.applied(request)", "seen = request",
-              "P7: the model sees the saved history",
+    Safeguard(f"{PROGRAM}/life.py", "seen = self._memory.corrected(request)", "seen = request",
+              "P17: the model sees the saved history",
               f"{RESTORING}::test_what_its_own_tools_did_again_is_taken_back_and_never_seen"),
-    Safeguard(f"{PROGRAM}/past.py", "if talk.end(first) not in", "if False and 0 not in",
+    Safeguard(f"{PROGRAM}/past.py", "if MainLine(talk).tip != entry.number:", "if False:",
               "P7: a parent does not get its sub-agent's history",
-              f"{RESTORING}::test_the_history_of_a_sub_agent_is_not_handed_to_its_parent"),
-    Safeguard(f"{PROGRAM}/life.py", "await self._setting.sandbox.put(", "(",
+              f"{RESTORING}::test_a_save_point_that_claims_a_handoff_to_a_sub_agent_is_refused"),
+    Safeguard(f"{PROGRAM}/life.py", "await self._setting.sandbox.put(self.name, self._point.state,",
+              "(self.name, self._point.state,",
               "P9: what a replay changed is taken back",
               f"{RESTORING}::test_what_its_own_tools_did_again_is_taken_back_and_never_seen"),
     Safeguard(f"{PROGRAM}/door.py", "if not known or ", "if ",
@@ -66,8 +71,63 @@ ROWS = (
     Safeguard(f"{PROGRAM}/forgetting.py", "noted -= named | ", "noted -= ",
               "P14: a state that a snapshot names is kept",
               f"{SAVED}::test_a_state_is_forgotten_when_its_last_snapshot_is_pruned"),
-    Safeguard(f"{PROGRAM}/server.py", "if life.outage:", "if False:",
+    Safeguard(f"{PROGRAM}/server.py", "if outage := life.lost_calls.outage:", "if outage := \"\":",
               "P15: an outage of the model is no reward of 0",
               f"{SERVER}::test_an_end_that_is_not_the_agents_doing_gets_no_reward"),
+    Safeguard(f"{PROGRAM}/door.py", "without_random_names(arguments)",
+              "is_helper and arguments", "P5: random names in commands do not prevent a replay",
+              f"{RESTORING}::test_random_names_and_helper_commands_do_not_prevent_a_replay"),
+    Safeguard(f"{PROGRAM}/main_line.py", "and not replies.calls_tools(reply):",
+              "and False:", "P7: a later phase is not handed to a new start",
+              f"{FALLBACK}::test_a_second_phase_is_not_handed_to_the_first"),
+    Safeguard(f"{PROGRAM}/main_line.py", "return not adds_an_instruction(items)",
+              "return True", "P7: the reply to the program's own instruction is not handed off",
+              f"{FALLBACK}::test_a_handoff_does_not_skip_what_the_program_did_at_its_next_turn"),
+    Safeguard(f"{PROGRAM}/life.py", "if not self.budget.reached:",
+              "if False:", "P15: a hang-up is no reward of 0",
+              f"{SLOW}::test_a_hang_up_is_an_outage_unless_the_call_was_plainly_not_needed"),
+    Safeguard(f"{PROGRAM}/saver.py", "if self.lost_calls or ",
+              "if ", "P15: a restore does not hide a lost call",
+              f"{SLOW}::"
+              "test_a_program_that_times_out_and_continues_gets_no_reward_and_no_save_point"),
+    Safeguard(f"{PROGRAM}/life.py", "await self.budget.admit()",
+              "pass", "P16: a limit ends a rollout",
+              f"{BUDGET}::test_a_limit_ends_a_rollout_after_the_same_tools"),
+    Safeguard(f"{PROGRAM}/life.py", "else self._point.active_s",
+              "else 0.0", "P16: time counts across restores",
+              f"{BUDGET}::test_a_limit_ends_a_rollout_after_the_same_tools"),
+    Safeguard(f"{PROGRAM}/server.py", "self._hold_stopwatches(held=True)",
+              "pass", "P16: a pause takes no time from a rollout",
+              f"{BUDGET}::"
+              "test_time_stops_during_a_pause_and_while_the_policy_server_is_unreachable"),
+    Safeguard(f"{PROGRAM}/life.py", "self.budget.turns > own.turns",
+              "False", "P16: a handoff gives a program no more turns",
+              f"{BUDGET}::test_a_handed_off_program_that_exceeds_its_own_turns_starts_over"),
+    Safeguard(f"{PROGRAM}/memory.py", "is_newest = end in self._tips and ",
+              "is_newest = ", "P17: a shortened history is no next turn",
+              f"{MEMORY}::test_a_program_that_remembers_otherwise_starts_over_at_a_rewrite"),
+    Safeguard(f"{PROGRAM}/memory.py", "not adds_an_instruction(spliced.items)",
+              "True", "P17: a reminder does not quote a wrong memory",
+              f"{MEMORY}::test_a_program_that_remembers_otherwise_starts_over_at_a_rewrite"),
+    Safeguard(f"{PROGRAM}/memory.py", " and not self._quotes_noise(spliced, count)",
+              "", "P17: the model sees no id that it was not told",
+              f"{MEMORY}::test_ids_that_differ_do_no_harm_unless_a_request_quotes_them"),
+    Safeguard(f"{PROGRAM}/memory.py", "self._check_length(request, spliced)",
+              "pass", "P17: a handoff does not put off a summary",
+              f"{MEMORY}::test_a_handed_off_history_may_not_outgrow_the_one_that_was_summarized"),
+    Safeguard(f"{PROGRAM}/saver.py", "fallback=_newest_with(missing, self._run.saved.point)",
+              "fallback=None", "P18: an unusable save point does not replace a usable one",
+              f"{FALLBACK}::"
+              "test_a_program_that_cannot_be_replayed_keeps_the_turns_before_its_sub_agent"),
+    Safeguard(f"{PROGRAM}/door.py", "life.lost_calls.defer(request, outcome)",
+              "pass", "P19: a late error reaches the program with its status",
+              f"{SLOW}::test_a_late_error_breaks_the_response_and_answers_its_retry"),
+    Safeguard(f"{PROGRAM}/life.py", "await self.put_step(entry.number)",
+              "pass", "P20: a built-in tool sees its turn's files",
+              f"{MEMORY}::test_a_program_without_commands_is_shown_each_turns_files"),
+    Safeguard(f"{PROGRAM}/door.py", "await life.put_step(life.past.last_command + 1)",
+              "pass", "P20: a program sees what its last command changed",
+              f"{MEMORY}::"
+              "test_a_program_sees_the_files_of_its_last_command_before_its_next_request"),
 )
 # fmt: on

@@ -14,7 +14,7 @@ from quiesce.participants.sandbox.bubblewrap import ENV
 from quiesce.sandbox import OverlaySandbox
 from tests.fresh import REPOSITORY
 
-INSTALLED = REPOSITORY / ".venv-programs"
+INSTALLED = (REPOSITORY / ".venv-programs").resolve()
 PI, MINI = "pi", "mini_swe_agent"
 NEEDS_HARNESSES = [
     pytest.mark.programs,

@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+import re
+
+import httpx
 import pytest
 
+from quiesce.participants.gym.servers.policy.formats.scripted import response_to
 from quiesce.testing import ToolCall, check_program
 from tests.fresh import REPOSITORY
 from tests.programs import harnesses
@@ -11,6 +15,7 @@ from tests.programs.harnesses import MINI, NEEDS_HARNESSES, PI
 
 pytestmark = NEEDS_HARNESSES
 
+EXAMPLES = sorted(path.stem for path in REPOSITORY.glob("examples/programs/*.py"))
 CALC = "/workspace/calc.py"
 FIRST = "head -c 8 /dev/urandom | od -x; echo 'a = 1' >> calc.py"
 LAST = "echo 'c = 3' >> calc.py; rm -r old"
@@ -49,24 +54,71 @@ SCRIPTS = {
         "Done.",
     ],
 }
-HANDED_OFF = {"claude_code"}
+
+
+def checked(harness, tmp_path, model, **more):
+    """Return the report, and how each run ended."""
+    (tmp_path / "image/old").mkdir(parents=True)
+    (tmp_path / "image/calc.py").write_text("# calc\n")
+    ends = set()
+
+    async def reward(finished) -> float:
+        ends.add((finished.limit or finished.code, (await finished.run("ls; cat calc.py")).output))
+        return 1.0
+
+    options = harnesses.options(harness, tmp_path / "image", scratch=tmp_path) | more
+    report = check_program(task={"task": "Repair calc.py."}, model=model, reward=reward, **options)
+    return str(report), ends
+
+
+@pytest.mark.parametrize("harness", EXAMPLES)
+def test_an_example_goes_on_from_every_call(harness, tmp_path):
+    report, ends = checked(harness, tmp_path, SCRIPTS[harness])
+    assert "can be saved: 4 cuts, 4 replayed, 0 handed off" in report
+    assert ends == {(0, "calc.py\n# calc\na = 1\nb = 2\nc = 3\n")}
+
+
+@pytest.mark.parametrize("harness", EXAMPLES)
+def test_a_turn_limit_ends_an_example_after_the_same_tools(harness, tmp_path):
+    report, ends = checked(harness, tmp_path, SCRIPTS[harness], max_turns=2, resume="handoff")
+    assert "can be saved: 2 cuts, 0 replayed, 2 handed off" in report
+    assert ends == {("max_turns", "calc.py\nold\n# calc\na = 1\nb = 2\n")}
+
+
+def with_a_full_context(path, request, action, number):
+    response = response_to(path, request, action, number)
+    content = re.sub(rb'("(?:input|prompt|total)_tokens": )\d+', rb"\g<1>985000", response.content)
+    return httpx.Response(200, content=content, headers={"content-type": "text/event-stream"})
 
 
 @pytest.mark.parametrize(
-    "harness", sorted(path.stem for path in REPOSITORY.glob("examples/programs/*.py"))
+    ("harness", "path"), [("claude_code", "/messages"), ("opencode", "/chat/completions")]
 )
-def test_an_example_goes_on_from_every_call(harness, tmp_path):
-    (tmp_path / "image/old").mkdir(parents=True)
-    (tmp_path / "image/calc.py").write_text("# calc\n")
-    ends = []
+def test_a_summary_after_a_restore_has_what_the_built_in_tools_did_then(harness, path, tmp_path):
+    first, edit, last, done = SCRIPTS[harness]
 
-    async def reward(finished) -> float:
-        ends.append((finished.code, (await finished.run("ls; cat calc.py")).output))
-        return 1.0
+    def model(request, number):
+        action = [first, edit, last, "<summary>It is repaired.</summary>", done][number - 1]
+        return with_a_full_context(path, request, action, number) if number == 3 else action
 
-    options = harnesses.options(harness, tmp_path / "image", scratch=tmp_path)
-    task = {"task": "Repair calc.py."}
-    report = check_program(task=task, model=SCRIPTS[harness], reward=reward, **options)
-    ways = "0 replayed, 4 handed off" if harness in HANDED_OFF else "4 replayed, 0 handed off"
-    assert f"can be saved: 4 cuts, {ways}" in str(report)
-    assert set(ends) == {(0, "calc.py\n# calc\na = 1\nb = 2\nc = 3\n")}
+    files = harnesses.options(harness, tmp_path).get("files", {})
+    limit = '"policy": {"limit": {"context": 50000, "output": 4000}}'
+    files = {name: text.replace('"policy": {}', limit) for name, text in files.items()}
+    report, _ = checked(harness, tmp_path, model, files=files)
+    assert "can be saved: 5 cuts, 5 replayed" in report
+
+
+def test_claude_code_keeps_its_turns_inside_a_sub_agent(tmp_path):
+    delegate = ToolCall(
+        "Agent", description="a part", prompt="Add c.", subagent_type="general-purpose",
+        run_in_background=False,
+    )  # fmt: skip
+    model = [
+        ToolCall("Bash", command=FIRST),
+        delegate,
+        ToolCall("Bash", command=LAST),
+        *["Done."] * 2,
+    ]
+    report, ends = checked("claude_code", tmp_path, model)
+    assert "can be saved: 5 cuts, 5 replayed" in report
+    assert ends == {(0, "calc.py\n# calc\na = 1\nc = 3\n")}

@@ -2,16 +2,9 @@
 
 from __future__ import annotations
 
-import re
-
 from quiesce.participants.gym.protocol.reply import Reply
+from quiesce.participants.gym.servers.program import replies
 from quiesce.participants.gym.servers.program.requests import Request
-
-# In a reply of any API, streamed or not. A text cannot match: its quotes are escaped.
-_CALLS_TOOLS = re.compile(
-    rb'"tool_calls"\s*:\s*\[\s*\{|"type"\s*:\s*"(tool_use|(function|custom_tool|local_shell)_call)"'
-)
-_ID = re.compile(rb'"(?:call_)?id"\s*:\s*"([^"\\]+)"')
 
 
 class Conversations:
@@ -38,6 +31,5 @@ class Conversations:
 
     def answered(self, request: Request, reply: Reply) -> None:
         self._replies += reply.good
-        if reply.good and _CALLS_TOOLS.search(reply.body):
-            ids = _ID.findall(reply.body)
-            self.working[request.end] = {found.decode(errors="replace") for found in ids}
+        if replies.calls_tools(reply):
+            self.working[request.end] = replies.ids_in(reply)

@@ -27,12 +27,21 @@ from quiesce.participants.gym.protocol.loose_json import json_of
 from quiesce.participants.gym.protocol.offload import offload_if_long
 from quiesce.participants.gym.protocol.reply import UNCOMPRESSED, Reply, headers_of
 from quiesce.participants.gym.servers.http import limits, paths
-from quiesce.participants.gym.servers.http.asgi import answered, body_of, encoded, error_answer
+from quiesce.participants.gym.servers.http.asgi import (
+    answered,
+    body_of,
+    encoded,
+    error_answer,
+    json_answer,
+)
 from quiesce.participants.gym.servers.policy.formats import PATHS, UNKNOWN, format_of
 from quiesce.participants.gym.servers.program import commands
+from quiesce.participants.gym.servers.program.budget import LimitReached
+from quiesce.participants.gym.servers.program.keep_alive import KeepAlive
 from quiesce.participants.gym.servers.program.life import Life
 from quiesce.participants.gym.servers.program.requests import Request
 from quiesce.participants.gym.servers.runs.neighbours import Neighbours
+from quiesce.participants.gym.servers.runs.outages import failure_of
 from quiesce.participants.replay.journal import ReplayMismatch
 
 MAX_REQUESTS = 128  # of one program at the same time
@@ -77,17 +86,18 @@ class Door:
         if scope["type"] != "http":
             await send({"type": "websocket.close"})
             return
-        response = await answered(self._answer(Incoming(scope, receive)))
-        await response(scope, receive, send)
+        keep_alive = KeepAlive(send)
+        response = await answered(self._answer(Incoming(scope, receive), keep_alive))
+        await keep_alive.finish(response, scope, receive)
 
-    async def _answer(self, incoming: Incoming) -> Response:
+    async def _answer(self, incoming: Incoming, keep_alive: KeepAlive) -> Response:
         key, _, path = incoming.scope["path"].removeprefix("/").partition("/")
         guest = self._guests.get(key)
         if guest is None:
             raise Refused(wire.UNAUTHORIZED, "this URL belongs to no program that runs here")
         if len(guest.requests) >= MAX_REQUESTS:
             raise Refused(wire.BUSY, f"this program has {MAX_REQUESTS} requests under way")
-        task = asyncio.create_task(self._serve(guest.life, f"/{path}", incoming))
+        task = asyncio.create_task(self._serve(guest.life, f"/{path}", incoming, keep_alive))
         guest.requests.add(task)
         task.add_done_callback(guest.requests.discard)
         await asyncio.wait([task])
@@ -95,18 +105,26 @@ class Door:
             raise Refused(wire.STALE_ATTEMPT, "this run is over")
         return task.result()
 
-    async def _serve(self, life: Life, path: str, incoming: Incoming) -> Response:
+    async def _serve(
+        self, life: Life, path: str, incoming: Incoming, keep_alive: KeepAlive
+    ) -> Response:
         try:
             if incoming.method == "POST" and path.startswith("/commands"):
                 return await _command(life, path, incoming)
-            return await self._model(life, path, incoming)
+            return await self._model(life, path, incoming, keep_alive)
+        except LimitReached as limit:
+            # Clients retry 409, 429 and 5xx, and some retry 400.
+            error = {"type": "permission_error", "code": "limit_reached", "message": str(limit)}
+            return json_answer({"type": "error", "error": error}, httpx.codes.FORBIDDEN)
         except ReplayMismatch as mismatch:
             life.diverge(str(mismatch))
             # No answer: the program would act on it before it is stopped.
             await asyncio.Event().wait()
             raise
 
-    async def _model(self, life: Life, path: str, incoming: Incoming) -> Response:
+    async def _model(
+        self, life: Life, path: str, incoming: Incoming, keep_alive: KeepAlive
+    ) -> Response:
         method, query = incoming.method, incoming.scope["query_string"]
         generates = method == "POST" and format_of(path) is not UNKNOWN
         known = generates or _HARMLESS.fullmatch(f"{method} {path}")
@@ -123,8 +141,14 @@ class Door:
         if not generates:
             return await self._pass_on(life, life.to_policy(method, target, headers, body))
         request = await offload_if_long(body, lambda: _request(path, body))
-        outcome = await _while_heard(incoming, life.call(request, target, headers, body))
+        beating = asyncio.create_task(keep_alive.run(request, incoming.headers))
+        try:
+            outcome = await _while_heard(incoming, life.call(request, target, headers, body))
+        finally:
+            beating.cancel()
         if isinstance(outcome, Reply):
+            if keep_alive.begun and not outcome.good and not failure_of(outcome, model=True):
+                life.lost_calls.defer(request, outcome)
             return _response(outcome)
         return error_answer(Refused(wire.UNREACHABLE, f"the policy server: {outcome.kind}"))
 
@@ -143,8 +167,13 @@ class Door:
 async def _command(life: Life, path: str, incoming: Incoming) -> Response:
     if path == "/commands":
         arguments = await body_of(incoming, limits.CALL_BYTES)
+        if life.patterns.is_helper(arguments):
+            return Response(status_code=_STATUS["unrecorded"])
+        arguments = life.patterns.without_random_names(arguments)
         verdict = await life.commands.decide(arguments)
         if isinstance(verdict, bytes):
+            # If it was the last command of its turn, the program now sees the files that it left.
+            await life.put_step(life.past.last_command + 1)
             return Response(verdict)
         name = commands.shown(arguments).encode().hex()
         route = "" if verdict == "unrecorded" else f"{path}/{commands.digest_of(arguments)}/{name}"

@@ -10,16 +10,21 @@ from collections.abc import Mapping
 import httpx
 
 from quiesce.participants.gym.protocol.reply import Reply
+from quiesce.participants.gym.servers.hold.state import now_s
+from quiesce.participants.gym.servers.program.budget import OwnLimits
 from quiesce.participants.gym.servers.program.commands import Commands
-from quiesce.participants.gym.servers.program.past import Past, Splices, Way
+from quiesce.participants.gym.servers.program.memory import Memory
+from quiesce.participants.gym.servers.program.past import Past, Way
 from quiesce.participants.gym.servers.program.requests import Request
 from quiesce.participants.gym.servers.program.runs import ProgramRun, log
 from quiesce.participants.gym.servers.program.saver import Saver, Setting
+from quiesce.participants.gym.servers.program.stopwatch import STARTING
 from quiesce.participants.gym.servers.runs.calls import Calls, Outcome
 from quiesce.participants.gym.servers.runs.known import GATE
 from quiesce.participants.gym.servers.runs.outages import failure_of
-from quiesce.participants.replay.journal import Entry
+from quiesce.participants.replay.journal import Entry, ReplayMismatch
 from quiesce.participants.sandbox.contents import Contents
+from quiesce.participants.sandbox.port import Program, State
 
 PATIENCE_S = 120.0  # for the other conversations of a replay, while one waits at its open call
 NESTED_PATIENCE_S = 5.0  # the same, where the calls that are left may be those of commands
@@ -27,27 +32,41 @@ NESTED_PATIENCE_S = 5.0  # the same, where the calls that are left may be those 
 
 class Life:
     """way: how it gets back to the run's save point; None from the image. name: of its sandbox.
-    mismatch: set, to what differed, when it cannot get back. outage: why its last model call
-    failed, if that was not its own doing."""
+    mismatch: set, to what differed, when it cannot get back or cannot continue faithfully."""
 
     def __init__(
-        self, run: ProgramRun, way: Way | None, setting: Setting, contents: Contents
+        self, run: ProgramRun, way: Way | None, setting: Setting, contents: Contents, own: OwnLimits
     ) -> None:
         self.name = f"{run.rollout_id[:40]}-{secrets.token_hex(6)}"
         self.run, self._way, self._setting, self._point = run, way, setting, run.saved.point
         self.saver = Saver(run, self.name, setting, contents)
+        self.budget, self.lost_calls = self.saver.budget, self.saver.lost_calls
+        self.patterns, self._own_limits = setting.patterns, own
         self.mismatch: asyncio.Future[str] = asyncio.get_running_loop().create_future()
         self.live = asyncio.Event()  # it is at its save point, or past it
-        self.outage = ""
         self._calls = Calls(run, setting.gate, setting.neighbours)
-        self._splices = Splices(run.journal)
+        self._steps = self._point.steps if self._point and way == "replay" else None
+        self._step, self._putting = 0, asyncio.Lock()
+        self._memory = Memory(run.journal, run.restored, same_files=self._steps is not None)
         self._open_calls = () if self._point is None else self._point.open_calls
         self.past = Past(run.journal, run.saved.record().entries, self._open_calls)
         self.commands = Commands(run, self.saver, self.past, self.live)
-        self._unheard: dict[str, Entry] = {}  # open calls at which it hung up, by their requests
+        self._unheard: dict[str, Entry] = {}  # saved calls at which it hung up, by their requests
         self._arriving: asyncio.Task[None] | None = None
+        run.stopwatch.reset(0.0 if self._point is None else self._point.active_s)
         if way is None:
             self.live.set()
+
+    @property
+    def first_state(self) -> State | None:
+        """The files on which its sandbox starts."""
+        if self._steps is not None:
+            return self._steps.home
+        return None if self._point is None else self._point.state
+
+    def started(self, program: Program) -> None:
+        self.saver.replayable &= program.records_commands
+        self.run.stopwatch.set(STARTING, stopped=not self.live.is_set())
 
     def diverge(self, why: str) -> None:
         if not self.mismatch.done():
@@ -59,20 +78,38 @@ class Life:
     async def call(
         self, request: Request, target: bytes, headers: Mapping[str, str], body: bytes
     ) -> Outcome:
-        """Raises ReplayMismatch, and Refused if the rollout has to start over. Cancelled if the
-        program stops waiting."""
+        """Raises ReplayMismatch, LimitReached, and Refused if the rollout has to start over.
+        Cancelled if the program stops waiting."""
         self.commands.in_setup = False
         if unknown := self.saver.conversations.asked(request):
             self.bypassed(f"its history has {unknown} replies that the door did not give")
-        outcome = await self._recorded(request)
-        if outcome is None:
-            seen = self._splices.applied(request)
-            body = body if seen is request else json.dumps(seen.body).encode()
-            outcome = await self._ask(seen, self.to_policy("POST", target, headers, body))
+        lost, stopwatch = self.lost_calls, self.run.stopwatch
+        sequence, began_s, stopped_s = lost.begin(request), now_s(), stopwatch.stopped_s
+        try:
+            outcome = lost.deferred(request) or await self._recorded(request)
+            outcome = outcome or await self._generate(request, target, headers, body)
+        except asyncio.CancelledError:
+            if not self.budget.reached:  # or else the rollout is over, and needs no reply
+                held = stopwatch.stopped_s > stopped_s
+                lost.hung_up(request, sequence, now_s() - began_s, held=held)
+            raise
         if isinstance(outcome, Reply):
             self.saver.conversations.answered(request, outcome)
-        self.outage = failure_of(outcome, model=True)
+        if failure := failure_of(outcome, model=True):
+            lost.failed(request, failure)
+        else:
+            lost.answered(sequence)
         return outcome
+
+    def check_own_limits(self) -> None:
+        """Raises ReplayMismatch once a restore lets the program pass a limit of its own (P16)."""
+        own, advice = self._own_limits, "which the restore has reset. Set the server's"
+        if self._way == "handoff" and self.budget.turns > own.turns:
+            raise ReplayMismatch(
+                f"it exceeds its own limit of {own.turns} turns, {advice} max_turns"
+            )
+        if self._way is not None and self.run.stopwatch.active_s > own.timeout_s:
+            raise ReplayMismatch(f"it exceeds `timeout {own.timeout_s:g}`, {advice} max_active_s")
 
     def to_policy(
         self, method: str, target: bytes, headers: Mapping[str, str], body: bytes
@@ -91,13 +128,16 @@ class Life:
 
     async def _recorded(self, request: Request) -> Outcome | None:
         """None: the model has to be asked."""
+        if self._way == "handoff" and (side_call := self.past.side_call(request)):
+            return side_call.outcome
         entry = self._unheard.pop(request.end, None)
-        if entry is None and self.past.left:
-            entry = self._claim(request)
-            if entry is None or entry.number not in self._open_calls:
-                return None if entry is None else entry.outcome
+        if entry is None and self.past.left and (entry := self._claim(request)) is None:
+            return None
         try:
-            await self.live.wait()
+            if entry is None or entry.number in self._open_calls:
+                await self.live.wait()
+            else:
+                await self.put_step(entry.number)
         except asyncio.CancelledError:
             self._unheard |= {} if entry is None else {request.end: entry}
             raise
@@ -106,12 +146,28 @@ class Life:
     def _claim(self, request: Request) -> Entry | None:
         entry = (self.past.replay if self._way == "replay" else self.past.hand_off)(request)
         if entry is not None:
-            self._splices.note(request, entry.number)
+            self._memory.recalled(request, entry.number)
+            if self._way == "handoff":
+                self._memory.hand_off()
             if self._arriving is not None:
                 self._arriving.cancel()
             if self._arriving is not None or entry.number in self._open_calls:
                 self._arriving = asyncio.create_task(self._arrive())
         return entry
+
+    async def put_step(self, number: int) -> None:
+        """Bring the files to where they were at this saved call, if they changed there (P20)."""
+        async with self._putting:
+            if self._steps is None or number <= self._step or number not in self._steps.states:
+                return
+            self._step, contents = number, self.saver.contents
+            try:
+                state = self._steps.state(number, contents)
+                await self._setting.sandbox.put(self.name, state, contents)
+            except Exception as error:  # noqa: BLE001  a sandbox is somebody's code
+                # Only the files at the save point must be right. The memory shows the rest.
+                self._memory.same_files = False
+                log.info("%s is replayed on the files of another turn: %s", self.name, error)
 
     async def _arrive(self) -> None:
         """A conversation waits at its open call. Cancelled if another one is heard meanwhile."""
@@ -127,7 +183,9 @@ class Life:
         """P9: the program's own tools have run again, and may have changed files twice."""
         assert self._point is not None
         try:
-            await self._setting.sandbox.put(self.name, self._point.state, self.saver.contents)
+            async with self._putting:
+                self._steps = None
+                await self._setting.sandbox.put(self.name, self._point.state, self.saver.contents)
         except Exception as error:  # noqa: BLE001  a sandbox is somebody's code
             self.diverge(f"its files cannot be put back: {error}")
             return
@@ -137,14 +195,30 @@ class Life:
         log.info(
             "%s goes on after turn %d by %s", self.run.rollout_id, talk.replayed_turns, self._way
         )
+        self.run.stopwatch.set(STARTING, stopped=False)
         self.live.set()
 
     # -- the model -----------------------------------------------------------------------------
 
-    async def _ask(self, request: Request, outgoing: httpx.Request) -> Outcome:
+    async def _generate(
+        self, request: Request, target: bytes, headers: Mapping[str, str], body: bytes
+    ) -> Outcome:
+        await self.budget.admit()
+        outcome = None
+        try:
+            self.check_own_limits()
+            seen = self._memory.corrected(request)
+            body = body if seen is request else json.dumps(seen.body).encode()
+            policy, nested = self._setting.neighbours.policy, bool(self.saver.commands)
+            entry = self.run.journal.ask(policy, seen, nested=nested)
+            self._memory.sent(request, entry.number)
+            outcome = await self._ask(entry, self.to_policy("POST", target, headers, body))
+        finally:
+            self.budget.release(outcome)
+        return outcome
+
+    async def _ask(self, entry: Entry, outgoing: httpx.Request) -> Outcome:
         run, saver, gate = self.run, self.saver, self._setting.gate
-        policy = self._setting.neighbours.policy
-        entry = run.journal.ask(policy, request, nested=bool(saver.commands))
         saver.calls.add(entry.number)
         if self.live.is_set():
             saver.begin()

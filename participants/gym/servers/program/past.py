@@ -1,19 +1,14 @@
-"""How a restored program gets back to its save point, and what the model then sees. No I/O."""
+"""How a restored program gets back to its save point. No I/O."""
 
 from __future__ import annotations
 
 from collections import defaultdict, deque
 from collections.abc import Collection, Sequence
-from typing import Any, Literal
-
-from attrs import frozen
+from typing import Literal
 
 from quiesce.participants.gym.protocol.reply import Reply
-from quiesce.participants.gym.servers.program.requests import (
-    Request,
-    prefixes_of,
-    without_cache_marks,
-)
+from quiesce.participants.gym.servers.program.main_line import MainLine
+from quiesce.participants.gym.servers.program.requests import Request, without_cache_marks
 from quiesce.participants.gym.servers.program.talk import SHELL, Talk
 from quiesce.participants.replay.journal import Entry, ReplayMismatch
 
@@ -22,16 +17,20 @@ Way = Literal["replay", "handoff"]
 
 class Past:
     """What a new start has yet to hear. entries: as they were saved. open_calls: the numbers of
-    those at which the program waited."""
+    those at which the program waited. last_command: the entry of the command last answered."""
 
     def __init__(self, talk: Talk, entries: Sequence[Entry], open_calls: Collection[int]) -> None:
         self._talk, self._open_calls = talk, open_calls
         calls = [entry for entry in entries if entry.call is not None]
         self.left = [e for e in calls if e.number in open_calls or e.outcome is not None]
-        self._commands = defaultdict[str, deque[bytes]](deque)
+        self._side_calls = [
+            entry for entry in calls if entry.committed and not talk.tools(entry.number)
+        ]
+        self._commands = defaultdict[str, deque[tuple[int, bytes]]](deque)
+        self.last_command = 0
         for entry in entries:
             if entry.server == SHELL and isinstance(entry.outcome, Reply):
-                self._commands[entry.digest].append(entry.outcome.body)
+                self._commands[entry.digest].append((entry.number, entry.outcome.body))
 
     @property
     def may_be_over(self) -> bool:
@@ -41,7 +40,10 @@ class Past:
 
     def command(self, digest: str) -> bytes | None:
         """What the command printed, the next time that the saved run ran it."""
-        return self._commands[digest].popleft() if self._commands.get(digest) else None
+        if not self._commands.get(digest):
+            return None
+        self.last_command, printed = self._commands[digest].popleft()
+        return printed
 
     def replay(self, request: Request) -> Entry:
         """P6: the saved call that this request is. Raises ReplayMismatch."""
@@ -68,11 +70,21 @@ class Past:
                 f"it asks {request.path} with the tools {request.tools}, and the saved history is "
                 f"for {entry.route} with {tools}"
             )
-        first = next(one.number for one in self.left if talk.tools(one.number) == tools)
-        if talk.end(first) not in prefixes_of(talk.items(entry.number)):
+        if MainLine(talk).tip != entry.number:
             raise ReplayMismatch(f"{entry.call} is not of the conversation that it begins with")
         self.left.clear()
         return entry
+
+    def side_call(self, request: Request) -> Entry | None:
+        """Return the saved call that a handed-off program repeats beside its conversation, such as
+        for a title. Asking the model again would add a turn."""
+        talk = self._talk
+        if not request.tools and all(map(talk.tools, self._open_calls)):
+            for entry in self._side_calls:
+                if (entry.route, talk.end(entry.number)) == (request.path, request.end):
+                    self._side_calls.remove(entry)
+                    return entry
+        return None
 
     def _difference(self, request: Request) -> str:
         """Without the text of any message: logs are not for prompts (W29)."""
@@ -86,34 +98,3 @@ class Past:
             f"it asks {request.path} with {what.format(*now)}; {entry.call} asked {entry.route} "
             f"with {what.format(*then)}"
         )
-
-
-@frozen
-class _Splice:
-    head: dict[str, Any]  # of the program's request
-    number: int  # of the entry that it stands for
-
-
-class Splices:
-    """P7: the model sees exactly the saved history, whatever the restored program remembers."""
-
-    def __init__(self, talk: Talk) -> None:
-        self._talk = talk
-        self._by_end: dict[str, _Splice] = {}
-
-    def note(self, request: Request, number: int) -> None:
-        """This request of the program stands for that saved one."""
-        saved = self._talk.end(number), self._talk.head(number)
-        if request.has_history and (self._by_end or (request.end, request.head) != saved):
-            self._by_end[request.end] = _Splice(request.head, number)
-
-    def applied(self, request: Request) -> Request:
-        """With the saved history in place of the longest beginning that stands for one."""
-        for count in range(len(request.items), 0, -1) if self._by_end else ():
-            splice = self._by_end.get(request.prefixes[count - 1])
-            if splice is not None and request.goes_on_from(count):
-                unchanged = request.head == splice.head
-                head = self._talk.head(splice.number) if unchanged else request.head
-                items = [*self._talk.items(splice.number), *request.items[count:]]
-                return request.with_history(head, items)
-        return request

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import json
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import accumulate, groupby
 from typing import Any
 
@@ -87,7 +87,7 @@ def digest(value: Any) -> str:
 
 
 def prefixes_of(items: Iterable[Any], before: str = "") -> tuple[str, ...]:
-    chain = accumulate(items, lambda last, item: digest([last, _settled(item)]), initial=before)
+    chain = accumulate(items, lambda last, item: digest([last, settled(item)]), initial=before)
     return tuple(chain)[1:]
 
 
@@ -101,13 +101,45 @@ def without_cache_marks(item: Any) -> Any:
     return plain
 
 
-def _settled(item: Any) -> Any:
+def settled(item: Any) -> Any:
     """To mark a text, a client wraps it in a list."""
     plain = without_cache_marks(item)
     match plain:
         case {"content": [{"type": "text", "text": text}]}:
             return {**plain, "content": text}
     return plain
+
+
+def texts_in(value: Any) -> Iterator[str]:
+    """Yield the texts and numbers in a JSON value, sorted by their keys."""
+    if isinstance(value, dict):
+        value = [value[name] for name in sorted(value) if name not in ("type", "cache_control")]
+    if isinstance(value, list | tuple):
+        for member in value:
+            yield from texts_in(member)
+    elif value is not None:
+        yield str(value)
+
+
+def adds_an_instruction(items: Sequence[Any]) -> bool:
+    """Return whether the program has put a text of its own after the results of the last turn,
+    other than the one that it put after the turn before."""
+    groups = [list(group) for _, group in groupby(map(mapping, items), _is_of_the_model)]
+    turns = [_instructions(group) for group in groups[1:] if not _is_of_the_model(group[0])]
+    return bool(turns and turns[-1]) and turns[-1:] != turns[-2:-1]
+
+
+def _instructions(answers: Sequence[Mapping[str, Any]]) -> list[str]:
+    """The first answer to a reply counts as its result, even if it is a message of the user."""
+    parts: list[Mapping[str, Any]] = []
+    for item in answers:
+        blocks = mappings(item.get("content"))
+        parts += blocks if any(map(_is_a_result, blocks)) else [item]
+    return list(texts_in([part for part in parts[1:] if not _is_a_result(part)]))
+
+
+def _is_a_result(part: Mapping[str, Any]) -> bool:
+    return part.get("role") == "tool" or str(part.get("type")).endswith(("_result", "_output"))
 
 
 def _is_of_the_model(item: Mapping[str, Any]) -> bool:
@@ -119,4 +151,4 @@ def _said(item: Mapping[str, Any]) -> Any:
         return None
     calls = (*mappings(item.get("tool_calls")), *mappings(item.get("content")))
     ids = [call["id"] for call in calls if "id" in call]
-    return ids or item.get("call_id") or _settled(item).get("content") or ""
+    return ids or item.get("call_id") or settled(item).get("content") or ""

@@ -20,6 +20,7 @@ from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.protocol.tracked import TrackedDict
 from quiesce.participants.gym.servers.hold.part import Export, Keyed, Read, own_line
 from quiesce.participants.gym.servers.program.past import Way
+from quiesce.participants.gym.servers.program.steps import Steps
 from quiesce.participants.gym.servers.program.talk import Talk
 from quiesce.participants.gym.servers.runs import saved as of_runs
 from quiesce.participants.gym.servers.runs.known import KeptResult, Known, Run, SavedRun
@@ -32,12 +33,26 @@ SAVE_POINTS, CONTENTS, EXTERNAL = "save_points", "contents", "external"
 @frozen(eq=False)
 class SavePoint:
     """An instant at which the whole program waited (P2). open_calls: numbers of the entries that it
-    waited for. ways: by which a new start can get here."""
+    waited for. ways: by which a new start can get here. entries: how many the journal had.
+    fallback: an earlier save point that allows a way which this one does not (P18). contents: also
+    has those of the steps and the fallback."""
 
     state: State
     contents: Contents
     open_calls: tuple[int, ...]
     ways: tuple[Way, ...]
+    entries: int = 0
+    active_s: float = 0.0
+    steps: Steps | None = None
+    fallback: SavePoint | None = None
+
+    def with_fallbacks(self) -> list[SavePoint]:
+        return [self, *(self.fallback.with_fallbacks() if self.fallback else ())]
+
+    def needed(self) -> frozenset[str]:
+        """Return the digests of all contents that a snapshot stores for it."""
+        steps = (self.steps.contents, self.steps.home.contents) if self.steps else ()
+        return self.state.contents.union(*steps, self.fallback.needed() if self.fallback else ())
 
 
 @define(eq=False)
@@ -48,15 +63,41 @@ class SavedProgram(SavedRun):
 
 
 @frozen
-class _Point:
+class _Steps:
+    home: Any
+    states: tuple[tuple[int, str], ...]
+    replaced_bytes: int
+
+
+@frozen(kw_only=True)
+class _Place:
+    """What a save point and its fallbacks each have in save_points.jsonl."""
+
+    state: Any
+    external: bool
+    open_calls: tuple[int, ...]
+    ways: tuple[Way, ...]
+    entries: int = 0
+    active_s: float = 0.0
+    steps: _Steps | None = None
+
+
+@frozen
+class _Fallback:
+    """more, fewer: the digests by which its state's contents differ from the newest state's."""
+
+    place: _Place
+    more: tuple[str, ...]
+    fewer: tuple[str, ...]
+
+
+@frozen(kw_only=True)
+class _Point(_Place):
     """A line of save_points.jsonl. contents: how many records it has in contents.jsonl."""
 
     rollout_id: str
-    state: Any
-    external: bool
     contents: int
-    open_calls: tuple[int, ...]
-    ways: tuple[Way, ...]
+    fallbacks: tuple[_Fallback, ...] = ()
 
 
 @frozen
@@ -87,7 +128,7 @@ class ProgramPart(of_runs.AgentPart):
         before = self.points.entries.get(name)
         if point is before:
             return
-        old, new = (frozenset() if at is None else at.state.contents for at in (before, point))
+        old, new = (frozenset() if at is None else at.needed() for at in (before, point))
         for digest in old - new:
             self._contents.drop(f"{name}/{digest}")
         for digest in new - old:
@@ -99,9 +140,15 @@ class ProgramPart(of_runs.AgentPart):
 
     def _point_line(self, name: str) -> tuple[SavePoint, bytes]:
         point = self.points.entries[name]
-        state = point.state
-        said = name, state.value, state.external, len(state.contents), point.open_calls, point.ways
-        return point, own_line(asdict(_Point(*said), recurse=False))
+        newest, fallbacks = point.state.contents, []
+        for earlier in point.with_fallbacks()[1:]:
+            more, fewer = earlier.state.contents - newest, newest - earlier.state.contents
+            fallbacks.append(_Fallback(_place(earlier), tuple(sorted(more)), tuple(sorted(fewer))))
+        line = _Point(
+            rollout_id=name, contents=len(point.needed()), fallbacks=tuple(fallbacks),
+            **asdict(_place(point), recurse=False),
+        )  # fmt: skip
+        return point, own_line(asdict(line))
 
     def _content_line(self, key: str) -> tuple[None, bytes]:
         name, _, digest = key.partition("/")
@@ -110,17 +157,27 @@ class ProgramPart(of_runs.AgentPart):
 
     def export(self) -> Export:
         export = super().export()
-        states = {name: point.state for name, point in self.points.entries.items()}
         records: dict[str, Iterable[Any] | Keyed] = {
             SAVE_POINTS: Keyed(self.points, self._point_line),
             CONTENTS: Keyed(self._contents, self._content_line),
             EXTERNAL: [
-                {"rollout_id": name, "state": state.value}
-                for name, state in states.items()
-                if state.external
+                {"rollout_id": name, "state": point.state.value}
+                for name, newest in self.points.entries.items()
+                for point in newest.with_fallbacks()
+                if point.state.external
             ],
         }
         return evolve(export, records={**export.records, **records})
+
+
+def _place(point: SavePoint) -> _Place:
+    steps = None
+    if (kept := point.steps) is not None:
+        steps = _Steps(kept.home.value, tuple(kept.states.items()), kept.replaced_bytes)
+    return _Place(
+        state=point.state.value, external=point.state.external, open_calls=point.open_calls,
+        ways=point.ways, entries=point.entries, active_s=point.active_s, steps=steps,
+    )  # fmt: skip
 
 
 def checked(
@@ -146,8 +203,10 @@ def _check(saved: SavedRun, point: SavePoint | None) -> None:
     calls = {entry.number for entry in record.entries if entry.call is not None}
     if point is None and record.entries:
         raise ValueError(f"{saved.rollout_id}: a journal, and no save point")
-    if point is not None and not (point.open_calls and calls.issuperset(point.open_calls)):
-        raise ValueError(f"{saved.rollout_id}: its save point is at no call of its journal")
+    for one in point.with_fallbacks() if point else ():
+        is_whole = one is point or max(one.open_calls, default=0) <= one.entries
+        if not (one.open_calls and calls.issuperset(one.open_calls) and is_whole):
+            raise ValueError(f"{saved.rollout_id}: its save point is at no call of its journal")
 
 
 def _points(
@@ -164,8 +223,22 @@ def _points(
         digests[line.rollout_id].add(line.digest)
     for number, record in enumerate(read(SAVE_POINTS), start=1):
         point = strict.read(_Point, record, f"{SAVE_POINTS}.jsonl:{number}")
-        name = point.rollout_id
-        state = State(point.state, frozenset(digests.pop(name, ())), point.external)
-        if len(state.contents) != point.contents:
-            raise ValueError(f"{name}: {len(state.contents)} of {point.contents} contents are here")
-        yield name, SavePoint(state, contents[name], point.open_calls, point.ways)
+        name, here = point.rollout_id, frozenset(digests.pop(point.rollout_id, ()))
+        if len(here) != point.contents:
+            raise ValueError(f"{name}: {len(here)} of {point.contents} contents are here")
+        newest, fallback = here.difference(*(earlier.more for earlier in point.fallbacks)), None
+        for earlier in reversed(point.fallbacks):
+            own = newest.difference(earlier.fewer).union(earlier.more)
+            fallback = evolve(_save_point(earlier.place, own, contents[name]), fallback=fallback)
+        yield name, evolve(_save_point(point, newest, contents[name]), fallback=fallback)
+
+
+def _save_point(place: _Place, digests: frozenset[str], contents: Contents) -> SavePoint:
+    """Snapshots do not say which of the digests belong to the steps, so each state gets all."""
+    state, steps = State(place.state, digests, place.external), None
+    if place.steps is not None:
+        home = State(place.steps.home, digests, external=False)
+        steps = Steps(home, dict(place.steps.states), digests, place.steps.replaced_bytes)
+    return SavePoint(
+        state, contents, place.open_calls, place.ways, place.entries, place.active_s, steps
+    )

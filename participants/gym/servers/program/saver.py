@@ -4,15 +4,20 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 
 from attrs import evolve, frozen
 
 from quiesce.fsm.ports.daemons import to_daemon
 from quiesce.participants.gym.protocol.values import as_json
 from quiesce.participants.gym.servers.hold.gate import Gate
+from quiesce.participants.gym.servers.program import steps
+from quiesce.participants.gym.servers.program.budget import Budget, Limits
 from quiesce.participants.gym.servers.program.conversations import Conversations
+from quiesce.participants.gym.servers.program.lost_calls import LostCalls
+from quiesce.participants.gym.servers.program.main_line import MainLine
 from quiesce.participants.gym.servers.program.past import Way
+from quiesce.participants.gym.servers.program.patterns import CommandPatterns
 from quiesce.participants.gym.servers.program.runs import ProgramRun
 from quiesce.participants.gym.servers.program.saved import SavePoint
 from quiesce.participants.gym.servers.runs.neighbours import Neighbours
@@ -32,6 +37,9 @@ class Setting:
     neighbours: Neighbours
     counts: Counter[str]
     saved: Callable[[State], None]
+    resume: tuple[Way, ...]
+    limits: Limits
+    patterns: CommandPatterns
 
 
 class Saver:
@@ -43,9 +51,13 @@ class Saver:
         self.calls, self.commands = set[int](), dict[int, str]()
         self.conversations, point = Conversations(), run.saved.point
         self.replayable = point is None or "replay" in point.ways
-        self._failure = ""
+        self.lost_calls, self.budget = LostCalls(), Budget(run, setting.limits)
+        self._main_line, self._failure = MainLine(run.journal), ""
 
     def _all_wait(self) -> bool:
+        # The journal shows neither of these, so a restored program would not meet them again.
+        if self.lost_calls or self.budget.reached:
+            return False
         return bool(self.calls) and not self.commands and not self.conversations.working
 
     def begin(self) -> None:
@@ -59,19 +71,25 @@ class Saver:
         while version != run.journal.version and self._all_wait():
             version = run.journal.version
             try:
-                state = await self._state()
+                point = await self._point()
                 await gate.until(lambda: not gate.still)  # H9
                 if run.journal.version == version:  # P2: no call or command has begun or ended
-                    open_calls = tuple(sorted(self.calls))
-                    run.reach(SavePoint(state, self.contents, open_calls, self._ways()))
+                    run.reach(self._with_fallback(point))
                     self._failure = ""
                     counts["save_points"] += 1
-                self.contents = await to_daemon(self.contents.compacted, state.contents)
+                needed = point.needed() | (run.saved.point or point).needed()
+                self.contents = await to_daemon(self.contents.compacted, needed)
             except Exception as error:  # noqa: BLE001  a sandbox is somebody's code
                 self._failure = f"its files cannot be saved: {str(error) or type(error).__name__}"
                 counts["failed_saves"] += 1
                 run.warn("files", f"{self._failure}. It keeps its last save point")
                 return
+
+    async def _point(self) -> SavePoint:
+        open_calls, entries = tuple(sorted(self.calls)), self._run.journal.issued
+        active_s, state = self._run.stopwatch.active_s, await self._state()
+        earlier = await self._steps(open_calls[-1])
+        return SavePoint(state, self.contents, open_calls, (), entries, active_s, earlier)
 
     async def _state(self) -> State:
         async with asyncio.timeout(SAVE_TIMEOUT_S):
@@ -81,9 +99,32 @@ class Saver:
         self._setting.saved(state)
         return state
 
-    def _ways(self) -> tuple[Way, ...]:
-        possible: dict[Way, bool] = {"replay": self.replayable, "handoff": len(self.calls) == 1}
-        return tuple(way for way in possible if possible[way])
+    async def _steps(self, number: int) -> steps.Steps | None:
+        """Return the files of all turns so far, or None once a turn's files were not kept (P20)."""
+        sandbox, last = self._setting.sandbox, self._run.saved.point
+        is_of_use = self.replayable and "replay" in self._setting.resume
+        if not (is_of_use and isinstance(sandbox, steps.Splitting)) or (last and not last.steps):
+            return None
+        if (parts := await sandbox.split(self._name, self.contents)) is None:
+            return None
+        before = (last and last.steps) or steps.Steps(parts[0])
+        now = await to_daemon(before.then, number, *parts, self.contents)
+        if now.replaced_bytes <= steps.MAX_BYTES:
+            return now
+        self._run.warn(
+            "steps",
+            f"earlier versions of its files exceed {steps.MAX_BYTES} bytes and are dropped. After "
+            "a restore it may start over when it summarizes its history",
+        )
+        return None
+
+    def _with_fallback(self, point: SavePoint) -> SavePoint:
+        self._main_line.update()
+        can_hand_off = point.open_calls == (self._main_line.tip,)
+        possible: dict[Way, bool] = {"replay": self.replayable, "handoff": can_hand_off}
+        ways = tuple(way for way in possible if possible[way])
+        missing = set(self._setting.resume).difference(ways)
+        return evolve(point, ways=ways, fallback=_newest_with(missing, self._run.saved.point))
 
     def tell_if_behind(self) -> None:
         """After each turn."""
@@ -93,3 +134,11 @@ class Saver:
             running = [f"`{command}` still runs" for command in self.commands.values()]
             why = self._failure or next(iter(running), "its conversations never all wait at once")
             self._run.warn("behind", f"a restore would repeat its last {turns} turns: {why}")
+
+
+def _newest_with(ways: Collection[Way], point: SavePoint | None) -> SavePoint | None:
+    """Return the newest save point for each of these ways, linked by `fallback` (P18)."""
+    if point is None or not ways:
+        return None
+    rest = _newest_with(set(ways).difference(point.ways), point.fallback)
+    return rest if set(ways).isdisjoint(point.ways) else evolve(point, fallback=rest)

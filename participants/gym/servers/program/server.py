@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import inspect
+import math
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
@@ -23,23 +24,32 @@ from quiesce.participants.gym.servers.hold.routes import Route
 from quiesce.participants.gym.servers.http.asgi import LOOPBACK, address_of, log_raised
 from quiesce.participants.gym.servers.http.listening import serving
 from quiesce.participants.gym.servers.program import saved
+from quiesce.participants.gym.servers.program.budget import Limit, Limits, OwnLimits
 from quiesce.participants.gym.servers.program.command_line import Command, CommandLine, arguments_of
 from quiesce.participants.gym.servers.program.door import Door
 from quiesce.participants.gym.servers.program.forgetting import Forgetting
 from quiesce.participants.gym.servers.program.life import Life
 from quiesce.participants.gym.servers.program.past import Way
+from quiesce.participants.gym.servers.program.patterns import CommandPatterns
 from quiesce.participants.gym.servers.program.runs import ProgramRun, log
 from quiesce.participants.gym.servers.program.saver import Setting
+from quiesce.participants.gym.servers.program.stopwatch import HELD
 from quiesce.participants.gym.servers.runs import outages
 from quiesce.participants.gym.servers.runs.known import GATE, KeptResult, SavedRun
 from quiesce.participants.gym.servers.runs.neighbours import Neighbours
 from quiesce.participants.gym.servers.runs.server import RunServer
 from quiesce.participants.replay.journal import ReplayMismatch
 from quiesce.participants.sandbox.contents import Contents
-from quiesce.participants.sandbox.port import Exit, Program, Sandbox, SandboxError, State
+from quiesce.participants.sandbox.port import Exit, Launch, Program, Sandbox, SandboxError, State
 from quiesce.storage.folder.location import root_path
 
 SHOWN = 500  # letters of a program's output in an error
+STILL_RUNNING = Exit(124, "")  # of a program that does not end at a limit; the code of `timeout`
+CHECK_LIMITS_S = 0.5
+
+
+class _Unfaithful(Exception):
+    """A program has passed its save point, and cannot continue as it would have undisturbed."""
 
 
 class _NoTurn(Exception):
@@ -48,12 +58,14 @@ class _NoTurn(Exception):
 
 @frozen
 class Finished:
-    """A program that has ended, in a sandbox that still stands. output: its last MiB."""
+    """A program that has ended, in a sandbox that still stands. output: its last MiB. limit:
+    the server's limit that ended it, such as "max_turns"."""
 
     task: Mapping[str, Any]
     code: int
     output: str
     _program: Program = field(repr=False)
+    limit: Limit | None = None
 
     async def run(self, command: Command) -> Exit:
         """Run a command in the workspace, such as the tests. A text goes to `sh -c`."""
@@ -71,6 +83,12 @@ class ProgramServer(RunServer[ProgramRun]):
     async or not, that gives a number, or the whole result as a dict. resume: the ways by which a
     restored program may go on, in order; when none is left, it starts over. door_host, door_port:
     where sandboxes reach this server. scratch: for saved files that no snapshot has taken yet.
+
+    max_turns, max_tokens, max_active_s: end a rollout after so many model calls, generated tokens
+    or seconds, and compute its reward. They count across restores, and the time stops during
+    pauses. random_names, helper_commands: regular expressions, for the parts of the program's shell
+    commands that differ at each start, and for its own commands that a replay must run again.
+
     The others are those of `AgentServer`.
     """
 
@@ -87,6 +105,11 @@ class ProgramServer(RunServer[ProgramRun]):
         env: Mapping[str, Any] | None = None,
         files: Mapping[str, str] | None = None,
         resume: Way | Sequence[Way] = ("replay", "handoff"),
+        max_turns: int | None = None,
+        max_tokens: int | None = None,
+        max_active_s: float | None = None,
+        random_names: str | Sequence[str] = (),
+        helper_commands: str | Sequence[str] = (),
         run_token: str | None = None,
         policy: str = "policy",
         door_host: str = LOOPBACK,
@@ -109,12 +132,41 @@ class ProgramServer(RunServer[ProgramRun]):
         service = placement.service_of(name)
         self._forgetting = Forgetting(sandbox, root_path(root), service, folder, self._states)
         self._setting = Setting(
-            sandbox, self.gate, self._neighbours, self.counts, self._forgetting.note
-        )
+            sandbox, self.gate, self._neighbours, self.counts, self._forgetting.note, self._ways,
+            Limits(max_turns, max_tokens, max_active_s),
+            CommandPatterns.of(random_names, helper_commands),
+        )  # fmt: skip
         self._door, self._door_address = Door(self._neighbours), (door_port, door_host)
         self._door_url, self._listening = "", contextlib.AsyncExitStack()
         self._busy = set[asyncio.Task[Any]]()  # tasks that have a sandbox
         self.app.routes[f"{wire.CHECKPOINT}/status"] = Route(wire.Control, self._status)
+        self._warned = set[str]()
+        self._holding: asyncio.Task[None] | None = None
+        self._warn_of_arguments()
+
+    def _warn_of_arguments(self) -> None:
+        setting, own = self._setting, OwnLimits.of(self._command_line, {})
+        if unused := sorted(self._neighbours.services.keys() - {self._neighbours.policy}):
+            self._warn(f"servers {unused} are ignored: a program reaches only the policy server")
+        patterns = setting.patterns.random_names or setting.patterns.helper_commands
+        if patterns and "replay" not in self._ways:
+            self._warn('random_names and helper_commands do nothing unless resume has "replay"')
+        if "handoff" in self._ways and own.turns < (setting.limits.max_turns or math.inf):
+            self._warn(
+                f"a handoff resets the program's own limit of {own.turns} turns, so a rollout that "
+                "then exceeds it starts over. Set max_turns instead"
+            )
+        if own.timeout_s < math.inf:
+            self._warn(
+                "`timeout` runs during pauses and begins again after a restore, so a restored "
+                "rollout that exceeds it starts over. Set max_active_s instead"
+            )
+
+    def _warn(self, message: str) -> None:
+        """Log each message once."""
+        if message not in self._warned:
+            self._warned.add(message)
+            log.warning("%s: %s", self.name, message)
 
     async def aclose(self) -> None:
         """Stop every program and remove its sandbox."""
@@ -122,6 +174,8 @@ class ProgramServer(RunServer[ProgramRun]):
             run.cancel(wire.STALE_ATTEMPT, "its server was stopped")
         while self._busy:
             await asyncio.wait(self._busy)
+        if self._holding is not None:
+            self._holding.cancel()
         await self._listening.aclose()
         await self._forgetting.aclose()
         await super().aclose()
@@ -133,6 +187,11 @@ class ProgramServer(RunServer[ProgramRun]):
     # -- one run -------------------------------------------------------------------------------
 
     def _new_run(self, request: wire.RunRequest, saved: SavedRun | None) -> ProgramRun:
+        if request.go_back:
+            self._warn(
+                'if_diverged="go_back" does nothing for programs. One that diverges tries the next '
+                "way in resume, and then starts over"
+            )
         return ProgramRun(request, saved, self._known.stir)
 
     async def _play(self, run: ProgramRun) -> tuple[Any, str | None]:
@@ -141,7 +200,7 @@ class ProgramServer(RunServer[ProgramRun]):
         try:
             if run.saved.point is None:
                 return await self._live(run, None), None
-            return await self._resume(run, run.saved.point.ways), None
+            return await self._resume(run), None
         except asyncio.CancelledError:
             return None, "CancelledError"
         except _NoTurn as error:
@@ -153,42 +212,82 @@ class ProgramServer(RunServer[ProgramRun]):
                 log_raised(log, f"the sandbox or the reward of {run.rollout_id}", error)
             return None, outages.raised(error) or f"{type(error).__name__}: {error}"
 
-    async def _resume(self, run: ProgramRun, possible: Sequence[Way]) -> Any:
+    async def _resume(self, run: ProgramRun) -> Any:
         """P7: each way in a new sandbox, so that no workspace is ever mixed."""
-        why = f"its save point allows {list(possible)}, and resume is {list(self._ways)}"
-        for way in self._ways:
-            if way in possible:
-                try:
-                    return await self._live(run, way)
-                except ReplayMismatch as mismatch:
-                    why = f"{way}: {mismatch}"
-                    self.counts[wire.REPLAY_MISMATCH] += 1
-                    log.warning("%s: %s in its %s", run.rollout_id, wire.REPLAY_MISMATCH, why)
+        newest = run.saved.point
+        assert newest is not None
+        why = f"its save point allows {list(newest.ways)}, and resume is {list(self._ways)}"
+        usable = [p for p in newest.with_fallbacks() if any(way in p.ways for way in self._ways)]
+        try:
+            for point in usable:
+                if point is not newest:
+                    await self._fall_back(run, point, why)
+                for way in (way for way in self._ways if way in point.ways):
+                    try:
+                        return await self._live(run, way)
+                    except ReplayMismatch as mismatch:
+                        why = f"{way}: {mismatch}"
+                        self.counts[wire.REPLAY_MISMATCH] += 1
+                        log.warning("%s: %s in its %s", run.rollout_id, wire.REPLAY_MISMATCH, why)
+        except _Unfaithful as problem:
+            why = str(problem)
         self.counts["started_over"] += 1
         log.warning("%s starts over: %s", run.rollout_id, why)
         run.cancel(wire.REPLAY_MISMATCH, why)
         return None
 
+    async def _fall_back(self, run: ProgramRun, point: saved.SavePoint, why: str) -> None:
+        await self.gate.until(lambda: not self.gate.still)  # H9
+        turns = len(run.saved.journal.committed())
+        run.fall_back(point)
+        self.counts["fell_back"] += 1
+        kept = len(run.saved.journal.committed())
+        log.warning("%s falls back from turn %d to turn %d: %s", run.rollout_id, turns, kept, why)
+
     async def _live(self, run: ProgramRun, way: Way | None) -> Any:
-        """One start of the program, to its result. Raises ReplayMismatch."""
-        point = run.saved.point
-        state, contents = (point.state, point.contents) if point else (None, self._new_contents())
-        life = Life(run, way, self._setting, contents)
+        """One start of the program, to its result. Raises ReplayMismatch and _Unfaithful."""
+        point, own = run.saved.point, OwnLimits.of(self._command_line, run.task)
+        contents = point.contents if point else self._new_contents()
+        life = Life(run, way, self._setting, contents, own)
+        if way == "handoff" and self._setting.limits.max_turns is None:
+            self._warn(
+                "a handoff resets any limit that the program keeps on its turns or cost. If it has "
+                'one, set max_turns or max_tokens instead, or resume="replay"'
+            )
         self._door_url = self._door_url or await self._listening.enter_async_context(
             serving(self._door, *self._door_address)
         )
         try:
             async with self._door.opened(life) as key:
                 launch = self._command_line.launch(life.name, run.task, f"{self._door_url}/{key}")
-                try:
-                    program = await self._sandbox.start(launch, state, contents)
-                except SandboxError as error:
-                    raise error if point is None else ReplayMismatch(str(error)) from None
-                life.saver.replayable &= program.records_commands
-                ended = await _end_of(life, program)
-            return await self._result(Finished(run.task, ended.code, ended.output, program))
+                program = await self._start_program(life, launch, contents)
+                ended = await _wait(life, program)
+            # The door has closed, so the calls that it left open are known to be lost.
+            _check_end(life, ended)
+            limit = _limit_of(life, ended)
+            if limit is not None:
+                self.counts[f"ended_by_{limit}"] += 1
+            return await self._result(Finished(run.task, ended.code, ended.output, program, limit))
+        except ReplayMismatch as mismatch:
+            if life.live.is_set():  # its journal has moved on, so no other way is left
+                raise _Unfaithful(f"after its {way}, {mismatch}") from None
+            raise
         finally:
             await self._stop(life.name)
+
+    async def _start_program(self, life: Life, launch: Launch, contents: Contents) -> Program:
+        state = life.first_state
+        try:
+            program = await self._sandbox.start(launch, state, contents)
+        except SandboxError as error:
+            raise error if state is None else ReplayMismatch(str(error)) from None
+        life.started(program)
+        if not program.records_commands and self._ways == ("replay",):
+            self._warn(
+                'the sandbox records no commands, so with resume="replay" every restored rollout '
+                'starts over. Add "handoff"'
+            )
+        return program
 
     async def _stop(self, name: str) -> None:
         """To its end, even if the run is cancelled meanwhile (P12)."""
@@ -207,22 +306,34 @@ class ProgramServer(RunServer[ProgramRun]):
         return task
 
     async def _result(self, finished: Finished) -> Any:
+        limit = {} if finished.limit is None else {"limit": finished.limit}
         if self._reward is None:
-            return {"code": finished.code, "output": finished.output[-SHOWN:]}
+            return {"code": finished.code, "output": finished.output[-SHOWN:], **limit}
         if inspect.iscoroutinefunction(self._reward):
             result = self._reward(finished)
         else:
             result = await to_daemon(self._reward, finished)
         result = await result if inspect.isawaitable(result) else result
         if isinstance(result, Mapping):
-            return result
+            return {**limit, **result}
         reward = float(result) if isinstance(result, bool) else result
-        return {"reward": reward, "code": finished.code}
+        return {"reward": reward, "code": finished.code, **limit}
 
     # -- Part ----------------------------------------------------------------------------------
 
     def begin(self) -> None:
         self._forgetting.sweep_soon()
+        self._hold_stopwatches(held=True)
+        if self._holding is None or self._holding.done():
+            self._holding = asyncio.create_task(self._release_stopwatches())
+
+    async def _release_stopwatches(self) -> None:
+        await self.gate.until_open()
+        self._hold_stopwatches(held=False)
+
+    def _hold_stopwatches(self, *, held: bool) -> None:
+        for run in self._running():
+            run.stopwatch.set(HELD, stopped=held)
 
     def blockers(self) -> list[str]:
         """P1: only the model is waited for, so that its reply is saved too."""
@@ -259,37 +370,53 @@ class ProgramServer(RunServer[ProgramRun]):
     def _states(self) -> Iterator[State]:
         """Those that may yet go into a snapshot."""
         yield from (run.newest for run in self._running() if run.newest is not None)
-        yield from (point.state for point in self._programs.points.entries.values())
         standing = [run.kept or run.standing() for run in self._runs() if run.kept or not run.over]
         waiting = (*self._staged.values(), *self._spares.by_rollout.values())
-        for known in (*standing, *self._known.entries.values(), *waiting):
-            if isinstance(known, saved.SavedProgram) and known.point is not None:
-                yield known.point.state
+        known = (*standing, *self._known.entries.values(), *waiting)
+        points = [one.point for one in known if isinstance(one, saved.SavedProgram) and one.point]
+        for newest in (*self._programs.points.entries.values(), *points):
+            yield from (point.state for point in newest.with_fallbacks())
 
 
-async def _end_of(life: Life, program: Program) -> Exit:
-    """Raises ReplayMismatch, and SandboxError, Outage or _NoTurn for an end without a reward."""
+async def _wait(life: Life, program: Program) -> Exit:
+    """Wait until it ends, or until it is overdue after a limit.
+
+    Raises ReplayMismatch and SandboxError.
+    """
     waiting = asyncio.ensure_future(program.wait())
+    either: list[asyncio.Future[Any]] = [waiting, life.mismatch]
+    timeout_s = CHECK_LIMITS_S if life.budget.is_limited else None
     try:
-        either: list[asyncio.Future[Any]] = [waiting, life.mismatch]
-        await asyncio.wait(either, return_when=asyncio.FIRST_COMPLETED)
+        while not life.mismatch.done():
+            if waiting.done():
+                return waiting.result()
+            if life.budget.is_overdue(runs_commands=bool(life.saver.commands)):
+                return STILL_RUNNING
+            await asyncio.wait(either, timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED)
     finally:
         waiting.cancel()
-    if life.mismatch.done():
-        raise ReplayMismatch(life.mismatch.result())
-    ended = waiting.result()
+    raise ReplayMismatch(life.mismatch.result())
+
+
+def _limit_of(life: Life, ended: Exit) -> Limit | None:
+    """A program with the same turn limit of its own fails before the server has to refuse it."""
+    stopped_itself = ended.code != 0 and not life.budget.has_turns_left
+    return life.budget.reached or ("max_turns" if stopped_itself else None)
+
+
+def _check_end(life: Life, ended: Exit) -> None:
+    """Raises ReplayMismatch, and Outage or _NoTurn for an end without a reward."""
     if not life.live.is_set():
         raise ReplayMismatch(f"it ended with code {ended.code} before it reached its save point")
-    if life.outage:  # P15
-        why = f"the program ended after its last model call failed: {life.outage}"
-        raise Outage(MODEL_SERVER, why)
+    life.check_own_limits()
+    if outage := life.lost_calls.outage:  # P15
+        raise Outage(MODEL_SERVER, outage)
     if not life.run.journal.committed():
         life.bypassed("it ended without a reply from the door")
         raise _NoTurn(
             f"the program ended with code {ended.code} before its first turn. Does it use the URL "
             f"in OPENAI_BASE_URL or ANTHROPIC_BASE_URL? It printed: {ended.output[-SHOWN:]!r}"
         )
-    return ended
 
 
 def _check(sandbox: Sandbox, reward: object, door_host: str) -> None:

@@ -89,6 +89,28 @@ class Talk(Journal):
         asked, new = self._asked[number], self._prefixes[number]
         return new[-1] if new else self._prefix(asked.after, asked.kept)
 
+    def length(self, number: int) -> int:
+        """Return the number of items in this entry's request."""
+        return self._asked[number].kept + len(self._asked[number].items)
+
+    def extends(self, number: int, earlier: int) -> bool:
+        """Return whether this entry's request begins with all items of the earlier one."""
+        count = self.length(earlier)
+        if count > self.length(number):
+            return False
+        while self._asked[number].kept >= count:
+            number = self._asked[number].after
+        return self._prefix(number, count) == self.end(earlier)
+
+    def find(self, request: Request) -> int:
+        """Return the last entry that showed the model the same as this request, or 0."""
+        same = (number for number in reversed(self._asked) if self.end(number) == request.end)
+        rest = request.head, request.tools
+        return next((at for at in same if (self.head(at), self.tools(at)) == rest), 0)
+
+    def calls_after(self, number: int) -> list[int]:
+        return [at for at in range(number + 1, self.issued + 1) if at in self._asked]
+
     def tools(self, number: int) -> list[str]:
         return self._asked[number].tools
 

@@ -63,6 +63,13 @@ def test_what_a_program_forgets_in_a_handoff_is_found(check):
         check("open('count', 'w').write(str(len(messages)))", resume="handoff")
 
 
+def test_a_later_request_that_differs_after_a_restore_is_found(check):
+    counts_its_turns = "messages.append({'role': 'tool', 'content': f'turn {len(messages) // 3}'})"
+    said = r"turn 2: wrong: the model saw something else in call 3: .* is 'turn 0', not 'turn 1'"
+    with pytest.raises(AssertionError, match=said):
+        check(counts_its_turns, resume="handoff")
+
+
 def test_a_program_that_fails_by_itself_is_named(check):
     with pytest.raises(AssertionError, match="fails without any restore: model call 2: the script"):
         check(model=MODEL[:1])

@@ -4,12 +4,13 @@ import asyncio
 import json
 
 import pytest
+from attrs import evolve
 
-from quiesce import Refused
 from quiesce.participants.gym.servers.policy.formats import format_of
 from quiesce.participants.gym.servers.program import life
+from quiesce.participants.gym.servers.program.saver import Saver
 from quiesce.sandbox import SandboxError
-from tests.program_world import TOOLS, DictSandbox, World, saved_at, until
+from tests.program_world import TOOLS, DictSandbox, World, saved_at, starts_over, until
 
 WHOLE = ["fix it 1", "fix it 2", "fix it 3", "fix it 4"]
 
@@ -110,15 +111,6 @@ async def test_a_replay_that_goes_another_way_is_handed_off(root, program, said,
     assert sandbox.boxes[-1].files["log"].startswith("fix it 1;fix it 2;")
 
 
-async def starts_over(root, sandbox, why, **options):
-    async with World(root, sandbox, **options) as world:
-        with pytest.raises(Refused, match=why) as refused:
-            await world.run()
-    assert (refused.value.code, world.server.counts["started_over"]) == ("replay_mismatch", 1)
-    assert sandbox.running == {}
-    return world
-
-
 async def test_without_handoff_it_starts_over(root):
     sandbox = DictSandbox(other_command)
     await saved_at(root, sandbox, 3)
@@ -134,8 +126,17 @@ async def test_a_history_is_not_handed_to_a_program_with_other_tools(root):
 
 async def test_the_history_of_a_sub_agent_is_not_handed_to_its_parent(root):
     sandbox = DictSandbox(lambda box: box.talk("parent", lambda _: box.talk()))
-    await saved_at(root, sandbox, 2)
-    await starts_over(root, sandbox, "not of the conversation that it begins", resume="handoff")
+    await saved_at(root, sandbox, 2, resume="replay")  # which keeps no fallback for a handoff
+    await starts_over(root, sandbox, r"allows \['replay'\]", resume="handoff")
+
+
+async def test_a_save_point_that_claims_a_handoff_to_a_sub_agent_is_refused(root, monkeypatch):
+    """The first release allowed a handoff wherever one call was open."""
+    sandbox = DictSandbox(lambda box: box.talk("parent", lambda _: box.talk()))
+    with monkeypatch.context() as patch:
+        patch.setattr(Saver, "_with_fallback", lambda _, point: evolve(point, ways=("handoff",)))
+        await saved_at(root, sandbox, 2)
+    await starts_over(root, sandbox, "not of the conversation that it begins")
 
 
 @pytest.mark.parametrize("method", ["start", "put"])
@@ -170,8 +171,24 @@ async def test_a_call_beside_the_conversation_does_not_get_the_handoff(root):
     sandbox = DictSandbox(program)
     await saved_at(root, sandbox, 3)
     async with World(root, sandbox, resume="handoff") as world:
-        await world.run()
-    assert [len(request["messages"]) for request in world.model.asked] == [1, 5, 7, 9]
+        assert (await world.run()).turns == 6
+    assert [len(request["messages"]) for request in world.model.asked] == [5, 7, 9]
+
+
+async def test_random_names_and_helper_commands_do_not_prevent_a_replay(root):
+    async def program(box):
+        async def tool(turn):
+            helper = await box.http.post("/commands", content=f"-c\0prepare {box.start}")
+            assert helper.status_code == 204  # it runs, and is not recorded
+            return await box.sh(f"fix it {turn} > /tmp/out-{box.start}")
+
+        await box.talk(tool=tool)
+
+    options = {"random_names": r"out-\d+$", "helper_commands": "^prepare", "resume": "replay"}
+    await saved_at(root, sandbox := DictSandbox(program), 3, **options)
+    async with World(root, sandbox, **options) as world:
+        assert (await world.run()).replayed == 2
+    assert sandbox.ran == [f"fix it {turn} > /tmp/out-{turn // 3}" for turn in (1, 2, 3, 4)]
 
 
 async def test_a_program_with_an_open_shell_is_never_replayed(root, caplog):

@@ -12,7 +12,7 @@ from quiesce.gym import Outage, ProgramServer
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.servers.program.command_line import CommandLine
 from quiesce.sandbox import SandboxError
-from tests.program_world import DictSandbox, World, until
+from tests.program_world import DictSandbox, World, saved_at, until
 
 URL = "http://127.0.0.1:1/key"
 
@@ -50,6 +50,11 @@ def test_the_program_finds_its_model_in_its_environment_and_its_files():
         ({"resume": "hand-off"}, "did you mean 'handoff'"),
         ({"sandbox": "repo/"}, "sandbox has no start, save, put, stop, forget"),
         ({"reward": 1.0}, "reward must be a function"),
+        ({"max_turns": 0}, "max_turns must be a positive whole number"),
+        ({"max_tokens": 1.5}, "max_tokens must be a positive whole number"),
+        ({"max_active_s": "1h"}, "max_active_s must be a positive number of seconds"),
+        ({"random_names": ["("]}, "random_names: .* is not the text of a regular expression"),
+        ({"helper_commands": ".*"}, "matches an empty command"),
         ({"door_host": "0.0.0.0"}, "door_host must be"),
         ({"door_host": "http://node7:80"}, "door_host must be"),
     ],
@@ -58,6 +63,38 @@ def test_a_wrong_argument_is_refused_where_it_is_given(root, given, said):
     arguments = {"command": "a", "servers": {"policy": "http://p"}, "sandbox": DictSandbox()}
     with pytest.raises(ValueError, match=said):
         ProgramServer("agent", root=root, token=None, **arguments | given)
+
+
+@pytest.mark.parametrize(
+    ("given", "said"),
+    [
+        ({}, ""),
+        ({"servers": {"policy": "http://p", "tools": "http://t"}}, "['tools'] are ignored"),
+        ({"random_names": "a", "resume": "handoff"}, "do nothing unless resume has"),
+        ({"command": "a --max-turns 4"}, "own limit of 4 turns"),
+        ({"command": "a --max-turns 4", "max_turns": 4}, ""),
+        ({"command": "a --max-turns 4", "resume": "replay"}, ""),
+        ({"command": "timeout 1h a"}, "Set max_active_s"),
+    ],
+)
+def test_an_argument_that_does_not_do_what_it_says_gives_a_warning(root, given, said, caplog):
+    arguments = {"command": "a", "servers": {"policy": "http://p"}, "sandbox": DictSandbox()}
+    ProgramServer("agent", root=root, token=None, **arguments | given)
+    assert (said in caplog.text, len(caplog.records)) == (True, bool(said))
+
+
+async def test_going_back_where_a_replay_diverges_gives_a_warning(root, caplog):
+    await saved_at(root, sandbox := DictSandbox(), 2)
+    async with World(root, sandbox) as world:
+        assert (await world.run(go_back=True)).turns == 5
+    assert caplog.text.count('if_diverged="go_back" does nothing for programs') == 1
+
+
+async def test_a_sandbox_that_cannot_be_replayed_gives_a_warning_at_once(root, caplog, monkeypatch):
+    monkeypatch.setattr("tests.program_world.Box.records_commands", False)
+    async with World(root, DictSandbox(), turns=0, resume="replay") as world:
+        await world.run()
+    assert "every restored rollout starts over" in caplog.text
 
 
 async def test_a_field_that_the_task_lacks_is_named(root):

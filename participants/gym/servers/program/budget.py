@@ -1,0 +1,149 @@
+"""Limits on a rollout's turns, tokens and active time, which count across restores (P16)."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import re
+from collections.abc import Mapping
+from pathlib import PurePosixPath
+from typing import Any, Literal
+
+from attrs import Attribute, field, frozen
+
+from quiesce.participants.gym.protocol.reply import Reply
+from quiesce.participants.gym.servers.program import replies
+from quiesce.participants.gym.servers.program.command_line import CommandLine
+from quiesce.participants.gym.servers.program.runs import ProgramRun
+
+Limit = Literal["max_turns", "max_tokens", "max_active_s"]
+GRACE_S = 30.0  # for a program to end by itself once it has reached a limit
+CHARS_PER_TOKEN = 4
+# How harnesses spell a turn limit in their flags and settings. The value may be a task's field.
+_OWN_TURNS = re.compile(
+    r"""(max[-_]?(?:turns|steps|iterations?)|step[-_]limit|"steps)["' =:]{1,4}(\d+|\{\w+\})""",
+    re.IGNORECASE,
+)
+_DURATION = re.compile(r"(\d+(?:\.\d+)?)([smhd]?)")
+_UNIT_S = {"": 1, "s": 1, "m": 60, "h": 3600, "d": 86400}
+
+
+def _positive(_: object, key: Attribute[Any], value: Any) -> None:
+    kinds = (int, float) if key.name == "max_active_s" else (int,)
+    if value is not None and not (type(value) in kinds and value > 0):
+        expected = "number of seconds" if float in kinds else "whole number"
+        raise ValueError(f"{key.name} must be a positive {expected} or None, not {value!r:.80}")
+
+
+@frozen
+class Limits:
+    max_turns: int | None = field(default=None, validator=_positive)
+    max_tokens: int | None = field(default=None, validator=_positive)
+    max_active_s: float | None = field(default=None, validator=_positive)
+
+
+@frozen
+class OwnLimits:
+    """Limits that a program enforces itself, as far as its command line shows them. A handoff
+    resets the turns, and any restore resets the time."""
+
+    turns: float
+    timeout_s: float
+
+    @classmethod
+    def of(cls, line: CommandLine, task: Mapping[str, Any]) -> OwnLimits:
+        variables = (f"{name}={value}" for name, value in line.env.items())
+        text = " ".join([*line.command, *variables, *line.files.values()])
+        turns = math.inf
+        for name, given in _OWN_TURNS.findall(text):
+            value = str(task.get(given.strip("{}"), given))
+            if value.isdecimal() and int(value):  # 0 means no limit
+                # OpenCode changes its request in the last of its steps.
+                turns = min(turns, int(value) - (name.lower() in ('"steps', "maxsteps")))
+        return cls(turns, _timeout_s(line))
+
+
+def _timeout_s(line: CommandLine) -> float:
+    if PurePosixPath(line.command[0]).name == "timeout":
+        for before, word in zip(line.command, line.command[1:], strict=False):
+            if before not in ("-k", "-s", "--kill-after", "--signal") and word[:1].isdigit():
+                found = _DURATION.fullmatch(word)
+                return (found and float(found[1]) * _UNIT_S[found[2]]) or math.inf
+    return math.inf
+
+
+class LimitReached(Exception):
+    """The rollout may make no more model calls."""
+
+
+class Budget:
+    """What one start of a program may still spend. reached: the limit that ends the rollout."""
+
+    def __init__(self, run: ProgramRun, limits: Limits) -> None:
+        self._run, self._limits = run, limits
+        self.reached: Limit | None = None
+        self.is_limited = limits != Limits()
+        self._open_calls, self._call_ended = 0, asyncio.Event()
+        self._busy_at_s = 0.0
+        self._tokens = 0
+        for entry in run.journal.committed():
+            self._count(entry.outcome)
+
+    @property
+    def turns(self) -> int:
+        """Finished turns, and the admitted calls that may become turns."""
+        return len(self._run.journal.committed()) + self._open_calls
+
+    @property
+    def has_turns_left(self) -> bool:
+        return self.turns < (self._limits.max_turns or math.inf)
+
+    async def admit(self) -> None:
+        """Admit one model call, which `release` must follow. Raises LimitReached."""
+        while self._open_calls and not self.has_turns_left:  # one of them may fail
+            self._call_ended.clear()
+            await self._call_ended.wait()
+        if not self.has_turns_left:
+            self._reach("max_turns")
+        elif self._tokens >= (self._limits.max_tokens or math.inf):
+            self._reach("max_tokens")
+        elif self.time_left_s <= 0:
+            self._reach("max_active_s")
+        if self.reached is not None:
+            raise LimitReached(f"the rollout has reached its {self.reached}")
+        self._open_calls += 1
+
+    def release(self, outcome: object) -> None:
+        self._count(outcome)
+        self._open_calls -= 1
+        self._call_ended.set()
+
+    def _count(self, outcome: object) -> None:
+        if self._limits.max_tokens is not None and isinstance(outcome, Reply) and outcome.good:
+            tokens = replies.generated_tokens(outcome)
+            if tokens is None:
+                tokens = math.ceil(len(replies.text_in(outcome)) / CHARS_PER_TOKEN)
+                self._run.warn(
+                    "usage",
+                    "its replies report no usage, so max_tokens counts an estimate. Have the "
+                    "program set stream_options.include_usage",
+                )
+            self._tokens += tokens
+
+    def _reach(self, limit: Limit) -> None:
+        if self.reached is None:
+            self.reached, self._busy_at_s = limit, self._run.stopwatch.active_s
+
+    @property
+    def time_left_s(self) -> float:
+        return (self._limits.max_active_s or math.inf) - self._run.stopwatch.active_s
+
+    def is_overdue(self, *, runs_commands: bool) -> bool:
+        """Return whether the program has had its time to end after a limit. The last turn's calls
+        and commands may take any time, unless the time is what has run out."""
+        active_s = self._run.stopwatch.active_s
+        if self.time_left_s <= 0:
+            self._reach("max_active_s")
+        elif runs_commands or self._open_calls:
+            self._busy_at_s = active_s
+        return self.reached is not None and active_s - self._busy_at_s >= GRACE_S

@@ -1,0 +1,163 @@
+"""Keeps what a restored program remembers wrongly from reaching the model (P17). No I/O."""
+
+from __future__ import annotations
+
+import math
+import re
+from collections.abc import Iterator
+from typing import Any
+
+from attrs import frozen
+
+from quiesce.participants.gym.servers.program.main_line import MainLine
+from quiesce.participants.gym.servers.program.requests import (
+    Request,
+    adds_an_instruction,
+    settled,
+    texts_in,
+)
+from quiesce.participants.gym.servers.program.talk import Talk
+from quiesce.participants.replay.journal import ReplayMismatch
+
+_WORD = re.compile(r"\w+(?:\.\d+)?|\W+")
+_DIGIT = re.compile(r"\d")
+SHORT_WORD = 5  # characters of a word that also occurs inside others by chance
+
+
+@frozen
+class _Known:
+    """head: as the program sent it. number: of the entry that has what the model saw instead."""
+
+    head: dict[str, Any]
+    number: int
+
+
+class Memory:
+    """Compares a restored program's requests with the saved ones.
+
+    While they are equal, the program is as it would have been, and all its requests pass. Once they
+    differ, a request passes only if it cannot depend on the difference.
+
+    talk: the run's journal. saved: the journal in the snapshot, which is longer if the run has
+    fallen back. same_files: the replay shows the program each turn's files, so that words with
+    digits in them differ only as ids and durations do.
+    """
+
+    def __init__(self, talk: Talk, saved: Talk, *, same_files: bool) -> None:
+        self._talk, self._saved, self.same_files = talk, saved, same_files
+        self._known: dict[str, _Known] = {}  # by `Request.end`
+        self._tips = set[str]()  # known requests whose reply no later request has answered
+        self._differs = False
+        self._noise: set[str] | None = set()  # the differing words; None if more than that differs
+        # How long a handed-off history may grow: at all, and until the program has repeated what
+        # the saved run did after the entry at which it left its main conversation.
+        self._max_items = self._detour_items = math.inf
+        self._detour_after = 0
+
+    def recalled(self, request: Request, number: int) -> None:
+        """Note that this request of the restored program stands for that saved call."""
+        talk = self._talk
+        if (request.end, request.head) != (talk.end(number), talk.head(number)):
+            self._differs, count = True, self._longest_known(request)
+            now = request.head, request.items[count:]
+            then = talk.head(number), talk.items(number)[count:]
+            words = _differing_words(now, then) if self._noise is not None else None
+            self._noise = None if words is None or self._noise is None else self._noise | words
+        self.sent(request, number)
+
+    def hand_off(self) -> None:
+        """A handed-off program counts too few messages. Where the saved run shows that it acts on
+        their number, it must do so again before its history grows past that point."""
+        line = MainLine(self._saved)
+        self._max_items = line.summarized_at or math.inf
+        if self._saved is not self._talk and line.tip != line.last:
+            self._detour_after, self._detour_items = line.tip, self._saved.length(line.tip)
+
+    def sent(self, request: Request, number: int) -> None:
+        """Note that this entry has what the model saw of the request."""
+        count = self._longest_known(request)
+        if count and request.turns_after(count):
+            self._tips.discard(request.prefixes[count - 1])
+        self._known[request.end] = _Known(request.head, number)
+        self._tips.add(request.end)
+
+    def corrected(self, request: Request) -> Request:
+        """Return the request as the undisturbed program would have sent it.
+
+        Raises ReplayMismatch if that cannot be known.
+        """
+        if not self._differs or request.body.get("previous_response_id"):
+            return request
+        count = self._longest_known(request) if request.has_history else 0
+        spliced = self._spliced(request, count)
+        if count and self._is_next_turn(request, count):
+            if self._was_sent(spliced):
+                return spliced
+            # A retry adds nothing, and a conversation that needs no splice is remembered correctly.
+            is_exact = count == len(request.items) or spliced.end == request.end
+            if is_exact or not adds_an_instruction(spliced.items):
+                self._check_length(request, spliced)
+                return spliced
+        elif self._was_sent(request):
+            return request
+        if self.same_files and self._noise is not None and not self._quotes_noise(spliced, count):
+            return spliced
+        raise ReplayMismatch(
+            f"it sends {len(request.items)} messages that are more than its next turn, as for "
+            "a summary or a sub-agent, and it remembers the turns before the restore differently"
+        )
+
+    def _longest_known(self, request: Request) -> int:
+        counts = range(len(request.items), 0, -1)
+        return next((count for count in counts if request.prefixes[count - 1] in self._known), 0)
+
+    def _spliced(self, request: Request, count: int) -> Request:
+        """Return it with what the model saw in place of its first `count` items."""
+        if not count:
+            return request
+        known = self._known[request.prefixes[count - 1]]
+        head = self._talk.head(known.number) if request.head == known.head else request.head
+        return request.with_history(head, [*self._talk.items(known.number), *request.items[count:]])
+
+    def _is_next_turn(self, request: Request, count: int) -> bool:
+        """Return whether it adds one reply and its results to a conversation's newest request."""
+        end = request.prefixes[count - 1]
+        is_newest = end in self._tips and request.head == self._known[end].head
+        return is_newest and request.goes_on_from(count) and request.turns_after(count) <= 1
+
+    def _was_sent(self, request: Request) -> bool:
+        """Return whether the saved run sent the same, which may end the detour."""
+        number = self._saved.find(request)
+        if number > self._detour_after:
+            self._detour_items = math.inf
+        return number > 0
+
+    def _check_length(self, request: Request, spliced: Request) -> None:
+        length, limit = len(spliced.items), min(self._max_items, self._detour_items)
+        if length > len(request.items) and length > limit:
+            raise ReplayMismatch(
+                f"its history has grown to {length} messages. The saved run did something else "
+                f"after {limit}, and the new program has counted only {len(request.items)}"
+            )
+
+    def _quotes_noise(self, spliced: Request, count: int) -> bool:
+        text = "\n".join(texts_in([spliced.head, spliced.items[count:]]))
+        words = set(_WORD.findall(text))
+        return any(
+            word in (text if len(word) > SHORT_WORD else words) for word in self._noise or ()
+        )
+
+
+def _differing_words(now: Any, then: Any) -> set[str] | None:
+    """Return the words that differ in `now`, or None unless all of them have digits."""
+    ours, saved = list(_words(*now)), list(_words(*then))
+    if len(ours) != len(saved):
+        return None
+    pairs = {pair for pair in zip(ours, saved, strict=True) if pair[0] != pair[1]}
+    is_noise = all(_DIGIT.search(word) for pair in pairs for word in pair)
+    return {word for word, _ in pairs} if is_noise else None
+
+
+def _words(head: Any, items: Any) -> Iterator[str]:
+    for text in texts_in([head, *map(settled, items)]):
+        yield from _WORD.findall(text)

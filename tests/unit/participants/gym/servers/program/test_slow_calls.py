@@ -1,0 +1,205 @@
+"""Model calls that take long: keep-alives, late errors, and programs that hang up."""
+
+import asyncio
+import contextlib
+import json
+
+import httpx
+import pytest
+
+from quiesce.participants.gym.servers.http import sse
+from quiesce.participants.gym.servers.policy.formats import format_of
+from quiesce.participants.gym.servers.program import keep_alive, lost_calls
+from tests.program_world import TOOLS, DictSandbox, World, until
+
+CHAT = "/v1/chat/completions"
+PROMPT = [{"role": "user", "content": "fix it"}]
+
+
+@pytest.fixture
+def quick(monkeypatch):
+    monkeypatch.setattr(keep_alive, "INTERVAL_S", 0.002)
+
+
+async def read_slowly(box, path, body, release, headers=None):
+    """Return the response and its body. release: awaited after two keep-alives."""
+    async with box.http.stream("POST", path, json=body, headers=headers) as response:
+        pieces = response.aiter_raw()
+        early = await anext(pieces) + await anext(pieces)
+        await release()
+        return response, early + b"".join([piece async for piece in pieces])
+
+
+@pytest.mark.parametrize(
+    ("path", "stream", "headers", "filler"),
+    [
+        (CHAT, False, {}, b" "),
+        (CHAT, True, {}, b": keep-alive\n\n"),
+        ("/v1/responses", True, {}, b": keep-alive\n\n"),
+        ("/v1/responses", True, {"originator": "codex_exec"}, sse.event_of({"type": "keepalive"})),
+        ("/v1/messages", True, {}, sse.event_of({"type": "ping"})),
+    ],
+)
+@pytest.mark.usefixtures("quick")
+async def test_a_slow_reply_follows_keep_alives(root, path, stream, headers, filler):
+    received = []
+
+    async def release():
+        world.model.hold(1).set()
+
+    async def program(box):
+        body = {format_of(path).prompt: PROMPT, "stream": stream}
+        received.extend(await read_slowly(box, path, body, release, headers))
+        received.append(world.live().journal.entry(1).outcome)
+
+    async with World(root, DictSandbox(program)) as world:
+        world.model.hold(1)
+        assert (await world.run()).turns == 1
+    response, body, recorded = received
+    assert response.headers["content-type"] == dict(recorded.headers)["content-type"]
+    early = body.removesuffix(recorded.body)
+    assert (early.count(filler) >= 2, early.replace(filler, b"")) == (True, b"")
+
+
+async def test_a_call_that_waits_for_a_pause_gets_keep_alives(root, quick):
+    async def program(box):
+        await world.engine.save(then="stay_paused")
+        _, body = await read_slowly(box, CHAT, {"messages": PROMPT}, world.engine.let_go)
+        assert json.loads(body)["choices"]
+
+    async with World(root, DictSandbox(program)) as world:
+        assert (await world.run()).error is None
+
+
+@pytest.mark.parametrize(
+    ("headers", "start_s"),
+    [
+        ({}, keep_alive.INTERVAL_S),
+        ({"x-stainless-timeout": "60"}, 30),
+        ({"x-stainless-read-timeout": "600.0"}, keep_alive.LATEST_START_S),
+        ({"x-stainless-read-timeout": "None"}, keep_alive.INTERVAL_S),
+    ],
+)
+def test_the_status_waits_as_long_as_the_client_says_that_it_can(headers, start_s):
+    assert keep_alive._start_s(headers) == start_s
+
+
+@pytest.mark.parametrize("retries", [True, False])
+async def test_a_late_error_breaks_the_response_and_answers_its_retry(
+    root, quick, retries, monkeypatch
+):
+    overflow, received = {"error": {"code": "context_length_exceeded"}}, []
+
+    async def release():
+        world.model.hold(1).set()
+
+    async def program(box):
+        body = {"messages": PROMPT, "stream": True}
+        with pytest.raises(httpx.RemoteProtocolError):
+            await read_slowly(box, CHAT, body, release)
+        monkeypatch.setattr(keep_alive, "INTERVAL_S", 600)
+        asked = len(world.model.asked)
+        if retries:
+            response = await box.http.post(CHAT, json=body)
+            received.append((response.status_code, response.json(), len(world.model.asked) - asked))
+        world.model.instead = {}
+        await box.talk("shorter", tools=[])
+
+    async with World(root, DictSandbox(program)) as world:
+        world.model.hold(1)
+        world.model.instead = {1: httpx.Response(400, json=overflow)}
+        reply = await world.run()
+    assert received == [(400, overflow, 0)] * retries
+    assert reply.end == ("result" if retries else "model_server")
+
+
+# -- hanging up ------------------------------------------------------------------------------------
+
+
+async def played(root, then, *, held=False):
+    """A program makes one turn, hangs up on its second call, and then awaits `then`."""
+
+    async def program(box):
+        await box.talk("first", tools=[])
+        call = asyncio.create_task(box.ask([*PROMPT]))
+        await world.model.until(1)
+        if held:
+            await world.save()
+        call.cancel()
+        await until(lambda: not world.live().under_way)
+        world.model.hold(1).set()
+        await then(box)
+
+    async with World(root, DictSandbox(program), turns=0, reward=lambda _: 0.0) as world:
+        world.model.hold(1)
+        return await world.run(), world
+
+
+async def ends(_):
+    pass
+
+
+async def retries(box):
+    await box.talk()
+
+
+async def does_something_else(box):
+    await box.talk("other")
+
+
+async def tells_the_model(box):
+    await box.ask([*PROMPT, {"role": "user", "content": "You were too slow."}])
+
+
+@pytest.mark.parametrize(
+    ("then", "held", "end"),
+    [
+        (ends, False, "model_server"),
+        (tells_the_model, False, "model_server"),
+        (does_something_else, True, "model_server"),
+        (does_something_else, False, "result"),
+    ],
+)
+async def test_a_hang_up_is_an_outage_unless_the_call_was_plainly_not_needed(root, then, held, end):
+    reply, _ = await played(root, then, held=held)
+    assert (reply.end, reply.result is None) == (end, end != "result")
+
+
+async def test_a_program_that_times_out_and_continues_gets_no_reward_and_no_save_point(
+    root, monkeypatch
+):
+    monkeypatch.setattr(lost_calls, "DELIBERATE_S", 0.0)
+    reply, world = await played(root, does_something_else)
+    assert (reply.end, world.server.counts["save_points"]) == ("model_server", 2)
+
+
+async def test_a_retry_is_the_only_turn_of_its_request(root):
+    reply, _ = await played(root, retries, held=True)
+    assert (reply.result["reward"], reply.rows) == (0.0, ("p0_g0/call-1", "p0_g0/call-3"))
+
+
+async def test_a_program_that_ends_before_its_hang_up_is_noticed_gets_no_reward(root):
+    calls = []
+
+    async def program(box):
+        await box.talk("first", tools=[])
+        body = {"messages": PROMPT, "tools": TOOLS}
+        calls.append(asyncio.create_task(box.http.post(CHAT, json=body)))
+        await world.model.until(1)
+
+    async with World(root, DictSandbox(program)) as world:
+        world.model.hold(1)
+        assert (await world.run()).end == "model_server"
+    await asyncio.gather(*calls, return_exceptions=True)
+
+
+async def test_a_failed_call_of_a_sub_agent_is_no_result_of_its_parent(root):
+    async def program(box):
+        world.model.instead = {1: httpx.Response(503)}
+        with contextlib.suppress(httpx.HTTPStatusError):
+            await box.talk("child")
+        world.model.instead = {}
+        await box.talk()
+
+    async with World(root, DictSandbox(program), turns=0) as world:
+        assert (await world.run()).end == "model_server"
