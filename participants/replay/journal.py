@@ -337,6 +337,14 @@ class Journal:
         self.resumptions += (Resumption(kind, len(self.committed())),)
         self.version = next(_VERSIONS)
 
+    def note_going_back(self, whole: Journal) -> None:
+        """Record that this history is the start of `whole`, and keep what happened to that one."""
+        turns = len(self.committed())
+        self.resumptions = tuple(
+            one._replace(turns=min(one.turns, turns)) for one in whole.resumptions
+        )
+        self.note_resumption("went_back")
+
     def _put(self, entry: Entry) -> None:
         untrack(entry, entry.outcome)
         self._entries[entry.number - 1] = entry

@@ -58,4 +58,4 @@ async def test_a_rollout_that_goes_back_says_where_to(root):
     await job.save()
     job.prompt = lambda turn, answers: (turn, answers[-1:]) if turn < 2 else "changed"
     await job.restart(if_diverged="go_back")
-    assert happened((await job.trained())[PARENT]) == {"went_back": [2]}
+    assert happened((await job.trained())[PARENT]) == {"restored": [2], "went_back": [2]}

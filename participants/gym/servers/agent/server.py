@@ -166,7 +166,7 @@ class AgentServer(Rollouts):
         agreed = cut(run.record(), whole.issued, whole.heard)
         branch = (run.branch or NO_BRANCH).back(whole, Journal(agreed))
         successor = self._run_of(request, agreed, branch)
-        successor.journal.note_resumption("went_back")
+        successor.journal.note_going_back(whole)
         successor.reply, run.reply = run.reply, successor.reply
         run.scheduler.superseded = True
         self._succeeds(run, successor)

@@ -21,7 +21,7 @@ from quiesce.participants.gym.servers.program.saver import Saver, Setting
 from quiesce.participants.gym.servers.program.stopwatch import STARTING
 from quiesce.participants.gym.servers.runs.calls import Calls, Outcome
 from quiesce.participants.gym.servers.runs.known import GATE
-from quiesce.participants.gym.servers.runs.outages import failure_of
+from quiesce.participants.gym.servers.runs.outages import failure_of, is_unsupported
 from quiesce.participants.replay.journal import Entry, ReplayMismatch
 from quiesce.participants.sandbox.contents import Contents
 from quiesce.participants.sandbox.port import Program, State
@@ -44,7 +44,7 @@ class Life:
         self.patterns, self._own_limits = setting.patterns, own
         self.mismatch: asyncio.Future[str] = asyncio.get_running_loop().create_future()
         self.live = asyncio.Event()  # it is at its save point, or past it
-        self._calls = Calls(run, setting.gate, setting.neighbours)
+        self._calls = Calls(run, self.saver.gate, setting.neighbours)
         self._steps = self._point.steps if self._point and way == "replay" else None
         self._step, self._putting = 0, asyncio.Lock()
         self._memory = Memory(run.journal, run.restored, same_files=self._steps is not None)
@@ -96,9 +96,9 @@ class Life:
         if isinstance(outcome, Reply):
             self.saver.conversations.answered(request, outcome)
         if failure := failure_of(outcome, model=True):
-            lost.failed(request, failure)
+            lost.failed(request, failure, unsupported=is_unsupported(outcome))
         else:
-            lost.answered(sequence)
+            lost.answered(request, sequence)
         return outcome
 
     def check_own_limits(self) -> None:
@@ -191,6 +191,8 @@ class Life:
             return
         talk = self.run.journal
         talk.replayed_turns = len(self.run.saved.journal.committed())
+        if self._way == "handoff":
+            talk.note_resumption("handed_off")
         self._setting.counts[f"by_{self._way}"] += 1
         log.info(
             "%s goes on after turn %d by %s", self.run.rollout_id, talk.replayed_turns, self._way
@@ -218,7 +220,7 @@ class Life:
         return outcome
 
     async def _ask(self, entry: Entry, outgoing: httpx.Request) -> Outcome:
-        run, saver, gate = self.run, self.saver, self._setting.gate
+        run, saver, gate = self.run, self.saver, self.saver.gate
         saver.calls.add(entry.number)
         if self.live.is_set():
             saver.begin()

@@ -18,6 +18,8 @@ class LostCalls:
         self._lost: dict[str, str] = {}  # what happened, by `Request.end`
         self._deferred: dict[str, Reply] = {}
         self._cancelled: dict[str, int] = {}  # calls that the program may have had no more use for
+        self._probes: dict[str, tuple[str, str]] = {}  # path and failure, while that never worked
+        self._working_paths = set[str]()
         self._sequence, self._last_answered = itertools.count(1), 0
         self._last_begun = ""
 
@@ -29,15 +31,25 @@ class LostCalls:
         self._last_begun = request.end
         self._lost.pop(request.end, None)
         self._cancelled.pop(request.end, None)
+        self._probes.pop(request.end, None)
         for end in self._cancelled.keys() & request.prefixes:
             self._lost[end] = "it hung up"
         return next(self._sequence)
 
-    def answered(self, sequence: int) -> None:
+    def answered(self, request: Request, sequence: int) -> None:
         self._last_answered = max(self._last_answered, sequence)
+        self._working_paths.add(request.path)
+        for end, (path, why) in list(self._probes.items()):
+            if path == request.path:
+                self._lost[end] = why
+                del self._probes[end]
 
-    def failed(self, request: Request, why: str) -> None:
-        self._lost[request.end] = why
+    def failed(self, request: Request, why: str, *, unsupported: bool = False) -> None:
+        """A route that is unsupported and never works is a probe or a wrong setup, as in W50."""
+        if unsupported and request.path not in self._working_paths:
+            self._probes[request.end] = request.path, why
+        else:
+            self._lost[request.end] = why
 
     def hung_up(self, request: Request, sequence: int, waited_s: float, *, held: bool) -> None:
         if held or waited_s >= DELIBERATE_S:

@@ -79,7 +79,8 @@ class ProgramRun(Run):
         )
         record = evolve(record, entries=entries)
         # Call ids are used again, which the policy server allows in a recovery.
-        self.journal, self.recovering = Talk(record), True
+        whole, self.journal, self.recovering = self.journal, Talk(record), True
+        self.journal.note_going_back(whole)
         self._stand(record, point)
 
     def _stand(self, record: Record, point: SavePoint | None) -> None:

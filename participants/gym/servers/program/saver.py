@@ -48,6 +48,7 @@ class Saver:
 
     def __init__(self, run: ProgramRun, name: str, setting: Setting, contents: Contents) -> None:
         self._run, self._name, self._setting, self.contents = run, name, setting, contents
+        self.gate = setting.gate.seen_by(run.during_pause)
         self.calls, self.commands = set[int](), dict[int, str]()
         self.conversations, point = Conversations(), run.saved.point
         self.replayable = point is None or "replay" in point.ways
@@ -66,7 +67,7 @@ class Saver:
             self._run.copying = asyncio.create_task(self._save())
 
     async def _save(self) -> None:
-        run, gate, counts = self._run, self._setting.gate, self._setting.counts
+        run, gate, counts = self._run, self.gate, self._setting.counts
         version = None
         while version != run.journal.version and self._all_wait():
             version = run.journal.version

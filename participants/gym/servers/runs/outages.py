@@ -79,14 +79,15 @@ def model_outage(record: Record, error: str | None = None) -> str | None:
         if last_answer.get((entry.route, entry.digest), 0) > issued.get(entry.number, entry.number):
             continue
         # The agent has only probed for an API, or a wrong setup has made it raise.
-        never_worked = _is_unsupported(outcome) and entry.route not in working_routes
+        never_worked = is_unsupported(outcome) and entry.route not in working_routes
         if never_worked and (error is not None or any(one.committed for one in healthy)):
             continue
         return str(Outage(ends.MODEL_SERVER, f"{_call(entry)} was not answered later: {failure}"))
     return None
 
 
-def _is_unsupported(outcome: Outcome) -> bool:
+def is_unsupported(outcome: Outcome) -> bool:
+    """Return whether this is how a model server answers on a route that it does not offer."""
     no_tokens = error_code_of(outcome) == wire.TOKENS_MISSING
     return isinstance(outcome, Reply) and (outcome.status in _UNSUPPORTED or no_tokens)
 

@@ -117,7 +117,7 @@ FORMAT = ReplyFormat(
     hides_aborts=True,  # SGLang says "end_turn"
     asks=(chat.MOST, {}),
     brought=chat.BROUGHT,
-    hint="few servers give token ids in this API: have the loop call /v1/chat/completions or "
-    "/v1/responses of the same model",
+    hint="few servers give token ids in this API: use one that does, or, if the agent can, have it "
+    "call /v1/chat/completions or /v1/responses of the same model",
     is_last=is_event("message_stop", DONE),
 )

@@ -7,6 +7,8 @@ import json
 import httpx
 import pytest
 
+from quiesce.fsm.ports.pause_block import enclosing_pause
+from quiesce.participants.gym.protocol.weights import pause_id
 from quiesce.participants.gym.servers.http import sse
 from quiesce.participants.gym.servers.policy.formats import format_of
 from quiesce.participants.gym.servers.program import keep_alive, lost_calls
@@ -203,3 +205,27 @@ async def test_a_failed_call_of_a_sub_agent_is_no_result_of_its_parent(root):
 
     async with World(root, DictSandbox(program), turns=0) as world:
         assert (await world.run()).end == "model_server"
+
+
+@pytest.mark.parametrize(("path", "end"), [("/v1/responses", "result"), (CHAT, "model_server")])
+async def test_a_missing_route_is_an_outage_only_if_it_works_at_other_times(root, path, end):
+    async def program(box):
+        world.model.instead = {1: httpx.Response(404)}
+        await box.http.post(path, json={format_of(path).prompt: PROMPT})
+        world.model.instead = {}
+        await box.talk("other")
+
+    async with World(root, DictSandbox(program), turns=0) as world:
+        assert (await world.run()).end == end
+
+
+async def test_a_program_is_evaluated_inside_a_pause_that_holds_the_others(root):
+    async with World(root, DictSandbox(), turns=2) as world:
+        await world.stop_at(1)
+        world.model.hold(1).set()
+        async with world.engine.paused("evaluation"):
+            turns = len(world.live().journal.committed())
+            reply = await world.run("evaluation", during_pause=pause_id(enclosing_pause()))
+            assert (reply.end, reply.turns) == ("result", 3)
+            assert len(world.live().journal.committed()) == turns < 3
+        assert (await world.runs[0]).turns == 3
