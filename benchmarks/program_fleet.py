@@ -8,6 +8,7 @@ import json
 import math
 import os
 import platform
+import shutil
 import struct
 import sys
 import time
@@ -87,8 +88,8 @@ class Timed:
 
 
 class Folders:
-    """The cheapest `Provider`: a container is a few folders, and each command gets a root of its
-    own with them. It works on the image itself, and cannot have its shells replaced."""
+    """The cheapest `Provider`: a container is a bubblewrap around a few folders, which commands
+    enter. It works on the image itself, and cannot have its shells replaced."""
 
     def __init__(self, image: Path, scratch: Path) -> None:
         self._places = {
@@ -96,37 +97,54 @@ class Folders:
             "/tmp": scratch / "tmp",
             "/home/agent": scratch / "home",
         }
+        self._running: dict[str, tuple[asyncio.subprocess.Process, int]] = {}
 
     async def create(self, name: str, _: Mapping[str, Any]) -> str:
         for folder in self._places.values():
             folder.mkdir(parents=True, exist_ok=True)
-        return name
-
-    async def exec(self, _: str, command: Sequence[str], stdin: bytes) -> bytes:
         mounts = [("--bind", folder, place) for place, folder in self._places.items()]
         mounts += [("--ro-bind-try", path, path) for path in READ_ONLY]
         process = await asyncio.create_subprocess_exec(
-            bubblewrap.find(), "--unshare-pid", "--die-with-parent", "--proc", "/proc",
-            "--dev", "/dev", *(str(part) for mount in mounts for part in mount), *command,
+            "unshare", "--map-root-user", bubblewrap.find(), "--unshare-pid", "--die-with-parent",
+            "--proc", "/proc", "--dev", "/dev", *(str(part) for mount in mounts for part in mount),
+            "sh", "-c", "echo; exec sleep infinity", stdout=asyncio.subprocess.PIPE,
+        )  # fmt: skip
+        assert process.stdout is not None
+        await process.stdout.readline()
+        children = Path(f"/proc/{process.pid}/task/{process.pid}/children")
+        self._running[name] = process, int(await asyncio.to_thread(children.read_text))
+        return name
+
+    async def exec(self, container: str, command: Sequence[str], stdin: bytes) -> bytes:
+        process = await asyncio.create_subprocess_exec(
+            "nsenter", f"--target={self._running[container][1]}", "--preserve-credentials",
+            "--user", "--mount", "--pid", "--root", "env", "--chdir=/", *command,
             env={**bubblewrap.ENV, "HOME": "/home/agent"},
             stdin=asyncio.subprocess.PIPE, stdout=asyncio.subprocess.PIPE,
         )  # fmt: skip
+        talking = asyncio.create_task(process.communicate(stdin))
         try:
-            output, _errors = await process.communicate(stdin)
-        except asyncio.CancelledError:
-            process.kill()
-            await process.communicate()
-            raise
+            output, _errors = await asyncio.shield(talking)
+        finally:
+            await talking  # a cancelled command ends with its container
         if process.returncode:
             raise RuntimeError(f"exit code {process.returncode}")
         return output
 
-    async def remove(self, _: str) -> None:
-        """The folders go with the benchmark's."""
+    async def remove(self, container: str) -> None:
+        """The other folders go with the benchmark's."""
+        process, _ = self._running.pop(container)
+        process.kill()
+        await process.communicate()
+        await asyncio.to_thread(shutil.rmtree, self._places["/tmp"])
 
 
 def overlay(image: Path, scratch: Path) -> Sandbox:
     return OverlaySandbox(image, read_only=AGENT, scratch=scratch)
+
+
+def layered(image: Path, scratch: Path) -> Sandbox:
+    return OverlaySandbox(image, read_only=AGENT, scratch=scratch, copy_image=False)
 
 
 def walk(image: Path, scratch: Path) -> Sandbox:

@@ -20,16 +20,16 @@ from attrs import frozen
 
 from benchmarks.measure import timed
 from benchmarks.program_agent import FILE_BYTES, Task, path_of, write
-from benchmarks.program_fleet import AGENT, Copy, Programs, overlay, programs, walk
+from benchmarks.program_fleet import AGENT, Copy, Programs, layered, overlay, programs, walk
 from benchmarks.report import _grid, machine
 from benchmarks.saves import MS, Save, middle
-from quiesce.sandbox import Sandbox
+from quiesce.sandbox import Contents, Launch, Sandbox
 
 FILES, CHANGES, TURNS = 50_000, 20, 10
 MODEL_S, REPLIES = 0.2, 20
 AT_ONCE = 64
 SUB_AGENTS, TOOL_SHARES, SUB_AGENT_MODEL_S, SUB_AGENT_S = (2, 4, 8), (0.2, 0.5), 1.0, 180.0
-NAME = "p0_g0"
+NAME, NO_DOOR = "p0_g0", "http://127.0.0.1:0/key"
 Maker = Callable[[Path, Path], Sandbox]  # from an image and a scratch folder
 
 
@@ -100,6 +100,7 @@ async def cost_of_a_turn(folder: Path) -> None:
     image, empty = make_image(folder / "image", FILES), make_image(folder / "empty", 0)
     cases: dict[str, tuple[Maker, Path, Task]] = {
         "`OverlaySandbox`, files in the image": (overlay, image, task_of()),
+        "The same with `copy_image=False`": (layered, image, task_of()),
         "`ExecSandbox`, files in the image": (walk, image, task_of()),
         "`OverlaySandbox`, files made inside": (overlay, empty, task_of(makes=True)),
     }
@@ -133,6 +134,26 @@ async def cost_of_a_turn(folder: Path) -> None:
     show(("Sandbox", *columns), each)
     show(("1 GB made inside", "Seconds"), once)
     show(("Sandbox", "Waits for the copy ms", "Longer in all ms", "At most ms"), waits)
+
+
+async def cost_of_a_start(folder: Path) -> None:
+    """The first start reads the whole image. Later ones only list it, except in a container."""
+    rows = []
+    for files in (1000, FILES):
+        image = make_image(folder / f"image{files}", files)
+        for name, maker in {"Copy": overlay, "Overlay": layered, "Container": walk}.items():
+            sandbox, times_s = maker(image, folder / "scratch"), []
+            for _ in range(2):
+                launch = Launch(
+                    name=NAME, task={}, command=["true"], env={}, files={}, door=NO_DOOR
+                )
+                with timed() as starting:
+                    await (await sandbox.start(launch, None, Contents())).wait()
+                with timed() as stopping:
+                    await sandbox.stop(NAME)
+                times_s.append(starting.took_s)
+            rows.append((name, files, *times_s, stopping.took_s))
+    show(("Sandbox", "Files", "First start s", "Later start s", "Stop s"), rows)
 
 
 async def many_at_once(folder: Path) -> None:
@@ -225,7 +246,12 @@ def show(columns: Sequence[str], rows: Sequence[Sequence[object]]) -> None:
 
 
 # The first measures memory, which the second would leave behind.
-SECTIONS = {"many": many_at_once, "turn": cost_of_a_turn, "sub-agents": sub_agents}
+SECTIONS = {
+    "many": many_at_once,
+    "start": cost_of_a_start,
+    "turn": cost_of_a_turn,
+    "sub-agents": sub_agents,
+}
 
 
 def main() -> None:

@@ -53,6 +53,8 @@ KINDS = [
     pytest.param("exec", marks=needs_containers),
 ]
 on_both = pytest.mark.parametrize("kind", KINDS)
+# An OverlaySandbox with copy_image=False finds its changes in another way.
+on_all = pytest.mark.parametrize("kind", [*KINDS, pytest.param("layered", marks=needs_bubblewrap)])
 
 
 class Containers:
@@ -131,12 +133,13 @@ class Lab:
         self.containers = Containers(folder / "containers", self.image)
         self.names, self._numbers = list[str](), itertools.count()
         options["scratch"] = self.scratch
-        if kind == "overlay":
+        if kind != "exec":
             self.python = str(Path(sys.executable).resolve())
-            self.sandbox: Any = OverlaySandbox(self.image, **options)
+            self.sandbox: Any = OverlaySandbox(self.image, copy_image=kind == "overlay", **options)
         else:
             self.python = str(PYTHON)
             provider = options.pop("provider", self.containers)
+            options.setdefault("ignore_paths", "/usr")  # this host's, which is large
             self.sandbox = ExecSandbox(provider, python=self.python, **options)
 
     async def start(

@@ -8,14 +8,18 @@ import re
 import shutil
 import subprocess
 import sys
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
+
+from attrs import evolve
 
 from quiesce.participants.sandbox.base import INTERPRETER, OURS, SCRIPTS, stand_in
 from quiesce.participants.sandbox.port import SandboxError
 from quiesce.participants.sandbox.workspace import Top
 
-HOME, USER_ID = "/home/agent", "1000"
+Mount = tuple[object, ...]  # its place, then the arguments that precede the place
+
+HOME, SHARED_MEMORY, USER_ID = "/home/agent", "/dev/shm", "1000"
 OLDEST = (0, 11)  # the first with --overlay
 SYSTEM = ("/usr", "/bin", "/sbin", "/lib", "/lib32", "/lib64")
 # Not all of /etc: it has the host's secrets.
@@ -59,40 +63,58 @@ def _version(path: str) -> tuple[int, ...]:
 
 
 def command(
-    bwrap: str, folder: Path, layers: Mapping[str, Path | None], read_only: Sequence[Path]
+    bwrap: str,
+    folder: Path,
+    layers: Mapping[str, Path | None],
+    read_only: Sequence[Path],
+    copy: Callable[[Path, Path], None] | None,
 ) -> tuple[list[str], list[Top]]:
-    """Also makes what it needs in `folder`. layers: the saved folders by their place, each with
-    its image if it has one."""
+    """Also makes what it needs in `folder`. layers: the saved folders by their place, the workspace
+    first, each with its image if it has one. copy: copies an image; None mounts an overlay."""
     for seen in filter(None, [*layers.values(), *read_only]):
         if folder.resolve().is_relative_to(seen.resolve()):
             raise SandboxError(f"programs would see each other in {seen}: move `scratch` out of it")
     python = Path(sys.executable).resolve()
-    mounts, tops = [*_system(), *_written(folder)], []
+    mounts, tops = [*system(), *_written(folder)], []
     for number, (place, image) in enumerate(layers.items()):
         upper, work = folder / f"upper{number}", folder / f"work{number}"
         upper.mkdir()
-        if image is None:
-            mounts.append((place, "--bind", upper))
-            tops.append(Top(place))
-        else:
+        top = Top(place, "program" if place == HOME and number else "task")
+        if image is not None:
+            top = evolve(top, lower=f"{OURS}/lower{number}")
+            mounts.append((top.lower, "--ro-bind", image))
+        if image is not None and copy is None:
             work.mkdir()
-            top = Top(place, f"{OURS}/upper{number}", f"{OURS}/lower{number}")
+            top = evolve(top, upper=f"{OURS}/upper{number}")
             mounts.append((place, "--overlay-src", image, "--overlay", upper, work))
-            mounts += [(top.upper, "--ro-bind", upper), (top.lower, "--ro-bind", image)]
-            tops.append(top)
+            mounts.append((top.upper, "--ro-bind", upper))
+        else:
+            if image is not None and copy is not None:
+                copy(image, upper)
+            mounts.append((place, "--bind", upper))
+        tops.append(top)
+    if SHARED_MEMORY not in layers:
+        tops.append(Top(SHARED_MEMORY, "program"))
+    tops.append(Top("/dev", "watched"))
     prefix = Path(sys.base_prefix)
-    for path in (*read_only, prefix, prefix.resolve(), python):
-        if not any(path.is_relative_to(system) for system in SYSTEM):
-            mounts.append((str(path), "--ro-bind", path))
+    shown = (*read_only, prefix, prefix.resolve(), python)
+    mounts += [
+        (str(at), "--ro-bind", at) for at in shown if not any(map(at.is_relative_to, SYSTEM))
+    ]
     mounts += [(f"{OURS}/{name}", "--ro-bind", script) for name, script in SCRIPTS.items()]
     mounts.append((f"{OURS}/{INTERPRETER}", "--symlink", python))
-    mounts.sort(key=lambda mount: str(mount[0]))  # a folder before what is mounted in it
-    flat = [str(part) for place, *how in mounts for part in (*how, place)]
+    return confined(bwrap, mounts), tops
+
+
+def confined(bwrap: str, mounts: Iterable[Mount]) -> list[str]:
+    """Return the command line, to which the sandbox's first command is appended."""
+    ordered = sorted(mounts, key=lambda mount: str(mount[0]))  # a folder before what it holds
+    flat = [str(part) for place, *how in ordered for part in (*how, place)]
     words = [bwrap, *CONFINED, "--proc", "/proc", "--dev", "/dev", *flat, "--remount-ro", "/"]
-    return [*AS_ROOT, *words, "--remount-ro", "/proc"] if os.geteuid() == 0 else words, tops
+    return [*AS_ROOT, *words, "--remount-ro", "/proc"] if os.geteuid() == 0 else words
 
 
-def _system() -> Iterator[tuple[object, ...]]:
+def system() -> Iterator[Mount]:
     for place in SYSTEM:
         if os.path.islink(place):
             yield place, "--symlink", os.readlink(place)
@@ -102,7 +124,7 @@ def _system() -> Iterator[tuple[object, ...]]:
         yield from ((path, "--ro-bind-try", path) for path in Path("/etc").glob(pattern))
 
 
-def _written(folder: Path) -> Iterator[tuple[object, ...]]:
+def _written(folder: Path) -> Iterator[Mount]:
     texts = dict(WRITTEN)
     for shell in ("sh", "bash"):  # where sh is bash, the second replaces the first
         if (real := Path("/bin", shell).resolve()).is_file():

@@ -11,6 +11,8 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Protocol
 
+from msgspec import Struct
+
 from quiesce.fsm.ports.daemons import to_daemon
 from quiesce.participants.sandbox.base import (
     INTERPRETER,
@@ -18,14 +20,16 @@ from quiesce.participants.sandbox.base import (
     SCRIPTS,
     Opened,
     ToolSandbox,
+    as_list,
     inside_path,
     stand_in,
 )
 from quiesce.participants.sandbox.inside import install
 from quiesce.participants.sandbox.inside.files import TEMPORARY
 from quiesce.participants.sandbox.port import Launch, SandboxError
+from quiesce.participants.sandbox.requests import parsed
 from quiesce.participants.sandbox.scratch import Scratch
-from quiesce.participants.sandbox.workspace import MAX_BYTES, Top
+from quiesce.participants.sandbox.workspace import MAX_BYTES, Layout, Top
 
 NOTE = "container"  # a file on the host with the id, for whoever cleans up
 
@@ -45,14 +49,26 @@ class Provider(Protocol):
         name."""
 
 
+class _Installed(Struct):
+    """What install.py prints: the home folder, and the mount points by kind."""
+
+    home: str
+    own: list[str]
+    read_only: list[str]
+    other: list[str]
+
+
 class ExecSandbox(ToolSandbox):
     """Runs each program in a container of `provider`, which needs Python 3.8 or newer (`python`).
     Each save looks at every file, and reads those that changed.
 
-    workspace: where the program starts. Changes to it, to `folders`, to the home folder and to /tmp
-    are saved, up to max_bytes. record_commands: replace the container's sh and bash, which needs
-    root there; without that, a restored program cannot be replayed. scratch: where this host notes
-    its containers, so that the next server removes those of a dead one.
+    workspace: where the program starts. Changes to it, to the home folder, to /tmp and to the
+    container's own file system are saved, up to max_bytes. folders: volumes to save too. A change
+    in any other volume makes the state incomplete. ignore_paths: neither saved nor watched, such
+    as a shared cache. record_commands: replace the container's sh and bash, which needs root there;
+    without that, a restored program cannot be replayed. scratch: where this host notes its
+    containers, so that the next server removes those of a dead one. stateless_processes: as for
+    `OverlaySandbox`.
     """
 
     def __init__(
@@ -65,11 +81,13 @@ class ExecSandbox(ToolSandbox):
         record_commands: bool = True,
         scratch: Path | str | None = None,
         max_bytes: int = MAX_BYTES,
+        ignore_paths: str | Iterable[str] = (),
+        stateless_processes: str | Iterable[str] = (),
     ) -> None:
         kind = re.sub(r"\W", "_", str(getattr(provider, "name", type(provider).__name__)))
-        super().__init__(Scratch(scratch, f"exec-{kind}"), max_bytes)
-        listed = [folders] if isinstance(folders, str) else folders
-        more = [inside_path("folders", folder) for folder in listed]
+        super().__init__(Scratch(scratch, f"exec-{kind}"), max_bytes, stateless_processes)
+        more = [inside_path("folders", folder) for folder in as_list(folders)]
+        self._ignored = [inside_path("ignore_paths", path) for path in as_list(ignore_paths)]
         self._folders = [inside_path("workspace", workspace), *more]
         self._provider, self._python, self._records = provider, python, record_commands
 
@@ -83,11 +101,27 @@ class ExecSandbox(ToolSandbox):
         ours = OURS if self._records else TEMPORARY
         script, request = await to_daemon(self._installation, ours)
         said = await self._exec(container, [self._python, "-IS", "-c", script], request)
-        home = said.decode(errors="replace").strip()
-        tops = [Top(path) for path in dict.fromkeys([*self._folders, home, "/tmp"])]
+        layout = self._layout(parsed(said, _Installed)[0], ours)
         tool = [f"{ours}/{INTERPRETER}", "-IS", f"{ours}/tool.py"]
         send = partial(self._exec, container, tool)
-        return Opened(send, tops, home, f"{ours}/baseline", self._records)
+        return Opened(send, layout, records_commands=self._records)
+
+    def _layout(self, found: _Installed, ours: str) -> Layout:
+        ignored = [ours, *self._ignored]
+
+        def considered(mounts: list[str]) -> list[str]:
+            return [at for at in mounts if not any(map(Path(at).is_relative_to, ignored))]
+
+        tops = {self._folders[0]: Top(self._folders[0])}
+        for top in (
+            Top(found.home, "program"),
+            *map(Top, [*self._folders, "/tmp"]),
+            *(Top(path, "program") for path in considered(found.own)),
+            *(Top(path, "watched") for path in considered(found.other)),
+        ):
+            tops.setdefault(top.path, top)
+        read_only = considered(found.read_only)
+        return Layout([*tops.values()], found.home, f"{ours}/baseline", read_only, ignored)
 
     def _installation(self, ours: str) -> tuple[str, bytes]:
         own = ["/", "/bin", "/tmp", tempfile.gettempdir(), os.path.expanduser("~")]

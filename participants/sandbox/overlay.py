@@ -1,4 +1,4 @@
-"""Sandboxes on this host, with bubblewrap and overlayfs."""
+"""Sandboxes on this host, with bubblewrap."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import os
 import socket
+from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 from pathlib import Path
@@ -14,11 +15,13 @@ from urllib.parse import urlsplit
 
 from quiesce.fsm.ports.daemons import to_daemon
 from quiesce.participants.sandbox import bubblewrap
+from quiesce.participants.sandbox import host as this_host
 from quiesce.participants.sandbox.base import INTERPRETER, OURS, Opened, ToolSandbox, inside_path
+from quiesce.participants.sandbox.image_copy import ImageCopier
 from quiesce.participants.sandbox.port import Launch, SandboxError
 from quiesce.participants.sandbox.relay import relay
 from quiesce.participants.sandbox.scratch import Scratch
-from quiesce.participants.sandbox.workspace import MAX_BYTES
+from quiesce.participants.sandbox.workspace import MAX_BYTES, Layout
 
 Folder = Path | str
 ANSWER_BYTES = 1 << 29  # of the tool: the list of some two million files
@@ -33,9 +36,13 @@ class OverlaySandbox(ToolSandbox):
     {"/home/agent": "dotfiles/"}. Changes to these, to the home folder and to /tmp are saved, up to
     max_bytes. read_only: host paths that appear at the same place, such as the program's
     installation. ports: of the host's loopback that the program may reach too, such as a package
-    proxy. scratch: where changed files are kept while the program runs; not on NFS or an overlay.
+    proxy. scratch: where the program's files are kept while it runs. copy_image: give each program
+    a copy of the image. False mounts an overlay, which starts faster and takes no room, but cannot
+    rename the image's folders. stateless_processes: patterns for the names or command lines of
+    helpers, such as MCP servers, whose memory a restore need not bring back.
 
-    Raises SandboxError without bubblewrap, and ValueError for a folder that is not there.
+    Raises SandboxError on a host where it cannot work, and ValueError for a folder that is not
+    there.
     """
 
     def __init__(
@@ -48,62 +55,72 @@ class OverlaySandbox(ToolSandbox):
         ports: Iterable[int] = (),
         scratch: Folder | None = None,
         max_bytes: int = MAX_BYTES,
+        copy_image: bool = True,
+        stateless_processes: str | Iterable[str] = (),
     ) -> None:
-        super().__init__(Scratch(scratch, "overlay"), max_bytes)
-        self._image = image if callable(image) else _layer("image", image)
+        super().__init__(Scratch(scratch, "overlay"), max_bytes, stateless_processes)
+        self._layer = partial(_layer, copied=copy_image)
+        self._image = image if callable(image) else self._layer("image", image)
         self._place, self._ports = inside_path("workspace", workspace), [int(p) for p in ports]
         self._layers: dict[str, Path | None] = {bubblewrap.HOME: None, "/tmp": None}
         for place, folder in (layers or {}).items():
-            self._layers[inside_path("layers", place)] = _layer("layers", folder)
+            self._layers[inside_path("layers", place)] = self._layer("layers", folder)
         paths = [read_only] if isinstance(read_only, str | os.PathLike) else read_only
         self._read_only = [_existing("read_only", path) for path in paths]
         self._bwrap = bubblewrap.find()
+        this_host.check(self._bwrap, self._scratch.path.parent, overlay=not copy_image)
+        self._copy = ImageCopier(self._bwrap).copy if copy_image else None
+        self._digests = defaultdict[Path, dict[str, str]](dict)  # by image
         self._running: dict[Path, contextlib.AsyncExitStack] = {}
 
     async def _open(self, launch: Launch, folder: Path) -> Opened:
         door = urlsplit(launch.door)
         if door.hostname != "127.0.0.1" or door.port is None:
             raise SandboxError("OverlaySandbox reaches the door on 127.0.0.1: leave out door_host")
-        image = _layer("image", self._image(launch.task)) if callable(self._image) else self._image
+        image = self._image
+        image = self._layer("image", image(launch.task)) if callable(image) else image
         layers = {self._place: image, **self._layers} | {self._place: image}
         command, tops = await to_daemon(
-            bubblewrap.command, self._bwrap, folder, layers, self._read_only
+            bubblewrap.command, self._bwrap, folder, layers, self._read_only, self._copy
         )
         self._running[folder] = stack = contextlib.AsyncExitStack()
         ports = list({door.port, *self._ports})
-        host = await self._spawn(stack, command, ports, folder / "errors")
-        return Opened(partial(_send, host), tops, bubblewrap.HOME)
+        host, baseline, listeners = await self._spawn(stack, command, ports, folder)
+        relayed = Counter[str]()
+        for listener in listeners:
+            task = asyncio.create_task(relay(listener, lambda: relayed.update(["accepted"])))
+            stack.push_async_callback(asyncio.wait, [task])
+            stack.callback(task.cancel)
+        layout = Layout(tops, bubblewrap.HOME, baseline, cache=self._digests[image])
+        return Opened(partial(_send, host), layout, relayed.total)
 
     async def _spawn(
-        self, stack: contextlib.AsyncExitStack, command: list[str], ports: list[int], errors: Path
-    ) -> socket.socket:
-        """The connection to the sandbox's first process, which ends when that is closed."""
+        self, stack: contextlib.AsyncExitStack, command: list[str], ports: list[int], folder: Path
+    ) -> tuple[socket.socket, str, list[socket.socket]]:
+        """Return the connection to the sandbox's first process, which ends when that is closed, the
+        path of its baseline, and its listeners. No program can reach the baseline's descriptor."""
+        errors, kept = folder / "errors", folder / "baseline"
         host, inside = socket.socketpair(type=socket.SOCK_SEQPACKET)
         stack.enter_context(host)
         tool = f"{OURS}/{INTERPRETER}", "-ISB", f"{OURS}/tool.py", inside.fileno(), *ports
-        with inside, open(errors, "wb") as stderr:  # noqa: ASYNC230  a new, empty file
+        with inside, open(errors, "wb") as stderr, open(kept, "wb") as file:  # noqa: ASYNC230  new
+            baseline = f"/proc/self/fd/{file.fileno()}"
             process = await asyncio.create_subprocess_exec(
                 *command, *map(str, tool), env=bubblewrap.ENV,
                 stdin=asyncio.subprocess.DEVNULL, stdout=stderr, stderr=stderr,
-                pass_fds=[inside.fileno()], start_new_session=True,
+                pass_fds=[inside.fileno(), file.fileno()], start_new_session=True,
             )  # fmt: skip
         stack.push_async_callback(process.wait)  # by then every process in it has ended
         stack.callback(host.shutdown, socket.SHUT_RDWR)
         _, fds, _, _ = await to_daemon(socket.recv_fds, host, 1, len(ports))
         if not fds:
             await process.wait()
-            said = await to_daemon(errors.read_text, "utf-8", "replace")
-            raise SandboxError(
-                f"bubblewrap cannot start: {said.strip()[-500:]}. It needs user namespaces, and a "
-                "`scratch` folder that is neither on NFS nor on an overlay"
-            )
+            output = await to_daemon(errors.read_text, "utf-8", "replace")
+            raise this_host.failure(self._bwrap, output)
         for fd in fds:
             os.set_inheritable(fd, False)
-            task = asyncio.create_task(relay(stack.enter_context(socket.socket(fileno=fd))))
-            stack.push_async_callback(asyncio.wait, [task])
-            stack.callback(task.cancel)
         host.setblocking(False)
-        return host
+        return host, baseline, [stack.enter_context(socket.socket(fileno=fd)) for fd in fds]
 
     async def _close(self, folder: Path) -> None:
         if (stack := self._running.pop(folder, None)) is not None:
@@ -136,11 +153,11 @@ def _existing(argument: str, given: Folder) -> Path:
     return path
 
 
-def _layer(argument: str, given: Folder) -> Path:
+def _layer(argument: str, given: Folder, *, copied: bool) -> Path:
     path = _existing(argument, given).resolve()
     if not path.is_dir():
         raise ValueError(f"{argument}: {path} must be a folder; unpack it first")
-    if (path.stat().st_uid, path.stat().st_gid) != (os.geteuid(), os.getegid()):
+    if not copied and (path.stat().st_uid, path.stat().st_gid) != (os.geteuid(), os.getegid()):
         why = f"a program could not change its files; chown -R {os.geteuid()}:{os.getegid()} a copy"
         raise ValueError(f"{argument}: {path} belongs to another user or group, so {why}")
     return path

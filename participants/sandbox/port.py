@@ -14,6 +14,12 @@ class SandboxError(Exception):
     """A sandbox cannot do what it was asked. The message says why."""
 
 
+class IncompleteState(SandboxError):
+    """Raised by `Sandbox.save` while the sandbox has state that a restore would lose, such as a
+    running process. The message names that state. The rollout continues and keeps its previous save
+    point, and the next model call tries again."""
+
+
 @frozen(kw_only=True)
 class Launch:
     """One start of a program.
@@ -77,7 +83,7 @@ class Sandbox(Protocol):
         """Start the program on the saved files; without a state, on the task's image."""
 
     async def save(self, name: str, contents: Contents) -> State:
-        """The files as they are now."""
+        """The files as they are now. Raises IncompleteState if a restore needs more than that."""
 
     async def put(self, name: str, state: State, contents: Contents) -> None:
         """Undo what the program changed since it started from this state. Raises SandboxError

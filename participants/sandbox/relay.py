@@ -5,13 +5,14 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import socket
+from collections.abc import Callable
 
 MAX_CONNECTIONS = 256  # of one port of one sandbox; more wait, and cost the host no descriptor
 PIECE_BYTES = 1 << 16
 
 
-async def relay(listener: socket.socket) -> None:
-    """Until it is cancelled."""
+async def relay(listener: socket.socket, accepted: Callable[[], None] = lambda: None) -> None:
+    """Run until cancelled. `accepted` is called for each connection."""
     room = asyncio.Semaphore(MAX_CONNECTIONS)
     listener.setblocking(False)
     async with asyncio.TaskGroup() as connections:
@@ -22,6 +23,7 @@ async def relay(listener: socket.socket) -> None:
                 room.release()
                 await asyncio.sleep(0.1)
                 continue
+            accepted()
             task = connections.create_task(_carry(inner, listener.getsockname()))
             task.add_done_callback(lambda _, inner=inner: inner.close())  # type: ignore[misc]
             task.add_done_callback(lambda _: room.release())

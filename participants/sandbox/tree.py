@@ -6,7 +6,7 @@ import os
 from collections.abc import Iterator, Mapping
 from typing import Annotated, Literal
 
-from msgspec import Meta, Struct
+from msgspec import Meta, Struct, structs
 
 from quiesce.participants.sandbox.port import SandboxError
 
@@ -15,11 +15,11 @@ Name = Annotated[str, Meta(max_length=4096)]  # a path
 
 
 class Node(Struct, frozen=True, omit_defaults=True, gc=False):
-    """One path. was: what the image has there. chunks: number and digest of those of a file that
-    are not all zeros."""
+    """One path. was: what the image has there; `replaced` is a folder that was made anew in place
+    of the image's. chunks: number and digest of those of a file that are not all zeros."""
 
-    kind: Literal["file", "dir", "link", "hard_link", "fifo", "gone"]
-    was: Literal["", "dir", "other"] = ""
+    kind: Literal["file", "dir", "link", "hard_link", "fifo", "socket", "gone"]
+    was: Literal["", "dir", "other", "replaced"] = ""
     owner: tuple[int, int] | None = None
     mode: int = 0
     size: Count = 0
@@ -40,13 +40,20 @@ def shown(path: str) -> str:
 def changes(now: Tree, wanted: Tree) -> dict[str, Node]:
     """The nodes to make. Raises SandboxError where that needs a file of the image:
     it was changed, and nobody kept the original (P9)."""
-    made = {path: node for path, node in wanted.items() if now.get(path) != node}
+    anew = {p for p, node in wanted.items() if node.was == "replaced" != now.get(p, GONE).was}
+    if anew:
+        now = {path: node for path, node in now.items() if anew.isdisjoint(above(path))}
+    made = {
+        path: node if node.was != "replaced" or path in anew else structs.replace(node, was="dir")
+        for path, node in wanted.items()
+        if now.get(path) != node
+    }
     for path, node in wanted.items():
         if node.kind == "hard_link" and node.target in made:
             made[path] = node
     for path, node in now.items():
         then = wanted.get(path)
-        if any(wanted.get(above, _FOLDER).kind != "dir" for above in _above(path)):
+        if any(wanted.get(folder, _FOLDER).kind != "dir" for folder in above(path)):
             continue  # it goes with that folder
         if then is None and not node.was:
             made[path] = GONE
@@ -59,9 +66,10 @@ _FOLDER = Node("dir")
 
 
 def _has_lost_the_image(node: Node, wanted: Node | None) -> bool:
-    return wanted is None or (node.was == wanted.kind == "dir" and node.kind != "dir")
+    hides_the_folder = node.kind != "dir" or node.was == "replaced"
+    return wanted is None or (wanted.was == wanted.kind == "dir" and hides_the_folder)
 
 
-def _above(path: str) -> Iterator[str]:
+def above(path: str) -> Iterator[str]:
     while path := path.rpartition("/")[0]:
         yield path

@@ -7,26 +7,27 @@ the bytes, whose digests it makes itself.
 from __future__ import annotations
 
 import errno
-import json
 import os
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
-from itertools import accumulate, pairwise
-from typing import Any, TypeVar
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from itertools import accumulate, filterfalse, pairwise
+from typing import Any, Literal, TypeVar
 
 import msgspec
-from attrs import frozen
+from attrs import asdict, field, frozen
 from msgspec import Struct, structs
 
 from quiesce.fsm.ports.daemons import to_daemon
 from quiesce.participants.sandbox.contents import Contents
 from quiesce.participants.sandbox.inside.files import CHUNK_BYTES
-from quiesce.participants.sandbox.port import SandboxError, State
+from quiesce.participants.sandbox.port import IncompleteState, SandboxError, State
+from quiesce.participants.sandbox.processes import IDLE, Running
+from quiesce.participants.sandbox.put_back import PutBack, fingerprint, is_private
+from quiesce.participants.sandbox.requests import Send, ask
 from quiesce.participants.sandbox.tree import Count, Name, Node, Tree, changes, shown
 
 T = TypeVar("T")
-Send = Callable[[bytes], Awaitable[bytes]]  # a request to the tool, and its answer
 Chunk = tuple[str, int, int]  # path, number, length
-VERSION = 1  # of a state's value and its pages
+VERSION = 2  # of a state's value and its pages; format 1 has no `origin` and no `removed`
 BATCH_BYTES, BATCH_ITEMS = 1 << 24, 4096  # of one request
 MAX_BYTES = 1 << 32
 LOOKS = 5  # at files that vanish
@@ -34,11 +35,35 @@ LOOKS = 5  # at files that vanish
 
 @frozen
 class Top:
-    """A saved folder. upper, lower: where the tool sees the two sides of its overlay."""
+    """A folder whose changes are saved, or only noticed.
+
+    role: `task` folders are put back exactly. In `program` folders, such as the home folder, a
+    restored program also keeps the files that it has added. `watched` folders are not saved, so a
+    change there makes the state incomplete. lower: where the tool sees the image. upper: where it
+    sees the changes, if the folder is an overlay.
+    """
 
     path: str
+    role: Literal["task", "program", "watched"] = "task"
     upper: str = ""
     lower: str = ""
+
+
+@frozen
+class Layout:
+    """Where a sandbox's files are.
+
+    tops: the workspace first. baseline: the file in which the tool lists the image. read_only:
+    further folders of the image. ignored: paths that are neither saved nor watched. cache: the
+    tool's digests of this image from an earlier start; each start updates it.
+    """
+
+    tops: Sequence[Top]
+    home: str
+    baseline: str
+    read_only: Sequence[str] = ()
+    ignored: Sequence[str] = ()
+    cache: dict[str, str] = field(factory=dict)
 
 
 class _Seen(Struct, gc=False):
@@ -51,6 +76,7 @@ class _Seen(Struct, gc=False):
 
 class _Scan(Struct):
     pages: dict[str, tuple[str, dict[Name, _Seen] | None]]
+    watched: dict[Name, str] = {}
 
 
 class _Read(Struct):
@@ -58,17 +84,42 @@ class _Read(Struct):
 
 
 class _Begun(Struct):
-    image: str
-
-
-class _Failed(Struct):
-    error: str
+    sizes: str
+    digests: dict[str, str]
+    cache: dict[str, str]
 
 
 class _Value(Struct):
+    """image: a digest of names and sizes. pages, origin, removed: digests in `Contents`."""
+
     version: int
     image: str
     pages: list[str]
+    origin: str = ""
+    removed: str = ""
+
+
+class _Origin(Struct):
+    """How the rollout began.
+
+    image: its digests by folder. setup: a fingerprint of each file that the setup changed, if that
+    is known. watched: the paths that it changed in watched folders. cleared: the image's folders
+    that it deleted. from_image: a restore runs the setup on the image, and writes the saved files
+    only at the save point (P22).
+    """
+
+    image: dict[str, str]
+    setup: dict[str, str] | None = None
+    watched: list[str] = []
+    cleared: list[str] = []
+    from_image: bool = False
+
+
+@frozen
+class _Saved:
+    tree: Tree
+    origin: _Origin | None
+    removed: frozenset[str]
 
 
 @frozen
@@ -83,82 +134,133 @@ class _Page:
     size_bytes: int
 
 
-async def ask(send: Send, kind: type[T], data: bytes = b"", **request: Any) -> tuple[T, bytes]:
-    """One operation of the tool. Raises SandboxError."""
-    answer = await send(json.dumps(request).encode() + b"\n" + data)
-    return await to_daemon(_parsed, answer, kind)
-
-
-def _parsed(answer: bytes, kind: type[T]) -> tuple[T, bytes]:
-    line, _, data = answer.partition(b"\n")
-    try:
-        if line.startswith(b'{"error"'):
-            raise SandboxError(msgspec.json.decode(line, type=_Failed).error[:1000])
-        return msgspec.json.decode(line, type=kind), data
-    except (ValueError, RecursionError):
-        raise SandboxError(f"the sandbox broke off its answer: {answer[:200]!r}") from None
-
-
 class Workspace:
-    """tops: the workspace first. home: the top that `put` leaves to the program, unless it is the
-    workspace. baseline: where the tool keeps its list of the image; "" on an overlay. max_bytes: of
-    all changed files."""
+    """max_bytes: of all changed files. door: the URL of this start."""
 
-    def __init__(
-        self, send: Send, tops: Sequence[Top], home: str, baseline: str, max_bytes: int
-    ) -> None:
-        self._send, self._max_bytes = send, max_bytes
-        # Home last: what `put` makes is then never a hard link to a file that it leaves alone.
-        tops = [tops[0], *sorted(tops[1:], key=lambda top: top.path == home)]
-        self._puts = {f"{_latin(t.path)}/": t.path != home or t is tops[0] for t in tops}
-        listed = [{"path": _latin(t.path), "upper": t.upper, "lower": t.lower} for t in tops]
-        self._where: dict[str, Any] = {"tops": listed, "baseline": baseline}
-        self._image, self._pages = "", dict[str, _Page]()
+    def __init__(self, send: Send, layout: Layout, max_bytes: int, door: str) -> None:
+        self._send, self._layout, self._max_bytes, self._door = send, layout, max_bytes, door
+        self._home = _latin(layout.home) if layout.home != layout.tops[0].path else None
+        self._roles = {f"{_latin(t.path).rstrip('/')}/": t.role for t in layout.tops}
+        tops = [
+            asdict(top) | {"path": _latin(top.path), "watched": top.role == "watched"}
+            for top in layout.tops
+        ]
+        ignored = [_latin(path) for path in layout.ignored]
+        self._where: dict[str, Any] = {
+            "tops": tops,
+            "baseline": layout.baseline,
+            "ignored": ignored,
+        }
+        self._sizes, self._pages = "", dict[str, _Page]()
+        self._origin = _Origin({})
+        self._removed = set[str]()  # paths in program folders that an earlier state had
+        self._side_effects: Tree = {}  # what writing the saved files changed besides
+        self._watched: dict[str, str] = {}
+        self._watched_after_setup: dict[str, str] = {}
 
     async def begin(self, state: State | None, contents: Contents) -> None:
-        """In a new sandbox, before the program starts."""
-        self._image = (await ask(self._send, _Begun, operation="begin", **self._where))[0].image
-        if state is not None:
-            wanted = await to_daemon(self._tree_of, state, contents)
-            await self._write(wanted, contents)
-            await self._look(contents, wanted)
+        """Prepare a new sandbox, before the program starts."""
+        cache, read_only = self._layout.cache, list(map(_latin, self._layout.read_only))
+        begun, _ = await ask(
+            self._send, _Begun, operation="begin", cache=cache, read_only=read_only, **self._where
+        )
+        cache.clear()
+        cache.update(begun.cache)
+        self._sizes, self._origin = begun.sizes, _Origin(begun.digests)
+        if state is None:
+            return
+        saved = await to_daemon(self._read_state, state, contents)
+        self._origin, self._removed = saved.origin or self._origin, set(saved.removed)
+        if not self._origin.from_image:
+            await self._write(saved.tree, contents)
+            await self._look(contents, saved.tree)
+            self._side_effects = {p: n for p, n in self._tree().items() if p not in saved.tree}
+
+    @property
+    def writes_late(self) -> bool:
+        """Whether `begin` has left the saved files to `put`."""
+        return self._origin.from_image
+
+    async def end_setup(self, contents: Contents, running: Running) -> None:
+        """Note what the program has done before its first model call (P22)."""
+        await self._look_again_if_gone(contents)
+        tree = self._tree()
+        setup = await to_daemon(lambda: {path: fingerprint(node) for path, node in tree.items()})
+        cleared = [path for path, node in tree.items() if node.was == "dir" != node.kind]
+        changed_files = not all(is_private(path, self._home) for path in setup)
+        from_image = changed_files or bool(self._watched) or running.was_set_up
+        self._origin = _Origin(
+            self._origin.image, setup, sorted(self._watched), cleared, from_image
+        )
+        self._watched_after_setup = self._watched
 
     async def save(self, contents: Contents) -> State:
+        """Raises IncompleteState if a watched folder has changed since the setup (P23)."""
         await self._look_again_if_gone(contents)
+        if changed := self._watched.items() ^ self._watched_after_setup.items():
+            raise IncompleteState(
+                f"a restore would lose the change to {shown(min(changed)[0])}, which is on a mount "
+                "that is not saved"
+            )
+        return await to_daemon(self._state, contents)
+
+    async def put(self, state: State, contents: Contents, running: Running = IDLE) -> None:
+        await self._look_again_if_gone(contents)
+        saved = await to_daemon(self._read_state, state, contents)
+        if saved.origin and (other := self._watched.keys() ^ saved.origin.watched):
+            raise SandboxError(f"{shown(min(other))} is not saved, and differs from the saved run")
+        plan = PutBack(
+            setup=self._origin.setup, removed=saved.removed, running=running, home=self._home,
+            door=self._door, contents=contents, is_exact=self._is_exact,
+        )  # fmt: skip
+        now, wanted = self._tree(), {**self._side_effects, **saved.tree}
+        kept = await to_daemon(plan.kept, now, wanted)
+        made = await to_daemon(lambda: changes(_without(now, kept), _without(wanted, kept)))
+        if made:
+            await self._write(made, contents, running.open_files)
+            await self._look(contents, made)
+        self._origin.setup = plan.setup_after(kept, now, wanted)
+        self._origin.watched, self._watched_after_setup = sorted(self._watched), self._watched
+
+    def _tree(self) -> Tree:
+        return {path: one.node for page in self._pages.values() for path, one in page.seen.items()}
+
+    def _is_exact(self, path: str) -> bool:
+        """Tops may lie in each other. The innermost decides."""
+        top = max(filter(path.startswith, self._roles), key=len, default="")
+        return self._roles.get(top) == "task"
+
+    def _state(self, contents: Contents) -> State:
         pages = self._pages.values()
-        value = _Value(VERSION, self._image, sorted(page.digest for page in pages))
-        needed = frozenset[str]().union(*(page.contents for page in pages))
+        origin = contents.add(msgspec.json.encode(self._origin))
+        removed = contents.add(msgspec.json.encode(sorted(self._removed)))
+        value = _Value(VERSION, self._sizes, sorted(page.digest for page in pages), origin, removed)
+        needed = frozenset({origin, removed}).union(*(page.contents for page in pages))
         return State(msgspec.to_builtins(value), needed, external=False)
 
-    async def put(self, state: State, contents: Contents) -> None:
-        await self._look_again_if_gone(contents)
-        made = await to_daemon(self._changes_to, state, contents)
-        if made:
-            await self._write(made, contents)
-            await self._look(contents, made)
+    def _read_state(self, state: State, contents: Contents) -> _Saved:
+        """Raises SandboxError if it is damaged, or of another image (P24)."""
 
-    def _changes_to(self, state: State, contents: Contents) -> Tree:
-        now = {path: seen.node for page in self._pages.values() for path, seen in page.seen.items()}
-        trees = now, self._tree_of(state, contents)
-        return changes(*({p: n for p, n in tree.items() if self._is_put(p)} for tree in trees))
+        def read(digest: str, kind: type[T]) -> T:
+            return msgspec.json.decode(contents.get(digest), type=kind)
 
-    def _is_put(self, path: str) -> bool:
-        """Tops may lie in each other. The innermost decides."""
-        return self._puts.get(max(filter(path.startswith, self._puts), key=len, default=""), False)
-
-    def _tree_of(self, state: State, contents: Contents) -> Tree:
         try:
             value = msgspec.convert(state.value, _Value)
-            if value.version != VERSION:
+            if value.version not in (1, VERSION):
                 raise ValueError(f"its version is {value.version}, and this release has {VERSION}")
-            pages = [
-                msgspec.json.decode(contents.get(d), type=dict[str, Node]) for d in value.pages
-            ]
+            pages = [read(digest, dict[str, Node]) for digest in value.pages]
+            origin = read(value.origin, _Origin) if value.version > 1 else None
+            removed = read(value.removed, list[str]) if value.version > 1 else []
         except (ValueError, KeyError) as error:
             raise SandboxError(f"this sandbox cannot read the saved files: {error}") from None
-        if value.image != self._image:
-            raise SandboxError("the image has other files than when the rollout was saved")
-        return {path: node for page in pages for path, node in page.items()}
+        differing = origin.image.items() ^ self._origin.image.items() if origin else set()
+        if differing or value.image != self._sizes:
+            where = min(differing)[0] if differing else _latin(self._layout.tops[0].path)
+            raise SandboxError(
+                f"the image has other files than when the rollout was saved, in {shown(where)}"
+            )
+        tree = {path: node for page in pages for path, node in page.items()}
+        return _Saved(tree, origin, frozenset(removed))
 
     # -- out of the sandbox --------------------------------------------------------------------
 
@@ -175,7 +277,14 @@ class Workspace:
     async def _look(self, contents: Contents, written: Tree) -> None:
         """Bring the pages up to date, all or none. written: just now, so not worth reading."""
         known = {number: page.stamp for number, page in self._pages.items()}
-        scan, _ = await ask(self._send, _Scan, operation="scan", known=known, **self._where)
+        scan, _ = await ask(
+            self._send,
+            _Scan,
+            operation="scan",
+            known=known,
+            cleared=self._origin.cleared,
+            **self._where,
+        )
         changed = {number: seen for number, (_, seen) in scan.pages.items() if seen is not None}
         kept = {n: page for n, page in self._pages.items() if n in scan.pages and n not in changed}
         unread = await to_daemon(self._unread, changed, kept.values(), written)
@@ -190,7 +299,14 @@ class Workspace:
                 seen.node = structs.replace(seen.node, chunks=tuple(chunks[path]))
             return {n: _page(scan.pages[n][0], seen, contents) for n, seen in changed.items()}
 
-        self._pages = kept | await to_daemon(pages)
+        new = await to_daemon(pages)
+        await to_daemon(self._note_removed, kept, new)
+        self._pages, self._watched = kept | new, scan.watched
+
+    def _note_removed(self, kept: Collection[str], new: Mapping[str, _Page]) -> None:
+        before = {path for n, page in self._pages.items() if n not in kept for path in page.seen}
+        after = {path for page in new.values() for path in page.seen}
+        self._removed = {*self._removed, *filterfalse(self._is_exact, before - after)} - after
 
     def _unread(
         self, changed: Mapping[str, dict[str, _Seen]], kept: Iterable[_Page], written: Tree
@@ -218,8 +334,8 @@ class Workspace:
 
     # -- into the sandbox ----------------------------------------------------------------------
 
-    async def _write(self, made: Tree, contents: Contents) -> None:
-        batches = _batches(_steps(made, contents))
+    async def _write(self, made: Tree, contents: Contents, in_use: Collection[str] = ()) -> None:
+        batches = _batches(_steps(made, contents, in_use))
         while batch := await to_daemon(next, batches, None):
             steps, data = [step for step, _ in batch], b"".join(data for _, data in batch)
             await ask(self._send, dict, data, operation="write", steps=steps)
@@ -227,6 +343,10 @@ class Workspace:
 
 def _latin(path: str) -> str:
     return path.encode().decode("latin-1")
+
+
+def _without(tree: Tree, paths: Collection[str]) -> Tree:
+    return {path: node for path, node in tree.items() if path not in paths}
 
 
 def _size_bytes(seen: _Seen) -> int:
@@ -274,13 +394,16 @@ def _page(stamp: str, seen: dict[str, _Seen], contents: Contents) -> _Page:
     return _Page(stamp, seen, digest, frozenset({digest, *needed}), size_bytes)
 
 
-def _steps(made: Tree, contents: Contents) -> Iterator[tuple[tuple[Any, bytes], int]]:
+def _steps(
+    made: Tree, contents: Contents, in_use: Collection[str]
+) -> Iterator[tuple[tuple[Any, bytes], int]]:
     """Each with its bytes. Parents come first, and hard links after their files. Modes come last,
     children first: they may forbid writing."""
     made = {p: made[p] for p in sorted(made, key=lambda p: (made[p].kind == "hard_link", p))}
     said = {p: msgspec.to_builtins(structs.replace(node, chunks=())) for p, node in made.items()}
     for path, node in made.items():
-        yield (("make", path, said[path]), b""), 0
+        step = "empty" if node.kind == "file" and path in in_use else "make"
+        yield ((step, path, said[path]), b""), 0
         for number, digest in node.chunks:
             data = contents.get(digest)
             yield (("fill", path, (number, len(data))), data), len(data)

@@ -16,6 +16,7 @@ from quiesce.participants.sandbox import nemo_gym
 from quiesce.sandbox import NemoGymProvider, SandboxError
 from quiesce.testing import check_program
 from tests.sandboxes import HELPERS, Containers, Lab, needs_containers
+from tests.unit.participants.sandbox.rollouts import restored
 
 pytestmark = needs_containers
 UNTIL_THE_END = "until test -e /tmp/end; do sleep .02; done"
@@ -46,7 +47,8 @@ def new_lab(request, tmp_path, monkeypatch):
 
 async def test_files_are_saved_and_put_back_while_the_program_runs(new_lab):
     lab, _ = new_lab()
-    box = await lab.start(command=["env", "-i", "sh", "-c", f"{UNTIL_THE_END}; exit 3"])
+    waits = "import os, time\nwhile not os.path.exists('/tmp/end'): time.sleep(.02)\nexit(3)"
+    box = await lab.start(command=[lab.python, "-c", waits])
     await box.sh("head -c 2000000 /dev/urandom > $'\\xff'; rm -r old; echo x >> given")
     again = await lab.start(state := await box.save())
     await again.sh("echo y >> given")
@@ -68,6 +70,12 @@ def test_a_program_is_replayed(new_lab):
     )
     assert "2 cuts, 2 replayed" in str(report)
     assert lab.folders() == []
+
+
+async def test_a_process_left_running_is_told_from_those_of_the_provider(new_lab):
+    lab, _ = new_lab()
+    steps = ["mkdir /var; echo 1 > /var/f", "env -i setsid -f sleep 654 >/dev/null 2>&1", "true"]
+    assert await restored(lab, steps, "pgrep -fc '^sleep 654'; cat /var/f") == (2, "1\n1\n")
 
 
 async def test_a_lost_poll_is_repeated_and_a_killed_command_is_an_error(new_lab, monkeypatch):

@@ -41,9 +41,7 @@ def whole(jobs: Jobs) -> Callable[[str], End]:
     def end_of(harness: str) -> End:
         with jobs(harness) as job:
             job.begin()
-            end = job.end()
-            assert "left processes running" in job.log("agent")
-        return end
+            return job.end()
 
     return end_of
 

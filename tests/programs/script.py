@@ -32,7 +32,7 @@ HALVES = {
     1: ("ls", "cat calc.py"),
     2: (INVENT, "cat token.txt"),
     3: ("echo 'a = 1' >> calc.py", "echo 'b = 2' >> calc.py"),
-    4: ("(setsid sleep 3600 >/dev/null 2>&1 &)", "echo started"),
+    4: ("sleep 3600 >/dev/null 2>&1 & echo started", "kill $!; wait"),
     5: ("sed -i 's/^a = 1$/a = 1\\nc = 3/' calc.py", "true"),
     6: ("mkdir new && mv old/keep.txt new/", "rm -r old && ls"),
     7: ("echo 'first notes' > notes.md", "true"),

@@ -8,7 +8,7 @@ from statistics import median
 import pytest
 
 from benchmarks.program_agent import FILE_BYTES
-from benchmarks.program_fleet import overlay, walk
+from benchmarks.program_fleet import layered, walk
 from benchmarks.programs import CHANGES, FILES, MODEL_S, Turns, make_image, task_of, turns
 from quiesce.sandbox import Contents
 from tests.programs.harnesses import NEEDS_HARNESSES
@@ -31,7 +31,7 @@ def measured(tmp_path_factory) -> dict[str, tuple[Turns, int]]:
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(Contents, "add", counted)
-        for maker, replies in ((overlay, REPLIES), (walk, 0)):
+        for maker, replies in ((layered, REPLIES), (walk, 0)):
             lengths.clear()
             here = folder / maker.__name__
             costs = asyncio.run(turns(here, maker(image, here), task_of(), TURNS, replies))
@@ -49,12 +49,12 @@ def test_7_only_changed_files_are_read_and_written(measured, show):
         assert all(CHANGED_BYTES < count < 1.05 * CHANGED_BYTES for count in new_bytes)
         # As base64, with the journal, the ledger and the manifest.
         assert all(count < 1.5 * CHANGED_BYTES for _, count in costs.saves[1:])
-    share = measured["overlay"][0].cpu_ms / measured["walk"][0].cpu_ms
+    share = measured["layered"][0].cpu_ms / measured["walk"][0].cpu_ms
     show(f"{FILES:,} files: the overlay takes {share:.0%} of the walk's CPU time (goal: 10%)")
 
 
 def test_8_each_save_point_is_there_before_the_model_answers(measured, show):
-    costs, _ = measured["overlay"]
+    costs, _ = measured["layered"]
     late_s, more_s = median(costs.late_s), median(costs.took_s) - MODEL_S
     show(f"a reply waits for the copy {late_s / MODEL_S:.1%} of the model's time (goal: 5%)")
     show(f"with door and policy server, a call of {MODEL_S} s takes {more_s / MODEL_S:.1%} longer")

@@ -1,7 +1,8 @@
 """Lists, reads and writes a sandbox's files from inside it, where its links lead nowhere else.
 
-Paths travel as Latin-1, so that any bytes can be a name. A `top` is a saved folder. On an overlay
-it comes with its `upper` and `lower` folders; elsewhere a baseline lists the image.
+Paths travel as Latin-1, so that any bytes can be a name. A `top` is a folder that is saved or
+watched. On our own overlay it comes with its `upper` and `lower` folders; elsewhere a baseline
+lists the image.
 """
 
 from __future__ import annotations
@@ -23,12 +24,20 @@ if TYPE_CHECKING:
     from typing import Any
 
     Message = dict[str, Any]
-    Listing = dict[bytes, tuple[bool, Any]]  # of the image, by name: is it a folder, and its mark
+    Entries = dict[bytes, os.stat_result]  # of one folder, by name
+    Foreign = dict[bytes, set[bytes]]  # names to skip, by folder
     Change = tuple[bytes, "os.stat_result | None", str]  # the path, what is there, what was there
 
 CHUNK_BYTES = 1 << 20
 PAGES = 256
-KINDS = {stat.S_IFREG: "file", stat.S_IFDIR: "dir", stat.S_IFLNK: "link", stat.S_IFIFO: "fifo"}
+KINDS = {
+    stat.S_IFREG: "file",
+    stat.S_IFDIR: "dir",
+    stat.S_IFLNK: "link",
+    stat.S_IFIFO: "fifo",
+    stat.S_IFSOCK: "socket",
+}
+SAVED_XATTRS = ("user.", "system.posix_acl_", "security.capability")
 VARYING = (b".git", b"__pycache__")  # differ between two copies of one image
 TEMPORARY = "/tmp/.quiesce"  # ours, where any user may write; never saved
 
@@ -41,7 +50,12 @@ def raw(path: str) -> bytes:
     return path.encode("latin-1")
 
 
-def _stamp(status: os.stat_result) -> tuple[int, ...]:
+def root_of(top: Message) -> bytes:
+    """Return the top's path in the form to which `/name` can be appended."""
+    return raw(top["path"]).rstrip(b"/")
+
+
+def stamp(status: os.stat_result) -> tuple[int, ...]:
     return status.st_ino, status.st_size, status.st_mtime_ns, status.st_ctime_ns, status.st_mode
 
 
@@ -49,50 +63,99 @@ def _mark(path: bytes, status: os.stat_result) -> object:
     """Equal as long as nothing changes that is saved. What a folder holds speaks for itself."""
     if stat.S_ISDIR(status.st_mode):
         return status.st_mode, status.st_uid, status.st_gid, _xattrs(path)
-    return _stamp(status)
+    if stat.S_ISCHR(status.st_mode):  # using a device changes its times
+        return status.st_mode, status.st_rdev
+    return stamp(status)
 
 
-def _mounts() -> set[bytes]:
+def mounts() -> dict[bytes, bytes]:
+    """Return the type of file system at each mount point."""
     with open("/proc/self/mountinfo", "rb") as table:
-        points = [line.split(b" ")[4] for line in table]
-    return {re.sub(rb"\\([0-7]{3})", lambda of: bytes([int(of[1], 8)]), at) for at in points}
+        rows = [(line.split(b" ")[4], line.partition(b" - ")[2].split()[0]) for line in table]
+    return {re.sub(rb"\\([0-7]{3})", lambda of: bytes([int(of[1], 8)]), at): fs for at, fs in rows}
 
 
-def _foreign(tops: list[Message]) -> set[bytes]:
+def foreign_names(request: Message) -> Foreign:
     """What is mounted below a top is not part of it, and neither is another top."""
-    return _mounts() | {raw(TEMPORARY)} | {raw(top["path"]) for top in tops}
+    tops = [raw(top["path"]) for top in request["tops"]]
+    ignored = map(raw, (TEMPORARY, *request["ignored"]))
+    foreign: Foreign = {}
+    for path in (*mounts(), *ignored, *map(os.path.realpath, tops), *tops):
+        folder, _, name = path.rpartition(b"/")
+        foreign.setdefault(folder, set()).add(name)
+    return foreign
 
 
-# -- the image ------------------------------------------------------------------------------------
-
-
-def begin(request: Message, _: bytes) -> tuple[Message, bytes]:
-    """Lists the image before anything changes it. Its digest covers names and sizes in the
-    workspace, which is the first top."""
-    tops, digest = request["tops"], hashlib.sha256()
-    baseline: dict[bytes, Listing] = {}
-    foreign, workspace = _foreign(tops), raw(tops[0]["path"])
-    for top in tops[1:]:
-        os.makedirs(raw(top["path"]), exist_ok=True)
-    for top in tops if request["baseline"] else tops[:1]:
-        folders = [(raw(top["path"]), top is tops[0])]
-        while folders:
-            folder, counts = folders.pop()
-            baseline[folder] = listing = {}
-            for name in sorted(os.listdir(folder)):
-                if (path := folder + b"/" + name) in foreign:
+def entries_of(folder: bytes, foreign: Foreign) -> Entries:
+    entries, skipped = {}, foreign.get(folder, ())
+    fd = os.open(folder or b"/", os.O_RDONLY | os.O_DIRECTORY)
+    try:
+        for name in os.listdir(folder or b"/"):
+            if name not in skipped:
+                try:
+                    entries[name] = os.lstat(name, dir_fd=fd)
+                except FileNotFoundError:
                     continue
-                status, counted = os.lstat(path), counts and name not in VARYING
-                is_dir = stat.S_ISDIR(status.st_mode)
-                listing[name] = is_dir, _mark(path, status)
-                if is_dir:
-                    folders.append((path, counted))
-                elif counted:
-                    digest.update(b"%s\0%d\0" % (path[len(workspace) :], status.st_size))
-    if request["baseline"]:
-        with open(request["baseline"], "wb") as file:
-            file.write(marshal.dumps(baseline))
-    return {"image": digest.hexdigest()}, b""
+    except OSError as error:
+        raise OSError(error.errno, error.strerror, folder) from None
+    finally:
+        os.close(fd)
+    return entries
+
+
+# -- the baseline ---------------------------------------------------------------------------------
+
+
+class Baseline:
+    """The image as it was before the program started.
+
+    folders: for each one, a hash of its entries, the names of its subfolders, and its marshalled
+    entries, which a scan loads only if the hash differs. None if the folder cannot be read.
+    links: the names of each inode that has several. tops: the mark of each top itself.
+    """
+
+    def __init__(self, stored: bytes = b"") -> None:
+        self.folders: dict[bytes, tuple[int, list[bytes], bytes] | None]
+        self.links: dict[int, list[bytes]]
+        self.tops: dict[bytes, object]
+        self.mounts: dict[bytes, bytes]
+        parts: Any = marshal.loads(stored) if stored else ({}, {}, {}, mounts())
+        self.folders, self.links, self.tops, self.mounts = parts
+
+    def stored(self) -> bytes:
+        return marshal.dumps((self.folders, self.links, self.tops, self.mounts))
+
+    def add_top(self, top: Message) -> None:
+        path = _itself(top)
+        self.tops[path] = _mark(path, os.lstat(path))
+
+    def add_folder(self, folder: bytes, entries: Entries | None) -> None:
+        if entries is None:
+            self.folders[folder] = None
+            return
+        listed, subfolders = {}, []
+        for name, status in entries.items():
+            path, is_dir = folder + b"/" + name, stat.S_ISDIR(status.st_mode)
+            listed[name] = is_dir, _mark(path, status), status.st_ino
+            if is_dir:
+                subfolders.append(name)
+            elif status.st_nlink > 1:
+                self.links.setdefault(status.st_ino, []).append(path)
+        self.folders[folder] = _hash(entries), subfolders, marshal.dumps(listed)
+
+    def entries(self, folder: bytes) -> dict[bytes, tuple[bool, object, int]]:
+        """Return by name: whether it is a folder, its mark and its inode number."""
+        known = self.folders.get(folder)
+        return marshal.loads(known[2]) if known else {}
+
+
+def _hash(entries: Entries) -> int:
+    return hash((zlib.crc32(b"/".join(entries)), *map(stamp, entries.values())))
+
+
+def _itself(top: Message) -> bytes:
+    """A top may be a link to a folder, or a mounted file."""
+    return root_of(top) + (b"/." if os.path.isdir(raw(top["path"])) else b"")
 
 
 # -- what differs from the image ------------------------------------------------------------------
@@ -100,30 +163,42 @@ def begin(request: Message, _: bytes) -> tuple[Message, bytes]:
 
 def scan(request: Message, _: bytes) -> tuple[Message, bytes]:
     """Everything that differs from the image, in pages by folder. Of a page whose digest is
-    `known`, only that digest. A file with several names belongs to the first top that has one."""
-    baseline: dict[bytes, Listing] = {}
-    if request["baseline"]:
-        with open(request["baseline"], "rb") as file:
-            baseline = marshal.loads(file.read())
-    foreign, now_ns = _foreign(request["tops"]), time.time_ns()
-    changes = [one for top in request["tops"] for one in sorted(_changes(top, baseline, foreign))]
+    `known`, only that digest. A file with several names belongs to the first top that has one.
+    Changes in watched tops, and changed mounts, are listed apart."""
+    with open(request["baseline"], "rb") as file:
+        baseline = Baseline(file.read())
+    foreign, now_ns = foreign_names(request), time.time_ns()
+    cleared = set(map(raw, request["cleared"]))
+    changes: list[Change] = []
+    watched = {text(at): "mount" for at, _ in mounts().items() ^ baseline.mounts.items()}
+    for top in request["tops"]:
+        found = sorted(_changes(top, baseline, foreign, cleared))
+        if top["watched"]:
+            watched.update((text(at), str(now and _mark(at, now))) for at, now, _ in found)
+        else:
+            changes += found
+    changes += _other_names(changes, baseline)
+    return {"pages": _pages(changes, request["known"], now_ns), "watched": watched}, b""
+
+
+def _pages(changes: list[Change], known: dict[str, str], now_ns: int) -> Message:
     first: dict[tuple[int, int], bytes] = {}  # of the names of each hard-linked file
     pages: dict[int, list[Any]] = {}
     for path, status, was in changes:
-        same, stamp = path, None
+        same, stamped = path, None
         if status is not None:
-            if status.st_nlink > 1 and stat.S_ISREG(status.st_mode):
+            if status.st_nlink > 1 and not stat.S_ISDIR(status.st_mode):
                 same = first.setdefault((status.st_dev, status.st_ino), path)
-            stamp = (*_stamp(status), _is_fresh(status, now_ns) and now_ns)
+            stamped = (*stamp(status), _is_fresh(status, now_ns) and now_ns)
         page = zlib.crc32(path.rpartition(b"/")[0]) % PAGES
-        pages.setdefault(page, []).append(((path, was, same, stamp), status))
+        pages.setdefault(page, []).append(((path, was, same, stamped), status))
     answer = {}
     for page, found in pages.items():
         digest = hashlib.sha256(marshal.dumps([key for key, _ in found], 2)).hexdigest()
-        known = request["known"].get(str(page)) == digest
-        seen = None if known else {text(key[0]): _seen(key, status) for key, status in found}
+        is_known = known.get(str(page)) == digest
+        seen = None if is_known else {text(key[0]): _seen(key, status) for key, status in found}
         answer[str(page)] = digest, seen
-    return {"pages": answer}, b""
+    return answer
 
 
 def _is_fresh(status: os.stat_result, now_ns: int) -> bool:
@@ -132,48 +207,115 @@ def _is_fresh(status: os.stat_result, now_ns: int) -> bool:
     return abs(now_ns - status.st_ctime_ns) < tick_ns
 
 
-def _changes(top: Message, baseline: dict[bytes, Listing], foreign: set[bytes]) -> Iterator[Change]:
-    root, upper, lower = raw(top["path"]), raw(top["upper"]), raw(top["lower"])
-    above_mounts = {at[:end] for at in foreign for end in range(len(at)) if at[end] == ord("/")}
-    folders = [(b"", True)]
+def _other_names(changes: list[Change], baseline: Baseline) -> list[Change]:
+    """Moving a folder changes none of its files, so one may be linked to an unchanged file."""
+    linked = {(s.st_dev, s.st_ino) for _, s, _ in changes if s is not None and s.st_nlink > 1}
+    listed = {path for path, _, _ in changes}
+    names = {path for _, inode in linked for path in baseline.links.get(inode, ())} - listed
+    found: list[Change] = []
+    for path in sorted(names):
+        with contextlib.suppress(FileNotFoundError, NotADirectoryError):
+            status = os.lstat(path)
+            through_link = any(at in listed and os.path.islink(at) for at in _above(path))
+            if (status.st_dev, status.st_ino) in linked and not through_link:
+                found.append((path, status, "other"))
+    return found
+
+
+def _above(path: bytes) -> Iterator[bytes]:
+    while path := path.rpartition(b"/")[0]:
+        yield path
+
+
+def _changes(
+    top: Message, baseline: Baseline, foreign: Foreign, cleared: set[bytes]
+) -> Iterator[Change]:
+    path = _itself(top)
+    status = os.lstat(path)
+    if _mark(path, status) != baseline.tops.get(path):
+        yield path, status, "dir"
+    if top["upper"]:
+        yield from _changes_in_upper(top, foreign)
+    elif stat.S_ISDIR(status.st_mode):
+        yield from _changes_since(baseline, root_of(top), foreign, cleared)
+
+
+def _changes_since(
+    baseline: Baseline, root: bytes, foreign: Foreign, cleared: set[bytes]
+) -> Iterator[Change]:
+    """On an overlay, a folder that was made anew is `replaced`: unlike the image's, it can be
+    renamed, so a restore has to make it anew too. So is one of the `cleared` folders, which the
+    setup deletes in every restore."""
+    types = (baseline.mounts.get(at) for at in (root, *_above(root), b"/"))
+    layered = b"overlay" in next(filter(None, types), b"")
+    folders = [(root, True)]
     while folders:
-        below, in_image = folders.pop()
-        image = baseline.get(root + below, {}) if in_image else {}
-        if lower and in_image:
-            entries = os.scandir(lower + below)
-            image = {entry.name: (entry.is_dir(follow_symlinks=False), None) for entry in entries}
-        names = set(os.listdir(root + below))
-        looked_at = names.intersection(os.listdir(upper + below)) if upper else names
-        for name in looked_at | (image.keys() - names):
-            path, before = root + below + b"/" + name, image.get(name)
+        folder, in_image = folders.pop()
+        try:
+            entries = entries_of(folder, foreign)
+        except PermissionError:
+            if baseline.folders.get(folder, ()) is None:  # it was never this user's to read
+                continue
+            raise
+        known = baseline.folders.get(folder) if in_image else None
+        if known and known[0] == _hash(entries):
+            folders += [(folder + b"/" + name, True) for name in known[1]]
+            continue
+        image = baseline.entries(folder) if in_image else {}
+        for name in (entries.keys() | image.keys()) - foreign.get(folder, set()):
+            path, status, before = folder + b"/" + name, entries.get(name), image.get(name)
             was = "" if before is None else "dir" if before[0] else "other"
-            if path in foreign:
-                continue
-            try:
-                # An overlay gives two names of one file different inode numbers.
-                status = os.lstat(upper + path[len(root) :] if upper and name in names else path)
-            except FileNotFoundError:
-                yield from [(path, None, was)] if was else []
-                continue
-            if stat.S_ISDIR(status.st_mode):
-                folders.append((below + b"/" + name, was == "dir"))
-            mark = before and before[1]
-            if lower and was == "dir":
-                original = lower + path[len(root) :]
-                mark = _mark(original, os.lstat(original))
-            unchanged = mark is not None and mark == _mark(path, status)
-            if stat.S_ISSOCK(status.st_mode):  # means nothing without its process
-                yield from [(path, None, was)] if was and not unchanged else []
-            elif not unchanged and path not in above_mounts:
+            if status is not None and stat.S_ISDIR(status.st_mode):
+                if was == "dir" and path in cleared:
+                    was = "replaced"
+                elif layered and before and before[0] and before[2] != status.st_ino:
+                    was = "dir" if _keeps_an_entry(path, baseline, foreign) else "replaced"
+                folders.append((path, was == "dir"))
+            if not (status and before) or was == "replaced" or before[1] != _mark(path, status):
                 yield path, status, was
 
 
+def _keeps_an_entry(folder: bytes, baseline: Baseline, foreign: Foreign) -> bool:
+    """Some overlays renumber a folder that has left the kernel's cache, so its own inode number
+    does not prove that it was made anew."""
+    image, entries = baseline.entries(folder), entries_of(folder, foreign)
+    return folder in foreign or any(
+        image[name][2] == entries[name].st_ino for name in image.keys() & entries.keys()
+    )
+
+
+def _changes_in_upper(top: Message, foreign: Foreign) -> Iterator[Change]:
+    root, upper, lower = root_of(top), raw(top["upper"]), raw(top["lower"])
+    above_mounts = {*foreign, *(above for folder in foreign for above in _above(folder))}
+    folders = [(b"", True)]
+    while folders:
+        below, in_image = folders.pop()
+        entries = os.scandir(lower + below) if in_image else ()
+        image = {entry.name: entry.is_dir(follow_symlinks=False) for entry in entries}
+        names = set(os.listdir(root + below))
+        changed = names.intersection(os.listdir(upper + below)) | (image.keys() - names)
+        for name in changed - foreign.get(root + below, set()):
+            at = below + b"/" + name
+            was = "" if name not in image else "dir" if image[name] else "other"
+            if name not in names:
+                yield root + at, None, was
+                continue
+            status = os.lstat(upper + at)  # an overlay gives two names of one file two inodes
+            if stat.S_ISDIR(status.st_mode):
+                if was == "dir" and "user.overlay.opaque" in os.listxattr(upper + at):
+                    was = "replaced"
+                folders.append((at, was == "dir"))
+            before = was == "dir" and _mark(lower + at, os.lstat(lower + at))
+            if before != _mark(root + at, status) and root + at not in above_mounts:
+                yield root + at, status, was
+
+
 def _seen(key: Any, status: os.stat_result | None) -> Message:
-    path, was, same, stamp = key
-    seen: Message = {"node": {**_node(path, same, status), "was": was}, "stamp": str(stamp)}
+    path, was, same, stamped = key
+    seen: Message = {"node": {**_node(path, same, status), "was": was}, "stamp": str(stamped)}
     size = seen["node"].get("size", 0)
     if status is not None and status.st_blocks * 512 < size:
-        seen["sparse"] = list(_chunks_with_data(path, size))
+        seen["sparse"] = list(chunks_with_data(path, size))
     return seen
 
 
@@ -196,7 +338,7 @@ def _node(path: bytes, same: bytes, status: os.stat_result | None) -> Message:
 
 def _xattrs(path: bytes) -> dict[str, str]:
     try:
-        names = [name for name in os.listxattr(path) if name.startswith("user.")]
+        names = [name for name in os.listxattr(path) if name.startswith(SAVED_XATTRS)]
     except OSError:  # the file system has none
         return {}
     return {
@@ -205,7 +347,7 @@ def _xattrs(path: bytes) -> dict[str, str]:
     }
 
 
-def _chunks_with_data(path: bytes, size: int) -> Iterator[int]:
+def chunks_with_data(path: bytes, size: int) -> Iterator[int]:
     offset = 0
     with open(path, "rb", buffering=0) as file:
         while offset < size:
@@ -235,7 +377,8 @@ def read(request: Message, _: bytes) -> tuple[Message, bytes]:
 
 
 def write(request: Message, data: bytes) -> tuple[Message, bytes]:
-    """Steps in their order: `make` a node, `fill` a chunk with the next bytes, `close` a node."""
+    """Steps in their order: `make` a node, or `empty` a file that a process has open, `fill` a
+    chunk with the next bytes, `close` a node."""
     rest = memoryview(data)
     for step, path, what in request["steps"]:
         if step == "fill":
@@ -245,15 +388,26 @@ def write(request: Message, data: bytes) -> tuple[Message, bytes]:
                 file.write(rest[:length])
             rest = rest[length:]
         else:
-            (_make if step == "make" else _close)(raw(path), what)
+            {"make": _make, "empty": _empty, "close": _close}[step](raw(path), what)
     return {}, b""
+
+
+def _empty(path: bytes, node: Message) -> None:
+    """Keep the inode, so that the process goes on using the restored file."""
+    if os.path.islink(path) or not os.path.isfile(path) or os.lstat(path).st_nlink > 1:
+        _make(path, node)
+    else:
+        os.truncate(path, 0)
+        os.truncate(path, node.get("size", 0))
 
 
 def _make(path: bytes, node: Message) -> None:
     kind, is_dir = node["kind"], os.path.isdir(path) and not os.path.islink(path)
+    if kind == "socket" and os.path.lexists(path) and stat.S_ISSOCK(os.lstat(path).st_mode):
+        return  # a process may listen on it
     if is_dir:
-        if kind == "dir":
-            os.chmod(path, 0o700)  # until it is closed
+        if kind == "dir" and node.get("was") != "replaced":
+            os.chmod(path, os.lstat(path).st_mode | 0o700)  # until it is closed
             return
         _remove_folder(path)
     with contextlib.suppress(FileNotFoundError, NotADirectoryError):
@@ -265,9 +419,11 @@ def _make(path: bytes, node: Message) -> None:
     elif kind == "link":
         os.symlink(raw(node["target"]), path)
     elif kind == "hard_link":
-        os.link(raw(node["target"]), path)
+        os.link(raw(node["target"]), path, follow_symlinks=False)
     elif kind == "fifo":
         os.mkfifo(path)
+    elif kind == "socket":
+        os.mknod(path, stat.S_IFSOCK)
     elif kind == "file":
         with open(path, "xb") as file:
             file.truncate(node.get("size", 0))
@@ -291,7 +447,7 @@ def _close(path: bytes, node: Message) -> None:
     if [status.st_uid, status.st_gid] != node["owner"]:
         os.lchown(path, *node["owner"])
     if node["kind"] != "link":
-        for name in _xattrs(path):  # of a folder that stayed
+        for name in _xattrs(path):  # of a folder that stayed, or inherited from one
             os.removexattr(path, raw(name))
         for name, value in node.get("xattrs", {}).items():
             os.setxattr(path, raw(name), base64.b64decode(value))

@@ -1,12 +1,16 @@
 """Runs once in a new container, as `python -c`: writes the scripts from stdin, and puts the
-stand-ins in place of the shells. Prints the home folder."""
+stand-ins in place of the shells. Prints the home folder and the mounts, as JSON."""
 
 from __future__ import annotations
 
 import json
 import os
+import re
 import shutil
 import sys
+
+# Their files are the kernel's, not the container's.
+VIRTUAL = re.compile(r"/(proc|sys)(/.*)? \S+|.* (devpts|devtmpfs|nsfs|proc|sysfs|cgroup2?)")
 
 
 def identities(folders: list[str]) -> list[str]:
@@ -21,6 +25,27 @@ def home() -> str:
     """A user without an entry in /etc/passwd has none of its own."""
     path = os.path.realpath(os.path.expanduser("~"))
     return path if path != "/" and os.path.isdir(path) and os.access(path, os.W_OK) else "/tmp"
+
+
+def mounts(of_the_server: list[str]) -> dict[str, list[str]]:
+    """Sort the mount points into the container's `own` writable ones, its `read_only` ones, and
+    `other` writable ones. Only its root and its overlays are surely not shared (P23)."""
+    roles = {}
+    with open("/proc/self/mountinfo", encoding="utf-8", errors="replace") as table:
+        for line in table:
+            part, point, options = line.split(" ")[3:6]
+            point = re.sub(r"\\([0-7]{3})", lambda of: chr(int(of[1], 8)), point)
+            kind = line.partition(" - ")[2].split()[0]
+            own = point == "/" or ("overlay" in kind and part == "/")
+            own = own and not set(identities([point])) & set(of_the_server)
+            if VIRTUAL.fullmatch(f"{point} {kind}") or not os.path.exists(point):
+                roles[point] = ""
+            elif options.startswith("rw"):
+                roles[point] = "own" if own else "other"
+            else:
+                roles[point] = "read_only" if own else ""
+    wanted = ("own", "read_only", "other")
+    return {role: [point for point in roles if roles[point] == role] for role in wanted}
 
 
 def write(path: str, text: str) -> None:
@@ -49,7 +74,7 @@ def main() -> None:
     for name, text in shells.items():
         for place in places[name]:
             write(place, text)
-    print(home())
+    print(json.dumps({"home": home(), **mounts(request["server"])}))
 
 
 if __name__ == "__main__":

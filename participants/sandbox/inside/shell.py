@@ -2,8 +2,8 @@
 
 It asks the door before each command. A recorded one is not run: its output is printed again. Any
 other runs in the real shell, while its output goes to the door too, as frames of
-`<kind> <length>\\n<bytes>`. A kind is a descriptor, `x` for the exit code or `p` for the processes
-that it left. The open connection tells the door that the command still runs.
+`<kind> <length>\\n<bytes>`. A kind is a descriptor, or `x` for the exit code. The open connection
+tells the door that the command still runs.
 
 It starts with every command, so it imports as little as it can.
 """
@@ -77,8 +77,7 @@ def main(real: str, argv: list[str]) -> NoReturn:
         door = Door(body, b"transfer-encoding: chunked\r\nexpect: 100-continue\r\n")
         if door.status() == 100:
             # 202: it may be a wrapper of the program itself, whose commands must come here too.
-            mark = os.urandom(8).hex().encode()
-            run(door, real, argv, {**env, MARK: mark} if status == 201 else env)
+            run(door, real, argv, {**env, MARK: b"recorded"} if status == 201 else env)
     sys.exit("quiesce: this run is over")
 
 
@@ -121,8 +120,6 @@ def run(door: Door, real: str, argv: list[str], env: dict[bytes, bytes]) -> NoRe
     code = pump(door, child, sources)
     for number in FORWARDED:
         _signal.signal(number, _signal.SIG_DFL)
-    if MARK in env and (names := left_running(b"%s=%s\0" % (MARK, env[MARK]))):
-        door.frame(b"p", b", ".join(names))
     door.frame(b"x", b"%d" % code)
     door.send(b"0\r\n\r\n")
     door.status()
@@ -175,17 +172,6 @@ def write(fd: int, data: bytes) -> bool:
     except OSError:
         return False
     return True
-
-
-def left_running(mark: bytes) -> list[bytes]:
-    names = []
-    for pid in filter(str.isdigit, os.listdir("/proc")):
-        try:
-            with open(f"/proc/{pid}/environ", "rb") as env, open(f"/proc/{pid}/comm", "rb") as comm:
-                names += [comm.read().strip()] if mark in env.read() else []
-        except OSError:  # it has ended, or is somebody else's
-            continue
-    return names
 
 
 def end_with(code: int) -> NoReturn:

@@ -20,15 +20,17 @@ TYPE_CHECKING = False  # importing typing would slow down every start
 if TYPE_CHECKING:
     from typing import Any, BinaryIO
 
-    from quiesce.participants.sandbox.inside import files
+    from quiesce.participants.sandbox.inside import files, image, processes
 
     Message = dict[str, Any]
 else:
     sys.path.insert(0, os.path.dirname(os.path.abspath(__file__)))
     import files
+    import image
+    import processes
 
 OUTPUT_BYTES = 1 << 20  # of the end of what a command prints
-POLL_S = 0.05
+PR_SET_NAME, PR_SET_CHILD_SUBREAPER = 15, 36
 PR_CAP_AMBIENT, PR_CAP_AMBIENT_CLEAR_ALL = 47, 4
 
 
@@ -43,27 +45,61 @@ def run(request: Message, _: bytes) -> tuple[Message, bytes]:
             file.write(content)
     for number in (signal.SIGHUP, signal.SIGINT, signal.SIGQUIT):  # `&` and nohup ignore these
         signal.signal(number, signal.SIG_DFL)
-    reading, writing = os.pipe()
+    if request["runner"]:
+        _adopt_orphans(request["runner"])
+    (reading, writing), (woken, waking) = os.pipe(), os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
+    signal.set_wakeup_fd(waking)
+    signal.signal(signal.SIGCHLD, lambda *_: None)
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGCHLD])
     process = subprocess.Popen(
         request["command"], cwd=request["cwd"], env=env, start_new_session=True,
         stdin=subprocess.DEVNULL, stdout=writing, stderr=writing,
     )  # fmt: skip
     os.close(writing)
-    output = bytearray()
-    while process.poll() is None:
-        if select.select([reading], [], [], POLL_S)[0]:
-            piece = os.read(reading, OUTPUT_BYTES)
-            output += piece
-            del output[:-OUTPUT_BYTES]
-            if not piece:
-                process.wait()
+    output, sources = bytearray(), [reading, woken]
+    while process.returncode is None:
+        for source in select.select(sources, [], [])[0]:
+            piece = os.read(source, OUTPUT_BYTES)
+            if source == woken:
+                _reap(process)
+            elif piece:
+                output += piece
+                del output[:-OUTPUT_BYTES]
+            else:
+                sources.remove(source)
     if select.select([reading], [], [], 0)[0]:
         output += os.read(reading, OUTPUT_BYTES)
     return {"code": process.returncode}, bytes(output[-OUTPUT_BYTES:])
 
 
+def _adopt_orphans(name: str) -> None:
+    """Keep every process that the program starts below this one, however it detaches (P21). The
+    host finds this process by its name, and takes no save point if there is none."""
+    with contextlib.suppress(ImportError):  # a Python without ctypes
+        if _prctl(PR_SET_CHILD_SUBREAPER, 1) == 0:
+            _prctl(PR_SET_NAME, name.encode())
+
+
+def _reap(program: subprocess.Popen[bytes]) -> None:
+    while program.returncode is None:
+        child = os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)
+        if child is None:
+            return
+        if child.si_pid == program.pid:
+            program.wait()
+        else:
+            os.waitpid(child.si_pid, 0)
+
+
+def _prctl(option: int, argument: int | bytes) -> int:
+    import ctypes
+
+    return int(ctypes.CDLL(None).prctl(option, argument, 0, 0, 0))
+
+
 OPERATIONS = {
-    work.__name__: work for work in (files.begin, files.scan, files.read, files.write, run)
+    work.__name__: work
+    for work in (image.begin, files.scan, files.read, files.write, processes.processes, run)
 }
 
 
@@ -83,10 +119,8 @@ def answer(source: BinaryIO, sink: BinaryIO) -> None:
 
 def serve(host: socket.socket, ports: list[int]) -> None:
     """Hands the host a listener for each port: it alone accepts what leaves this network."""
-    import ctypes
-
     # This process may read every file of the sandbox; the programs that it starts may not.
-    ctypes.CDLL(None).prctl(PR_CAP_AMBIENT, PR_CAP_AMBIENT_CLEAR_ALL, 0, 0, 0)
+    _prctl(PR_CAP_AMBIENT, PR_CAP_AMBIENT_CLEAR_ALL)
     with contextlib.ExitStack() as stack:
         listeners = [stack.enter_context(socket.create_server(("127.0.0.1", at))) for at in ports]
         passed = array.array("i", [listener.fileno() for listener in listeners])

@@ -32,8 +32,8 @@ PUBLIC = {
     "quiesce.object_store": "BucketStore",
     "quiesce.rollouts": "History Runner ToolCall conversation read",
     "quiesce.sandbox": (
-        "Contents ExecSandbox Exit Launch NemoGymProvider OverlaySandbox Program Provider Sandbox "
-        "SandboxError State"
+        "Contents ExecSandbox Exit IncompleteState Launch NemoGymProvider OverlaySandbox Program "
+        "Provider Sandbox SandboxError State"
     ),
     "quiesce.testing": (
         "BarrierConformance CaptureSinkConformance Conformance DataPlaneConformance IN_PROCESS "

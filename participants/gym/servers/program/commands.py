@@ -5,7 +5,8 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import re
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterable
+from itertools import takewhile
 from typing import Literal
 
 from quiesce.participants.gym.protocol.reply import Reply
@@ -13,12 +14,13 @@ from quiesce.participants.gym.servers.program.past import Past
 from quiesce.participants.gym.servers.program.runs import ProgramRun
 from quiesce.participants.gym.servers.program.saver import Saver
 from quiesce.participants.gym.servers.program.talk import SHELL
-from quiesce.participants.replay.journal import ReplayMismatch
+from quiesce.participants.replay.journal import Entry, ReplayMismatch
 
 COMMAND_BYTES = 1 << 21  # of one record: the stand-in sends at most half as much output
 RUN_BYTES, ENTRY_BYTES = 1 << 28, 1 << 10  # of all records of a run, and what each costs at least
 SHOWN = 60  # letters of a command in the log
-# The end of the stand-in's frames, where the command has left processes.
+# The end of the frames of a command that left processes. Only older snapshots have it: their save
+# points did not wait for such processes to end.
 _LEFT = re.compile(rb"p \d+\n([^\n]{1,200})[^\n]*?x \d+\n-?\d+\Z")
 
 # record: run it. setup: run it, and ask about the shells that it starts. unrecorded: just run it.
@@ -26,22 +28,31 @@ Verdict = Literal["record", "setup", "unrecorded"]
 
 
 class Commands:
-    """in_setup: the program has not asked the model yet."""
+    """in_setup: the program has not asked the model yet. Raises ReplayMismatch if the saved run is
+    known to have had processes that its save point lacks."""
 
     def __init__(self, run: ProgramRun, saver: Saver, past: Past, live: asyncio.Event) -> None:
         self._run, self._saver, self._past, self._live = run, saver, past, live
         self.in_setup, self._room_bytes = True, RUN_BYTES
+        self._of_setup = dict[str, bytes]()
+        entries = run.saved.record().entries
+        for entry in takewhile(lambda entry: entry.call is None, entries):
+            if entry.outcome is not None and (printed := past.command(entry.digest)) is not None:
+                self._of_setup[entry.digest] = printed
+        _check_no_process_was_left(entries)
 
     async def decide(self, arguments: bytes) -> bytes | Verdict:
         """What it printed in the saved run, or how to run it. arguments: joined by null bytes.
         Raises ReplayMismatch."""
-        if not self._live.is_set():
-            if (printed := self._past.command(digest_of(arguments))) is not None:
+        if not self._live.is_set() and not self.in_setup:  # P22: the setup always runs
+            digest = digest_of(arguments)
+            if (printed := self._past.command(digest)) is not None:
                 return printed
-            if not self.in_setup:
-                if self._past.left:
-                    raise ReplayMismatch(f"it runs `{shown(arguments)}`, and the saved run did not")
-                await self._live.wait()
+            if digest in self._of_setup:  # the program runs it beside its first call
+                return self._of_setup.pop(digest)
+            if self._past.left:
+                raise ReplayMismatch(f"it runs `{shown(arguments)}`, and the saved run did not")
+            await self._live.wait()
         if reads_commands(arguments):
             return self._unrecorded("it keeps a shell open and types its commands into it")
         if self._room_bytes <= 0:
@@ -55,6 +66,10 @@ class Commands:
 
     async def record(self, digest: str, name: str, frames: AsyncIterator[bytes]) -> None:
         """The command runs until `frames` ends. name: for the log."""
+        if self.in_setup and not self._live.is_set():
+            async for _ in frames:  # the journal has the setup already
+                pass
+            return
         run, body = self._run, bytearray()
         self._room_bytes -= ENTRY_BYTES
         entry = run.journal.issue(SHELL, "RUN", "", digest, model=False)
@@ -68,16 +83,18 @@ class Commands:
         finally:
             self._saver.commands.pop(entry.number, None)
         run.journal.settle(entry, Reply(200, (), bytes(body)), run.run.attempt_index)
-        if left := _LEFT.search(body[-4096:]):
-            run.warn(
-                "left",
-                f"`{name}` left processes running ({left[1].decode(errors='replace')}). "
-                "A restore does not bring them back",
-            )
 
     @property
     def has_room(self) -> bool:
         return self._room_bytes > -RUN_BYTES
+
+
+def _check_no_process_was_left(entries: Iterable[Entry]) -> None:
+    for entry in entries:
+        printed = entry.outcome if entry.server == SHELL else None
+        if isinstance(printed, Reply) and (left := _LEFT.search(printed.body[-4096:])):
+            names = left[1].decode(errors="replace")
+            raise ReplayMismatch(f"a restore would lose processes that it had left ({names})")
 
 
 def digest_of(arguments: bytes) -> str:

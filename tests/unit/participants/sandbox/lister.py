@@ -11,8 +11,6 @@ def main():
     found, paths, closed = {}, [sys.argv[1]], []
     for path in paths:
         status = os.lstat(path)
-        if stat.S_ISSOCK(status.st_mode):
-            continue
         found[path] = said = [stat.filemode(status.st_mode), status.st_uid, status.st_gid]
         if stat.S_ISLNK(status.st_mode):
             said.append(os.readlink(path))

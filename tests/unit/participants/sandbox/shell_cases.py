@@ -37,7 +37,7 @@ def not_read_to_the_end():
 
 def in_the_background():
     """It keeps stderr, and prints there once the shell has ended."""
-    script = "(read x < go; echo late >&2; exec sleep 600) > /dev/null & echo early"
+    script = "(read x < go; echo late >&2; exec sleep 0.1) > /dev/null & echo early"
     with Popen(["sh", "-c", f"mkfifo go; {script}"], stdout=PIPE, stderr=PIPE) as shell:
         early = shell.stdout.read(), shell.wait()
         run("sh", "-c", "echo > go; rm go")

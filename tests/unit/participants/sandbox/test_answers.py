@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from quiesce.participants.sandbox.workspace import Top, Workspace
+from quiesce.participants.sandbox.workspace import Layout, Top, Workspace
 from quiesce.sandbox import Contents, SandboxError
 
 
@@ -40,7 +40,8 @@ async def test_garbage_is_a_sandbox_error_and_spoils_no_later_save(case):
     async def send(request):
         return answers.pop(0)
 
-    workspace, contents = Workspace(send, [Top("/w")], "/home", "", max_bytes=10), Contents()
+    workspace = Workspace(send, Layout([Top("/w")], "/home", ""), max_bytes=10, door="")
+    contents = Contents()
     with pytest.raises(SandboxError):
         await workspace.save(contents)
     answers[:] = scan(), READ

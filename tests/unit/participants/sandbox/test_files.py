@@ -2,7 +2,6 @@
 
 import ast
 import os
-import time
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -12,7 +11,7 @@ from quiesce.participants.sandbox import workspace
 from quiesce.participants.sandbox.inside import files
 from quiesce.sandbox import OverlaySandbox, SandboxError
 from tests.fresh import REPOSITORY
-from tests.sandboxes import Containers, needs_containers, on_both, opened
+from tests.sandboxes import Containers, needs_containers, on_all, on_both, opened
 
 STRANGE = r"""
 printf x > $'not\xfftext'; printf y > $'new\nline'; printf z > ./-rf; mkdir $'\xfe d'; : > empty
@@ -26,7 +25,7 @@ mkfifo -m 640 fifo; ln -s nowhere dangling; ln -s $'\xff' strange-link; ln -s . 
 head -c 2500000 /dev/urandom > large; head -c 1500000 /dev/zero >> large
 echo x > early; touch -d 1960-01-01 early; echo x > late; touch -d '2300-01-01 0:0:0.123456789' late
 mkdir -p "$(printf 'd/%.0s' {1..100})"
-echo t > /tmp/t; echo h > ~/h
+echo t > /tmp/t; echo h > ~/h; chmod 750 .
 """
 MORE_STRANGE = r"""
 import os, socket
@@ -44,18 +43,18 @@ OF_THE_IMAGE = {
 }
 
 
-@on_both
+@on_all
 async def test_strange_files_come_back_as_they_were(lab):
     box = await lab.start()
     await box.sh(STRANGE)
     await box.py(MORE_STRANGE)
     again = await lab.start(await box.save())
     assert await again.tree() == await box.tree()
-    joined = "echo two >> two; echo c >> b; cat far/three of-image /tmp/t ~/h; test ! -e socket"
+    joined = "echo two >> two; echo c >> b; cat far/three of-image /tmp/t ~/h; test -S socket"
     assert await again.sh(joined) == "one\ntwo\nb\nc\nt\nh\n"
 
 
-@on_both
+@on_all
 @pytest.mark.sampled(4)
 @pytest.mark.parametrize("change", OF_THE_IMAGE)
 async def test_changes_to_the_image_come_back(lab, change):
@@ -126,7 +125,7 @@ async def test_what_cannot_be_saved_is_refused_by_name_until_it_is_gone(kind, tm
         assert await (await lab.start(await box.save())).sh("cat kept") == "kept\n"
 
 
-@on_both
+@on_all
 async def test_only_changed_files_are_read(lab, monkeypatch):
     read, keep = [], workspace._keep
     monkeypatch.setattr(
@@ -146,19 +145,15 @@ async def test_only_changed_files_are_read(lab, monkeypatch):
 
 
 @pytest.mark.parametrize("ctime_ns", [7_000_000_001, 7_000_000_000], ids=["fine", "seconds"])
-def test_a_change_within_one_tick_of_the_clock_is_seen(tmp_path, monkeypatch, ctime_ns):
+def test_a_change_within_one_tick_of_the_clock_is_seen(tmp_path, ctime_ns):
     """Such a change leaves the status as it is."""
     (tmp_path / "file").write_text("x")
     real = os.lstat(tmp_path / "file")
     status = SimpleNamespace(**{n: getattr(real, n) for n in dir(real) if n.startswith("st_")})
     status.st_ctime_ns = ctime_ns
-    request = {"tops": [{"path": str(tmp_path), "upper": "", "lower": ""}], "baseline": ""}
 
     def pages_after(waited_ns):
-        with monkeypatch.context() as patch:
-            patch.setattr(os, "lstat", lambda _: status)
-            patch.setattr(time, "time_ns", lambda: ctime_ns + waited_ns)
-            return files.scan({**request, "known": {}}, b"")[0]
+        return files._pages([(bytes(tmp_path / "file"), status, "")], {}, ctime_ns + waited_ns)
 
     within_ns = 3_000_000 if ctime_ns % 10 else 900_000_000
     assert pages_after(within_ns) != pages_after(10**10) == pages_after(10**11)
@@ -192,10 +187,12 @@ async def test_a_container_without_root_is_saved_but_records_no_commands(tmp_pat
 
 
 @pytest.mark.parametrize("other", ["geteuid", "getegid"])
-def test_an_image_that_no_program_could_change_is_refused(tmp_path, monkeypatch, other):
+def test_an_image_that_no_program_could_change_on_an_overlay_is_refused(
+    tmp_path, monkeypatch, other
+):
     monkeypatch.setattr(os, other, lambda: 4321)
     with pytest.raises(ValueError, match="belongs to another user or group"):
-        OverlaySandbox(tmp_path)
+        OverlaySandbox(tmp_path, copy_image=False)
 
 
 def test_the_scripts_inside_have_the_syntax_of_the_oldest_python():

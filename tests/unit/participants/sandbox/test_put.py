@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from quiesce.sandbox import SandboxError
 from tests.sampling import EXAMPLES
-from tests.sandboxes import needs_bubblewrap, needs_containers, on_both, opened
+from tests.sandboxes import needs_bubblewrap, needs_containers, on_all, on_both, opened
 
 PATHS = st.sampled_from(["a", "b", "n", "old", "old/a", "old/deep", "old/deep/b", "n/a", "old/n"])
 OPERATIONS = st.lists(
@@ -43,7 +43,7 @@ def script(operations):
     return "".join(f"({operation}) || :\n" for operation in operations)
 
 
-@on_both
+@on_all
 @settings(max_examples=EXAMPLES // 20)
 @given(before=OPERATIONS, replay=st.none() | OPERATIONS, after=OPERATIONS)
 def test_any_tree_is_restored_and_put_back(kind, before, replay, after):
@@ -72,7 +72,7 @@ def test_any_tree_is_restored_and_put_back(kind, before, replay, after):
 
 
 @on_both
-async def test_put_undoes_a_replay_and_leaves_the_home_folder_alone(lab):
+async def test_put_undoes_a_replay_and_keeps_new_files_in_the_home_folder(lab):
     box = await lab.start()
     await box.sh("echo x >> a; rm b; mkdir d e; echo 1 > d/one; ln d/one d/two; echo 1 > ~/log")
     state = await box.save()
@@ -84,7 +84,7 @@ async def test_put_undoes_a_replay_and_leaves_the_home_folder_alone(lab):
     )
     await again.put(state)
     assert await again.tree() == await box.tree()
-    assert await again.sh("cat ~/log $TMPDIR/own; test ! -e /tmp/new") == "1\n2\n3\n"
+    assert await again.sh("cat ~/log $TMPDIR/own; test ! -e /tmp/new") == "1\n3\n"
 
 
 @on_both
@@ -113,18 +113,15 @@ async def test_a_state_of_another_image_or_release_is_refused(lab):
 
 
 @needs_bubblewrap
-@pytest.mark.parametrize(
-    ("place", "log"),
-    [("/home/agent/repo", "12"), ("/tmp/in/repo", "12"), ("/home", "12"), ("/home/agent", "1")],
-)
-async def test_the_workspace_is_put_back_wherever_it_is(tmp_path, place, log):
+@pytest.mark.parametrize("place", ["/home/agent/repo", "/tmp/in/repo", "/home", "/home/agent"])
+async def test_the_workspace_is_put_back_wherever_it_is(tmp_path, place):
     async with opened("overlay", tmp_path, workspace=place) as lab:
         box = await lab.start()
         await box.sh("printf 1 | tee new > ~/log")
         again = await lab.start(state := await box.save())
-        await again.sh("printf 2 | tee -a new >> ~/log")
+        await again.sh("printf 2 | tee -a new added >> ~/log")
         await again.put(state)
-        assert await again.sh("cat new a ~/log") == f"1a\n{log}"
+        assert await again.sh("test ! -e added; cat new a ~/log") == "1a\n1"
 
 
 @needs_containers

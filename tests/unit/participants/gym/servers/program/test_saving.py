@@ -226,16 +226,6 @@ def test_an_open_shell_is_known_by_its_arguments(arguments, reads):
     assert commands.reads_commands(arguments.replace(" ", "\0").encode()) is reads
 
 
-async def test_processes_that_a_command_leaves_are_named_once(root, caplog):
-    async def leaves():
-        return "p 11\nsleep, nodex 1\n0"
-
-    sandbox = DictSandbox(lambda box: box.talk(tool=lambda _: box.sh("serve &", leaves)))
-    async with World(root, sandbox) as world:
-        await world.run()
-    assert caplog.text.count("p0_g0: `serve &` left processes running (sleep, node)") == 1
-
-
 async def test_replies_from_elsewhere_are_named(root, caplog):
     async def program(box):
         messages = [{"role": "user", "content": "fix it"}]

@@ -1,0 +1,173 @@
+"""Records the image before a program starts: a baseline for later scans, and digests by which a
+restore recognises the same image (P24)."""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import re
+import stat
+from collections.abc import Iterator
+
+TYPE_CHECKING = False  # importing typing would slow down every start
+if TYPE_CHECKING:
+    from quiesce.participants.sandbox.inside.files import Entries, Foreign, Message
+if TYPE_CHECKING or __package__:
+    from quiesce.participants.sandbox.inside import files
+else:
+    import files
+
+SMALL_BYTES, SMALL_FILES = 1 << 24, 2000  # a part of the base image up to this size is read
+# Two clones of one commit differ in everything else below .git.
+_OF_ONE_COPY = re.compile(rb".*/(__pycache__/|\.git/(?!(HEAD|packed-refs)$|refs/))", re.DOTALL)
+# Two containers of one image differ in these. The shells are our stand-ins.
+_OF_ONE_CONTAINER = re.compile(
+    rb"/(dev|run|tmp|var/(cache|log|run|tmp))/|.*/(ba)?sh$"
+    rb"|/etc/(hostname|hosts|machine-id|mtab|resolv\.conf|ssh/ssh_host_.*)$",
+    re.DOTALL,
+)
+
+
+def begin(request: Message, _: bytes) -> tuple[Message, bytes]:
+    """Write the baseline, and return the image's digests by folder.
+
+    `sizes` covers names and sizes in the workspace, which is the first top. `cache` lets the next
+    start skip reading an image on the host whose files have not changed.
+    """
+    tops, baseline, base = request["tops"], files.Baseline(), _BaseImage()
+    for top in tops[1:]:
+        if not os.path.exists(files.raw(top["path"])):
+            os.makedirs(files.raw(top["path"]))
+    foreign = files.foreign_names(request)
+    digests: dict[str, str] = {}
+    cache: dict[str, str] = {}
+    for top in tops:
+        baseline.add_top(top)
+        root, is_exact = files.root_of(top), top is tops[0] or top["lower"]
+        walked = os.path.isdir(files.raw(top["path"])) and not top["upper"]
+        for folder, entries in _walk(root, foreign) if walked else ():
+            baseline.add_folder(folder, entries)
+            if not is_exact and not top["watched"]:
+                base.add(folder, entries or {})
+        if is_exact:
+            listed = _listed(files.raw(top["lower"]) or root, root, foreign)
+            # A container's inode numbers and times may repeat in another image.
+            key = _digest(files.stamp(status) for _, _, status in listed) if top["lower"] else ""
+            known = request["cache"].get(key) if key else None
+            digests[top["path"]] = cache[key] = known or _contents_digest(listed)
+            if top is tops[0]:
+                sizes = _sizes_digest(listed)
+    for root in request["read_only"]:
+        for folder, entries in _walk(files.raw(root).rstrip(b"/"), foreign):
+            base.add(folder, entries or {})
+    with open(request["baseline"], "wb") as file:
+        file.write(baseline.stored())
+    cache.pop("", None)
+    return {"sizes": sizes, "digests": {**base.digests(), **digests}, "cache": cache}, b""
+
+
+def _walk(root: bytes, foreign: Foreign) -> Iterator[tuple[bytes, Entries | None]]:
+    """Yield each folder with its entries, or with None if it cannot be read."""
+    folders = [root]
+    while folders:
+        folder = folders.pop()
+        try:
+            entries = files.entries_of(folder, foreign)
+        except PermissionError:
+            yield folder, None
+            continue
+        yield folder, entries
+        names = sorted(name for name, status in entries.items() if stat.S_ISDIR(status.st_mode))
+        folders += [folder + b"/" + name for name in names]
+
+
+def _listed(
+    source: bytes, root: bytes, foreign: Foreign
+) -> list[tuple[bytes, bytes, os.stat_result]]:
+    """Return the name below `root`, the path and the status of all that `source` shows there."""
+    below = {at[len(root) :]: names for at, names in foreign.items() if at.startswith(root)}
+    return [
+        (folder[len(source) :] + b"/" + name, folder + b"/" + name, status)
+        for folder, entries in _walk(source, {source + at: names for at, names in below.items()})
+        for name, status in sorted((entries or {}).items())
+    ]
+
+
+def _digest(values: Iterator[object]) -> str:
+    digest = hashlib.sha256()
+    for value in values:
+        digest.update(repr(value).encode())
+    return digest.hexdigest()[:32]
+
+
+def _sizes_digest(listed: list[tuple[bytes, bytes, os.stat_result]]) -> str:
+    """States of format 1 know their image by this digest alone, so it must never change."""
+    digest = hashlib.sha256()
+    for name, _, status in listed:
+        varies = not set(name.split(b"/")).isdisjoint(files.VARYING)
+        if not varies and not stat.S_ISDIR(status.st_mode):
+            digest.update(b"%s\0%d\0" % (name, status.st_size))
+    return digest.hexdigest()
+
+
+def _contents_digest(listed: list[tuple[bytes, bytes, os.stat_result]]) -> str:
+    return _digest(
+        (name, status.st_mode, _content(path, status))
+        for name, path, status in listed
+        if not _OF_ONE_COPY.match(name + b"/" * stat.S_ISDIR(status.st_mode))
+    )
+
+
+def _content(path: bytes, status: os.stat_result) -> object:
+    if stat.S_ISLNK(status.st_mode):
+        return os.readlink(path)
+    if not stat.S_ISREG(status.st_mode):
+        return None
+    digest, size = hashlib.sha256(), status.st_size
+    try:
+        with open(path, "rb", buffering=0) as file:
+            sparse, count = status.st_blocks * 512 < size, -(-size // files.CHUNK_BYTES)
+            for number in files.chunks_with_data(path, size) if sparse else range(count):
+                offset = number * files.CHUNK_BYTES
+                data = os.pread(file.fileno(), min(files.CHUNK_BYTES, size - offset), offset)
+                if data := data.rstrip(b"\0"):
+                    digest.update(b"%d %d " % (number, len(data)))
+                    digest.update(data)
+    except PermissionError:
+        return size
+    return size, digest.digest()
+
+
+class _BaseImage:
+    """The rest of a container, in parts such as /usr/lib or /etc/passwd. Reading gigabytes at each
+    start would cost too much, so a large part counts by its sizes and modification times."""
+
+    def __init__(self) -> None:
+        self._by_times: dict[bytes, int] = {}
+        self._bytes: dict[bytes, int] = {}
+        self._small: dict[bytes, list[tuple[bytes, os.stat_result]]] = {}
+
+    def add(self, folder: bytes, entries: Entries) -> None:
+        if _OF_ONE_COPY.match(folder + b"/"):
+            return
+        for name, status in entries.items():
+            path, is_file = folder + b"/" + name, stat.S_ISREG(status.st_mode)
+            if not (is_file or stat.S_ISLNK(status.st_mode)) or _OF_ONE_CONTAINER.match(path):
+                continue
+            part = b"/".join(path.split(b"/", 3)[:3])
+            times = path, status.st_mode, status.st_size, is_file and int(status.st_mtime)
+            self._by_times[part] = self._by_times.get(part, 0) ^ _number(times)
+            self._bytes[part] = self._bytes.get(part, 0) + status.st_size
+            if len(small := self._small.setdefault(part, [])) <= SMALL_FILES:
+                small.append((path, status))
+
+    def digests(self) -> dict[str, str]:
+        found = dict(self._by_times)
+        for part, listed in self._small.items():
+            if len(listed) <= SMALL_FILES and self._bytes[part] <= SMALL_BYTES:
+                found[part] = _number(sorted((at, s.st_mode, _content(at, s)) for at, s in listed))
+        return {files.text(part): f"{number:x}" for part, number in found.items()}
+
+
+def _number(value: object) -> int:
+    return int.from_bytes(hashlib.blake2b(repr(value).encode(), digest_size=16).digest(), "big")

@@ -1,0 +1,165 @@
+"""Describes a sandbox's processes from /proc. The host decides what they mean for a restore."""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import os
+import stat
+
+TYPE_CHECKING = False  # importing typing would slow down every start
+if TYPE_CHECKING:
+    from typing import Any
+
+    Message = dict[str, Any]
+
+MARK = b"QUIESCE_COMMAND"  # as in shell.py
+OF_SHELLS = (b"_", b"SHLVL", b"OLDPWD", MARK)  # variables that say nothing about the setup
+ESTABLISHED, LISTENING = "01", "0A"  # in /proc/net/tcp
+DOOR, OTHER = "door", "other"  # roles of sockets; one that listens has its address instead
+LISTINGS = 10
+WAKERS = ("anon_inode:[eventfd]", "anon_inode:[timerfd]")
+
+
+def processes(request: Message, _: bytes) -> tuple[Message, bytes]:
+    """Describe every process. `runner` is the name of the one that started the program, `env` the
+    variables that it added, and `door` the URL that differs at each start."""
+    found = _all_described()
+    runner = next((pid for pid, one in found.items() if one["name"] == request["runner"]), "")
+    given = {os.fsencode(name): os.fsencode(value) for name, value in request["env"].items()}
+    inherited = given
+    with contextlib.suppress(OSError):  # it has just ended
+        inherited = {**_environment(runner), **given} if runner else given
+    sockets, door = _sockets(request["door_port"]), request["door"].encode()
+    for pid, one in found.items():
+        one["command"] = one["command"].replace(request["door"], "{url}")
+        with contextlib.suppress(OSError):  # another user's, or it protects its memory
+            env = _environment(pid)
+            one["marked"] = MARK in env
+            one["env"] = {
+                _text(name): hashlib.sha256(value.replace(door, b"")).hexdigest()[:16]
+                for name, value in env.items()
+                if inherited.get(name) != value and name not in OF_SHELLS
+            }
+            one.update(
+                _descriptors(pid, sockets), cwd=_text(os.readlink(f"/proc/{pid}/cwd".encode()))
+            )
+            one["io"] = _io(pid)
+    alive = [one for one in found.values() if one["state"] not in "ZX" or one["threads"] > 1]
+    return {"processes": alive, "accepted": _accepted(), "ipc": _ipc()}, b""
+
+
+def _all_described() -> dict[str, Message]:
+    """List again after a process has ended, because it may have left a child."""
+    found: dict[str, Message] = {}
+    for _ in range(LISTINGS):
+        ended = False
+        for pid in sorted(set(filter(str.isdigit, os.listdir("/proc"))) - found.keys(), key=int):
+            try:
+                found[pid] = _described(pid)
+            except (OSError, IndexError):
+                ended = True
+            else:
+                ended = ended or found[pid]["state"] in "ZX"
+        if not ended:
+            break
+    return found
+
+
+def _text(raw: bytes) -> str:
+    return raw.decode("latin-1")
+
+
+def _read(path: str) -> bytes:
+    with open(path, "rb", buffering=0) as file:
+        return file.read()
+
+
+def _rows(path: str) -> list[list[str]]:
+    """Return a table without its heading, or nothing if this kernel lacks it."""
+    try:
+        return [_text(line).split() for line in _read(path).splitlines()[1:]]
+    except OSError:
+        return []
+
+
+def _per_thread(pid: str, name: str) -> dict[str, list[bytes]]:
+    found = {}
+    for thread in os.listdir(f"/proc/{pid}/task"):
+        with contextlib.suppress(FileNotFoundError, ProcessLookupError):
+            found[thread] = _read(f"/proc/{pid}/task/{thread}/{name}").splitlines()
+    return found
+
+
+def _described(pid: str) -> Message:
+    name, _, rest = _read(f"/proc/{pid}/stat").partition(b"(")[2].rpartition(b") ")
+    fields = rest.split()
+    lines = [line for status in _per_thread(pid, "status").values() for line in status]
+    states = {_text(line.split()[1]) for line in lines if line.startswith(b"State:")}
+    command = _read(f"/proc/{pid}/cmdline").rstrip(b"\0").replace(b"\0", b" ")
+    return {
+        "pid": int(pid),
+        "parent": int(fields[1]),
+        "started": int(fields[19]),
+        "name": _text(name),
+        "command": command[:4000].decode(errors="replace"),
+        "state": "R" if states & {"R", "D"} else _text(fields[0]),
+        "threads": int(fields[17]),
+        "switches": sum(int(line.split()[1]) for line in lines if b"ctxt_switches:" in line),
+    }
+
+
+def _environment(pid: str) -> dict[bytes, bytes]:
+    pairs = (pair.partition(b"=") for pair in _read(f"/proc/{pid}/environ").split(b"\0"))
+    return {name: value for name, equals, value in pairs if equals}
+
+
+def _io(pid: str) -> dict[str, list[int]] | None:
+    """Count by thread, because the totals of a process include the children that it has reaped."""
+    threads = _per_thread(pid, "io")
+    counts = {tid: [int(line.split()[1]) for line in lines[:4]] for tid, lines in threads.items()}
+    return counts or None
+
+
+def _descriptors(pid: str, sockets: dict[str, str]) -> Message:
+    targets, files = {}, []
+    for fd in os.listdir(f"/proc/{pid}/fd"):
+        link = f"/proc/{pid}/fd/{fd}"
+        with contextlib.suppress(FileNotFoundError):  # just closed
+            targets[fd] = target = _text(os.readlink(link.encode()))
+            if target.startswith("/") and stat.S_ISREG((status := os.stat(link)).st_mode):
+                flags = int(_read(f"/proc/{pid}/fdinfo/{fd}").split(b"flags:")[1].split()[0], 8)
+                stamp = status.st_ino, status.st_size, status.st_mtime_ns
+                files.append({"path": target, "fd": int(fd), "flags": flags, "stamp": str(stamp)})
+    return {
+        "files": files,
+        "sockets": sorted({sockets[target] for target in targets.values() if target in sockets}),
+        "streams": [targets.get(fd, "") for fd in "012"],
+        "wakes_itself": any(target in WAKERS for target in targets.values()),
+    }
+
+
+def _sockets(door_port: int) -> dict[str, str]:
+    """Return the role of each socket by its link in /proc. Unnamed pairs have none."""
+    roles = {}
+    for row in (*_rows("/proc/net/tcp"), *_rows("/proc/net/tcp6")):
+        port, remote_port = (int(address.rpartition(":")[2], 16) for address in row[1:3])
+        to_door = row[3] == ESTABLISHED and remote_port == door_port
+        roles[row[9]] = f"tcp {port}" if row[3] == LISTENING else DOOR if to_door else OTHER
+    for row in (*_rows("/proc/net/udp"), *_rows("/proc/net/udp6")):
+        roles[row[9]] = OTHER
+    for row in _rows("/proc/net/unix"):
+        if len(row) > 7:
+            roles[row[6]] = f"unix {row[7]}"
+    return {f"socket:[{inode}]": role for inode, role in roles.items()}
+
+
+def _accepted() -> int | None:
+    """Return how many TCP connections the listeners of this network have ever received."""
+    tcp = [row for row in _rows("/proc/net/snmp") if row[:1] == ["Tcp:"]]
+    return int(dict(zip(*tcp))["PassiveOpens"]) if len(tcp) == 2 else None  # noqa: B905  3.8
+
+
+def _ipc() -> list[str]:
+    kinds = ("shm", "msg", "sem")
+    return sorted(f"{kind} {row[1]}" for kind in kinds for row in _rows(f"/proc/sysvipc/{kind}"))

@@ -1,0 +1,463 @@
+"""Decides whether a restore would bring back a sandbox's processes (P21, P22).
+
+A restore starts the program again, and the program runs its setup again. So it brings back the
+program's own processes, and those of the setup as they were at the first model call. Any other
+process, and any change to one of the setup, makes the state incomplete.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import os
+import posixpath
+import zlib
+from collections import Counter
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from fnmatch import fnmatchcase
+from typing import Any
+from urllib.parse import urlsplit
+
+import msgspec
+from attrs import field, frozen
+from msgspec import Struct
+
+from quiesce.participants.sandbox.inside.processes import DOOR, OTHER
+from quiesce.participants.sandbox.port import IncompleteState, Launch, SandboxError
+from quiesce.participants.sandbox.requests import Send, ask
+
+POLL_S = 0.05
+GRACE_S = 1.0  # for a short-lived process to end, before a save point is refused
+SETTLE_S = 5.0  # for the setup's processes to become idle at the first model call
+RESTORE_S = 15.0  # for them to be as saved, after a restore
+TOOL = "/.quiesce/quiesce "  # in the command line of our own processes
+WAKEUP_BYTES = 8  # of a read or write on an eventfd or a timerfd
+# They only keep a container alive and reap its orphans.
+INITS = ("appinit", "bwrap", "catatonit", "docker-init", "dumb-init", "pause", "sleep", "tini")
+# They know nothing but the files, and programs start them again on demand.
+LANGUAGE_SERVERS = (
+    *("*language-server*", "*langserver*", "*-lsp", "*_lsp"),
+    *("clangd", "gopls", "jdtls", "pylsp", "rust-analyzer", "tsserver*"),
+)
+
+
+class _File(Struct, frozen=True):
+    path: str
+    fd: int
+    flags: int
+    stamp: str
+
+
+class Process(Struct, frozen=True):
+    """A process as inside/processes.py describes it.
+
+    switches: how often it was scheduled. marked: a recorded command started it. env: digests of the
+    variables that it did not get from us. io: by thread, the bytes read and written, then the calls
+    for each. None if its details cannot be read.
+    """
+
+    pid: int
+    parent: int
+    started: int
+    name: str
+    command: str
+    state: str
+    switches: int
+    marked: bool = False
+    env: dict[str, str] = {}
+    cwd: str = ""
+    files: tuple[_File, ...] = ()
+    sockets: tuple[str, ...] = ()
+    streams: tuple[str, str, str] = ("", "", "")
+    wakes_itself: bool = False
+    io: dict[str, tuple[int, int, int, int]] | None = None
+
+    @property
+    def key(self) -> tuple[int, int]:
+        return self.pid, self.started
+
+    @property
+    def is_ours(self) -> bool:
+        return TOOL in self.command[:40]
+
+    @property
+    def calls_the_model(self) -> bool:
+        return DOOR in self.sockets and not self.is_ours
+
+    @property
+    def addresses(self) -> list[str]:
+        return [role for role in self.sockets if role not in (DOOR, OTHER)]
+
+    @property
+    def shown(self) -> str:
+        return repr((self.command or self.name)[:80])
+
+
+class _Table(Struct):
+    """accepted: TCP connections that listeners have ever received. ipc: System V objects."""
+
+    processes: list[Process]
+    accepted: int | None
+    ipc: list[str]
+
+
+class _Expected(Struct):
+    """What a restore has to find at the save point, as part of a state's value.
+
+    services: processes of the setup that must run. helpers: names of those that may run. env: the
+    variables that the setup gave the program.
+    """
+
+    services: list[str] = []
+    helpers: list[str] = []
+    env: list[str] = []
+
+
+@frozen
+class OpenFile:
+    """by_program: the program itself has it open, not only a process of its setup. overwrites: it
+    is written at an offset that would not fit other contents."""
+
+    by_program: bool
+    write_only: bool
+    overwrites: bool
+
+
+@frozen
+class Running:
+    """What a sandbox's processes mean for its files.
+
+    has_services: processes of the setup are running. was_set_up: that, or it has set variables.
+    """
+
+    open_files: Mapping[str, OpenFile] = field(factory=dict)
+    has_services: bool = False
+    was_set_up: bool = False
+
+
+IDLE = Running()
+
+
+def runner_name(launch: Launch) -> str:
+    """Return the name of the process that starts the program. The kernel keeps 15 letters."""
+    return f"quiesce{zlib.crc32(launch.name.encode()):08x}"
+
+
+class _Census:
+    """One table of processes, sorted by what a restore does with them.
+
+    program: the processes that call the model, those that started them, and those that read their
+    output. others: the rest, without ours, the provider's, and helpers that start on demand.
+    """
+
+    def __init__(
+        self, table: _Table, runner: Process, earlier: _Census | None, stateless: Sequence[str]
+    ) -> None:
+        self.table, self._runner, self._stateless = table, runner, stateless
+        self._by_pid = {one.pid: one for one in table.processes}
+        ours = [one for one in table.processes if one.is_ours and not self._is_starting(one)]
+        tools = [one for one in ours if not self.is_started_here(one)]
+        skipped = {one.pid for one in ours} | {up.pid for one in tools for up in self._above(one)}
+        rest = [one for one in table.processes if one.pid not in skipped]
+        self.program = self._program(rest, earlier)
+        self.others = {
+            one.key: one
+            for one in rest
+            if one.key not in self.program
+            and (self.is_started_here(one) or one.name not in INITS)
+            and not self._starts_on_demand(one)
+        }
+
+    def _above(self, process: Process) -> Iterator[Process]:
+        for _ in self._by_pid:  # pids are reused, so the parents may form a cycle
+            if process.parent not in self._by_pid:
+                return
+            yield (process := self._by_pid[process.parent])
+
+    def _is_starting(self, ours: Process) -> bool:
+        """A stand-in is a shell to come until it has a child. One that only passes on output has
+        closed its input."""
+        has_child = any(one.parent == ours.pid for one in self.table.processes)
+        return self.is_started_here(ours) and not has_child and bool(ours.streams[0])
+
+    def _program(
+        self, rest: Sequence[Process], earlier: _Census | None
+    ) -> dict[tuple[int, int], Process]:
+        started = [one for one in self.table.processes if self.is_started_here(one)]
+        main = min(started, key=lambda one: (one.started, one.pid), default=None)
+        mine = [one for one in rest if self.is_started_here(one) and not one.marked]
+        attached = [one for one in mine if main in [one, *self._above(one)]]
+        callers = [one for one in (attached if earlier else mine) if one.calls_the_model]
+        found = [one for one in mine if earlier and one.key in earlier.program]
+        if not callers and not found:  # a caller that protects its memory hides its sockets too
+            callers = [one for one in attached if one.io is None]
+        found += [one for one in mine if one is main]
+        found += [up for one in callers for up in (one, *self._above(one)) if up in mine]
+        for writer in found:  # such as `agent | tee log`
+            pipes = [stream for stream in writer.streams[1:] if stream.startswith("pipe:")]
+            found += [one for one in mine if one.streams[0] in pipes and one not in found]
+        return {one.key: one for one in found}
+
+    def is_started_here(self, process: Process) -> bool:
+        return any(one is self._runner for one in self._above(process))
+
+    def _is_helper(self, process: Process) -> bool:
+        return not process.marked and any(up.key in self.program for up in self._above(process))
+
+    def _lineage(self, process: Process) -> list[Process]:
+        """Return the process and its ancestors below the program's own processes."""
+        lineage = [process]
+        for one in self._above(process):
+            if one.key in self.program or one is self._runner or one.pid == 1:
+                break
+            lineage.append(one)
+        return lineage
+
+    def _starts_on_demand(self, process: Process) -> bool:
+        words = [word for one in self._lineage(process) for word in one.command.split()[:2]]
+        names = [posixpath.basename(word) for word in words]
+        return self._is_helper(process) and _matches(names, LANGUAGE_SERVERS)
+
+    def is_stateless(self, process: Process) -> bool:
+        texts = [text for one in self._lineage(process) for text in (one.name, one.command)]
+        return _matches(texts, self._stateless)
+
+    def may_be_new(self, process: Process) -> bool:
+        """A provider starts processes for each of our requests."""
+        if not self.is_started_here(process):
+            return True
+        return self._is_helper(process) and self.is_stateless(process)
+
+    def is_service(self, process: Process) -> bool:
+        """A service has to go on running. Others may be one-time jobs, such as an update check."""
+        if self.is_started_here(process):
+            return bool(process.addresses) or not self._is_helper(process)
+        return bool(process.addresses) or process.started <= self._runner.started
+
+    @property
+    def env(self) -> set[str]:
+        return {f"{k}={digest}" for one in self.program.values() for k, digest in one.env.items()}
+
+
+class ProcessWatch:
+    """Watches the processes of one sandbox.
+
+    env: the variables that we gave the program. stateless: patterns of processes whose memory does
+    not matter. relayed: how many TCP connections have gone to the host. has_ended: whether the
+    program has.
+    """
+
+    def __init__(
+        self,
+        send: Send,
+        launch: Launch,
+        *,
+        env: Mapping[str, str],
+        stateless: Sequence[str],
+        relayed: Callable[[], int],
+        has_ended: Callable[[], bool],
+    ) -> None:
+        self._send, self._stateless = send, stateless
+        self._relayed, self._has_ended = relayed, has_ended
+        self._runner, self._door, self._env = runner_name(launch), launch.door, dict(env)
+        self._setup: _Census | None = None
+        self._refused, self._patience_s = "", RESTORE_S
+
+    async def end_setup(self) -> Running:
+        """Take the processes that run now for those of the setup."""
+        self._setup = await self._settled(SETTLE_S, lambda _: "")
+        return _running(self._setup)
+
+    async def check(self) -> Any:
+        """Return what a restore has to find, as JSON. Raises IncompleteState."""
+        deadline = asyncio.get_running_loop().time() + GRACE_S
+        while (now := await self._census()) is not None and (lost := self._lost(now)):
+            if lost == self._refused or asyncio.get_running_loop().time() >= deadline:
+                self._refused = lost
+                raise IncompleteState(lost)
+            await asyncio.sleep(POLL_S)
+        self._refused = ""
+        return msgspec.to_builtins(self._expected(now))
+
+    async def restore(self, saved: Any) -> Running:
+        """Wait until the setup's processes are as `check` saw them. Raises SandboxError if they
+        never are. saved: None for a state of format 1, or of a program that had ended."""
+        try:
+            expected = msgspec.convert(saved, _Expected | None)
+        except ValueError as error:
+            raise SandboxError(f"this sandbox cannot read the saved processes: {error}") from None
+        self._setup = None
+        if expected is None:
+            return await self._restore_unknown()
+        now = await self._settled(RESTORE_S, lambda census: _difference(census, expected))
+        if now is not None:
+            if other := set(expected.env) - now.env:
+                name = min(other).partition("=")[0]
+                raise SandboxError(f"the setup gave the variable {name} another value this time")
+            busy = [f"{one.shown} is still busy" for one in now.others.values() if one.state == "R"]
+            if problem := _difference(now, expected) or "".join(busy[:1]):
+                raise SandboxError(f"its processes differ from the saved run: {problem}")
+        self._setup = now
+        return _running(now)
+
+    async def _restore_unknown(self) -> Running:
+        """Nothing says that a service was unused, and this one has started on the saved files."""
+        running = await self.end_setup()
+        if (now := self._setup) is not None:
+            for one in filter(now.is_started_here, now.others.values()):
+                if now.is_service(one) and not now.is_stateless(one):
+                    raise SandboxError(f"the snapshot does not say what state {one.shown} had")
+        return running
+
+    async def note_restored_files(self) -> None:
+        """Putting files back is no change to the processes that have them open."""
+        if self._setup is not None and any(one.files for one in self._setup.others.values()):
+            await self.end_setup()
+
+    async def _census(self) -> _Census | None:
+        """Return None if the program has ended."""
+        deadline = asyncio.get_running_loop().time() + self._patience_s
+        while not self._has_ended():
+            table, _ = await ask(
+                self._send, _Table, operation="processes", runner=self._runner, env=self._env,
+                door=self._door, door_port=urlsplit(self._door).port,
+            )  # fmt: skip
+            if table.accepted is not None:
+                table.accepted -= self._relayed()
+            for one in table.processes:
+                if one.name == self._runner:
+                    return _Census(table, one, self._setup, self._stateless)
+            if asyncio.get_running_loop().time() >= deadline:
+                self._patience_s = 0.0
+                raise IncompleteState(
+                    "its processes cannot be seen. All commands of a container must share one PID "
+                    "namespace, and its Python needs ctypes"
+                )
+            await asyncio.sleep(POLL_S)
+        return None
+
+    async def _settled(self, limit_s: float, problem: Callable[[_Census], str]) -> _Census | None:
+        """Wait until there is no problem, and the setup's processes have finished starting."""
+        deadline, before = asyncio.get_running_loop().time() + limit_s, None
+        while (now := await self._census()) is not None:
+            idle = not now.others or (before is not None and _is_idle(before, now))
+            if (idle and not problem(now)) or asyncio.get_running_loop().time() >= deadline:
+                break
+            before = now
+            await asyncio.sleep(POLL_S)
+        return now
+
+    def _lost(self, now: _Census) -> str:
+        """Say what a restore would lose, if anything."""
+        setup = self._setup or now
+        before = setup.others if self._setup else {}
+        for key, one in before.items():
+            if key not in now.others and key not in now.program and setup.is_service(one):
+                return f"a restore would bring back {one.shown}, which has ended since the setup"
+        connected = now.table.accepted is None or now.table.accepted != setup.table.accepted
+        for key, one in now.others.items():
+            if key not in before and not now.may_be_new(one):
+                return f"a restore would lose the running process {one.shown}"
+            used = key in before and _may_have_changed(before[key], one, connected=connected)
+            if used and not now.is_stateless(one):
+                return f"a restore would reset {one.shown}, which was used since the setup"
+        if other := set(now.table.ipc) ^ set(setup.table.ipc):
+            return f"a restore would lose the change to the System V object {min(other)}"
+        return ""
+
+    def _expected(self, now: _Census | None) -> _Expected | None:
+        if now is None or (setup := self._setup) is None:
+            return None
+        alive = [one for key, one in setup.others.items() if key in now.others]
+        return _Expected(
+            services=sorted(_identity(one) for one in alive if setup.is_service(one)),
+            helpers=sorted(one.name for one in alive if not setup.is_service(one)),
+            env=sorted(setup.env),
+        )
+
+
+def _matches(texts: Collection[str], patterns: Iterable[str]) -> bool:
+    return any(fnmatchcase(text, pattern) for pattern in patterns for text in texts)
+
+
+def _identity(process: Process) -> str:
+    """Equal for the same service in two starts."""
+    same = process.command, process.cwd, process.addresses
+    return f"{process.name} {hashlib.sha256(repr(same).encode()).hexdigest()[:16]}"
+
+
+def _difference(now: _Census, expected: _Expected) -> str:
+    services, helpers, extra = Counter(expected.services), Counter(expected.helpers), []
+    for one in now.others.values():
+        if services[_identity(one)]:
+            services[_identity(one)] -= 1
+        elif helpers[one.name]:
+            helpers[one.name] -= 1
+        elif not now.may_be_new(one):
+            extra.append(one)
+    if missing := +services:
+        name = min(missing).rpartition(" ")[0]
+        return f"{name!r} does not run, or has other arguments or another address"
+    return f"{extra[0].shown} runs, and did not run then" if extra else ""
+
+
+def _is_idle(before: _Census, now: _Census) -> bool:
+    if before.table.accepted != now.table.accepted and _any_listens(now):
+        return False
+    started = [key for key, one in now.others.items() if now.is_started_here(one)]
+    return all(key in before.others for key in started) and not any(
+        one.state == "R" or one.is_ours or _has_done_io(before.others.get(key, one), one)
+        for key, one in now.others.items()
+    )
+
+
+def _any_listens(census: _Census) -> bool:
+    return any(one.addresses for one in census.others.values())
+
+
+def _may_have_changed(before: Process, now: Process, *, connected: bool) -> bool:
+    """A process that was never scheduled is unchanged. Many idle servers wake up to poll, so one
+    that ran is unchanged too if no input can have reached it. connected: some listener in the
+    sandbox has received a TCP connection."""
+    if _surroundings(before) != _surroundings(now) or now.state == "R":
+        return True
+    if 0 < now.switches == before.switches:
+        return False
+    if not now.switches or now.io is None or _has_done_io(before, now):
+        return True
+    # The kernel's counters leave out recv(), so any other socket may have brought input.
+    return any(connected or not role.startswith("tcp ") for role in now.sockets)
+
+
+def _surroundings(process: Process) -> tuple[object, ...]:
+    """Its output is left out, because other processes may write to the same file."""
+    files = {file for file in process.files if file.fd not in (1, 2)}
+    return process.command, process.cwd, process.sockets, process.state in "Tt", files
+
+
+def _has_done_io(before: Process, now: Process) -> bool:
+    """An event loop that wakes itself, as for garbage collection, does not count."""
+    for thread, counts in (now.io or {}).items():
+        earlier = (before.io or {}).get(thread, (0, 0, 0, 0))
+        read, written, reads, writes = (a - b for a, b in zip(counts, earlier, strict=True))
+        for size, calls in ((read, reads), (written, writes)):
+            wakeups = now.wakes_itself and size % WAKEUP_BYTES == 0 and size <= WAKEUP_BYTES * calls
+            if size and not wakeups:
+                return True
+    return False
+
+
+def _running(census: _Census | None) -> Running:
+    if census is None:
+        return IDLE
+    open_files = {}
+    for one in census.table.processes:
+        for file in one.files:
+            if file.path not in open_files or one.key in census.program:
+                write_only = file.flags & os.O_ACCMODE == os.O_WRONLY
+                overwrites = write_only and not file.flags & os.O_APPEND
+                open_files[file.path] = OpenFile(
+                    one.key not in census.others, write_only, overwrites
+                )
+    has_services = any(map(census.is_started_here, census.others.values()))
+    return Running(open_files, has_services, has_services or bool(census.env))

@@ -1,0 +1,112 @@
+"""Decides which files a restored program keeps when the saved ones are put back (P9, P22).
+
+By then it has run its setup again, and in a replay its own tools. The saved files win, except over
+files that belong to the new processes.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import re
+from collections.abc import Callable, Collection, Mapping
+
+from attrs import frozen
+
+from quiesce.participants.sandbox.contents import Contents
+from quiesce.participants.sandbox.inside.files import VARYING, raw
+from quiesce.participants.sandbox.port import SandboxError
+from quiesce.participants.sandbox.processes import Running
+from quiesce.participants.sandbox.tree import Node, Tree, above, shown
+
+
+def fingerprint(node: Node) -> str:
+    """Return a digest of what a process would read there, without times or permissions."""
+    content = node.kind, node.size, node.target, node.chunks
+    return hashlib.sha256(repr(content).encode()).hexdigest()[:16]
+
+
+def is_private(path: str, home: str | None) -> bool:
+    """Programs keep their logs and settings below hidden names in the home folder."""
+    return home is not None and path.startswith(f"{home}/.")
+
+
+@frozen(kw_only=True)
+class PutBack:
+    """The facts of one restore.
+
+    setup: fingerprints of the files that the saved run's setup changed, if known. removed: paths
+    that the saved run once had. door: the URL of this start. is_exact: whether a path is in a
+    folder of the task, where nothing may be added.
+    """
+
+    setup: Mapping[str, str] | None
+    removed: Collection[str]
+    running: Running
+    home: str | None
+    door: str
+    contents: Contents
+    is_exact: Callable[[str], bool]
+
+    def kept(self, now: Tree, saved: Tree) -> set[str]:
+        """Return the paths to leave as they are. Raises SandboxError if neither version of a file
+        fits both the saved history and the new processes."""
+        kept = set[str]()
+        for path, node in now.items():
+            then = saved.get(path)
+            if then is None and self._keeps_new(path, node):
+                kept.add(path)
+                kept.update(folder for folder in above(path) if self._is_added(folder, saved))
+            elif then is not None and then != node and self._keeps_changed(path, node, then):
+                kept.add(path)
+        return kept
+
+    def setup_after(self, kept: Collection[str], now: Tree, saved: Tree) -> dict[str, str] | None:
+        """Return `setup` for the next restore, for which the kept files are those of the setup."""
+        if self.setup is None:
+            return None
+        renewed = [path for path in kept if path in saved and self._is_of_setup(path, saved[path])]
+        return {**self.setup, **{path: fingerprint(now[path]) for path in renewed}}
+
+    def _is_added(self, path: str, saved: Tree) -> bool:
+        return path not in saved and not self._was_removed(path)
+
+    def _was_removed(self, path: str) -> bool:
+        return path in self.removed or path in (self.setup or ())
+
+    def _keeps_new(self, path: str, node: Node) -> bool:
+        if path in self.running.open_files:
+            return True
+        if self._was_removed(path):
+            return False
+        return not self.is_exact(path) or node.kind == "socket" or self._names_the_door(node)
+
+    def _keeps_changed(self, path: str, node: Node, then: Node) -> bool:
+        opened, private = self.running.open_files.get(path), is_private(path, self.home)
+        if opened is not None and opened.by_program and (private or opened.overwrites):
+            return True
+        if fingerprint(node) == fingerprint(then):
+            return False
+        of_setup = self._is_of_setup(path, then)
+        if (self.setup is None or path in self.setup) and self._names_the_door(node):
+            if self.setup is None or of_setup:
+                return True
+            raise SandboxError(f"{shown(path)} holds the model's URL, and the saved run changed it")
+        is_read = self.running.has_services or (opened is not None and not opened.by_program)
+        if not of_setup or not is_read or not set(raw(path).split(b"/")).isdisjoint(VARYING):
+            return opened is not None and opened.overwrites
+        is_log = opened is not None and opened.write_only
+        if private or (is_log and self._without_numbers(node) == self._without_numbers(then)):
+            return True
+        raise SandboxError(
+            f"the setup wrote {shown(path)} differently this time, and its processes may rely on it"
+        )
+
+    def _is_of_setup(self, path: str, node: Node) -> bool:
+        return (self.setup or {}).get(path) == fingerprint(node)
+
+    def _names_the_door(self, node: Node) -> bool:
+        return any(self.door.encode() in self.contents.get(digest) for _, digest in node.chunks)
+
+    def _without_numbers(self, node: Node) -> list[bytes]:
+        """Two logs of the same events differ in their times and process ids."""
+        return [re.sub(rb"\d+", b"", self.contents.get(digest)) for _, digest in node.chunks]

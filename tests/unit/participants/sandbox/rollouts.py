@@ -1,0 +1,52 @@
+"""Plays agent.py in a real sandbox, saves it at its last model call, and restores it."""
+
+import json
+import shutil
+from typing import NamedTuple
+
+from quiesce import Refused
+from tests.program_world import World
+from tests.sandboxes import HELPERS
+
+
+class Restored(NamedTuple):
+    """kept: the turns that were not played again. checked: what the reward's command printed."""
+
+    kept: int
+    checked: str
+
+
+class StartedOver(Exception):
+    pass
+
+
+async def restored(lab, steps, check="true", *, first="py:", entry="", crashes=1, **options):
+    """Raises StartedOver. first: the agent's step before its first call. entry: shell lines that
+    run before the agent. options: of the program server."""
+    for script in ("agent.py", "counter.py"):
+        shutil.copy(HELPERS / script, lab.image)
+    command = [lab.python, "-IS", "agent.py", json.dumps([first, *steps])]
+    if entry:
+        command = ["sh", "-ec", f'{entry}\nexec "$@"', "entry", *command]
+
+    async def reward(finished):
+        assert finished.code == 0, finished.output
+        return {"checked": (await finished.run(check)).output}
+
+    def world():
+        return World(
+            lab.image.parent / "root", lab.sandbox, turns=len(steps), command=command,
+            env={"PY": f"{lab.python} -IS"}, reward=reward, **options,
+        )  # fmt: skip
+
+    for _ in range(crashes):
+        async with world() as crashing:
+            await crashing.stop_at(len(steps) + 1)
+            await crashing.save()
+    async with world() as again:
+        try:
+            reply = await again.run()
+        except Refused as refusal:
+            raise StartedOver(refusal.detail) from None
+    assert reply.error is None
+    return Restored(reply.replayed, reply.result["checked"])
