@@ -132,7 +132,15 @@ class _Program:
         state = await self._workspace.save(contents)
         return evolve(state, value={**state.value, "processes": expected})
 
+    async def split(self, contents: Contents) -> tuple[State, State] | None:
+        if self._processes.has_services:  # they would notice their files changing
+            return None
+        return await to_daemon(self._workspace.split, contents)
+
     async def put(self, state: State, contents: Contents) -> None:
+        if state.value.get("task_only"):
+            await self._workspace.put_task(state, contents, await self._processes.running())
+            return
         self._in_setup, self.unwritten = False, None
         running = await self._processes.restore(state.value.get("processes"))
         await self._workspace.put(state, contents, running)
@@ -192,6 +200,10 @@ class ToolSandbox(ABC):
 
     async def save(self, name: str, contents: Contents) -> State:
         return await self._program(name).save(contents)
+
+    async def split(self, name: str, contents: Contents) -> tuple[State, State] | None:
+        """Divide the last saved state into the program's folders and the task's (P20)."""
+        return await self._program(name).split(contents)
 
     async def put(self, name: str, state: State, contents: Contents) -> None:
         await self._program(name).put(state, contents)

@@ -309,6 +309,13 @@ class ProcessWatch:
                     raise SandboxError(f"the snapshot does not say what state {one.shown} had")
         return running
 
+    @property
+    def has_services(self) -> bool:
+        return _running(self._setup).has_services
+
+    async def running(self) -> Running:
+        return _running(await self._census())
+
     async def note_restored_files(self) -> None:
         """Putting files back is no change to the processes that have them open."""
         if self._setup is not None and any(one.files for one in self._setup.others.values()):

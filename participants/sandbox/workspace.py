@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import errno
 import os
+import time
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from itertools import accumulate, filterfalse, pairwise
 from typing import Any, Literal, TypeVar
@@ -97,6 +98,7 @@ class _Value(Struct):
     pages: list[str]
     origin: str = ""
     removed: str = ""
+    task_only: bool = False  # it lists only the task's folders
 
 
 class _Origin(Struct):
@@ -157,6 +159,7 @@ class Workspace:
         self._side_effects: Tree = {}  # what writing the saved files changed besides
         self._watched: dict[str, str] = {}
         self._watched_after_setup: dict[str, str] = {}
+        self._halves: dict[str, tuple[_Page, _Page]] = {}  # by the digest of the whole page
 
     async def begin(self, state: State | None, contents: Contents) -> None:
         """Prepare a new sandbox, before the program starts."""
@@ -202,17 +205,14 @@ class Workspace:
                 f"a restore would lose the change to {shown(min(changed)[0])}, which is on a mount "
                 "that is not saved"
             )
-        return await to_daemon(self._state, contents)
+        return await to_daemon(self._state, self._pages.values(), contents)
 
     async def put(self, state: State, contents: Contents, running: Running = IDLE) -> None:
         await self._look_again_if_gone(contents)
         saved = await to_daemon(self._read_state, state, contents)
         if saved.origin and (other := self._watched.keys() ^ saved.origin.watched):
             raise SandboxError(f"{shown(min(other))} is not saved, and differs from the saved run")
-        plan = PutBack(
-            setup=self._origin.setup, removed=saved.removed, running=running, home=self._home,
-            door=self._door, contents=contents, is_exact=self._is_exact,
-        )  # fmt: skip
+        plan = self._plan(saved, contents, running)
         now, wanted = self._tree(), {**self._side_effects, **saved.tree}
         kept = await to_daemon(plan.kept, now, wanted)
         made = await to_daemon(lambda: changes(_without(now, kept), _without(wanted, kept)))
@@ -222,6 +222,50 @@ class Workspace:
         self._origin.setup = plan.setup_after(kept, now, wanted)
         self._origin.watched, self._watched_after_setup = sorted(self._watched), self._watched
 
+    def _plan(self, saved: _Saved, contents: Contents, running: Running) -> PutBack:
+        return PutBack(
+            setup=self._origin.setup, removed=saved.removed, running=running, home=self._home,
+            door=self._door, contents=contents, is_exact=self._is_exact,
+        )  # fmt: skip
+
+    async def put_task(self, state: State, contents: Contents, running: Running) -> None:
+        """Change the task's files as the commands of a replayed turn did (P20). Programs notice a
+        change by its time, so only files with other contents are written, with the present time."""
+
+        def to_make() -> Tree:
+            saved = self._read_state(state, contents)
+            now = {path: node for path, node in self._tree().items() if self._is_exact(path)}
+            kept = self._plan(saved, contents, running).kept(now, saved.tree)
+            wanted = {path: _dated(node, now.get(path)) for path, node in saved.tree.items()}
+            return changes(_without(now, kept), _without(wanted, kept))
+
+        await self._look_again_if_gone(contents)
+        if made := await to_daemon(to_make):
+            await self._write(made, contents, running.open_files)
+            await self._look(contents, made)
+
+    def split(self, contents: Contents) -> tuple[State, State] | None:
+        """Return the last saved state as the program's folders and the task's, or None if a hard
+        link joins the two."""
+        halves = {
+            page.digest: self._halves.get(page.digest) or self._halved(page, contents)
+            for page in self._pages.values()
+        }
+        self._halves = {digest: pair for digest, pair in halves.items() if pair is not None}
+        if len(self._halves) < len(halves):
+            return None
+        own, task = ([pair[at] for pair in self._halves.values() if pair[at].seen] for at in (0, 1))
+        return self._state(own, contents), self._state(task, contents, task_only=True)
+
+    def _halved(self, page: _Page, contents: Contents) -> tuple[_Page, _Page] | None:
+        halves: tuple[dict[str, _Seen], dict[str, _Seen]] = {}, {}
+        for path, seen in page.seen.items():
+            of_task = self._is_exact(path)
+            if seen.node.kind == "hard_link" and self._is_exact(seen.node.target) != of_task:
+                return None
+            halves[of_task][path] = seen
+        return _page("", halves[0], contents), _page("", halves[1], contents)
+
     def _tree(self) -> Tree:
         return {path: one.node for page in self._pages.values() for path, one in page.seen.items()}
 
@@ -230,11 +274,13 @@ class Workspace:
         top = max(filter(path.startswith, self._roles), key=len, default="")
         return self._roles.get(top) == "task"
 
-    def _state(self, contents: Contents) -> State:
-        pages = self._pages.values()
+    def _state(
+        self, pages: Collection[_Page], contents: Contents, *, task_only: bool = False
+    ) -> State:
         origin = contents.add(msgspec.json.encode(self._origin))
-        removed = contents.add(msgspec.json.encode(sorted(self._removed)))
-        value = _Value(VERSION, self._sizes, sorted(page.digest for page in pages), origin, removed)
+        removed = contents.add(msgspec.json.encode([] if task_only else sorted(self._removed)))
+        digests = sorted(page.digest for page in pages)
+        value = _Value(VERSION, self._sizes, digests, origin, removed, task_only)
         needed = frozenset({origin, removed}).union(*(page.contents for page in pages))
         return State(msgspec.to_builtins(value), needed, external=False)
 
@@ -343,6 +389,12 @@ class Workspace:
 
 def _latin(path: str) -> str:
     return path.encode().decode("latin-1")
+
+
+def _dated(node: Node, present: Node | None) -> Node:
+    if present is not None and structs.replace(node, mtime_ns=present.mtime_ns) == present:
+        return present
+    return structs.replace(node, mtime_ns=time.time_ns()) if node.kind == "file" else node
 
 
 def _without(tree: Tree, paths: Collection[str]) -> Tree:
