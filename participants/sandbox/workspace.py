@@ -31,7 +31,7 @@ Chunk = tuple[str, int, int]  # path, number, length
 VERSION = 2  # of a state's value and its pages; format 1 has no `origin` and no `removed`
 BATCH_BYTES, BATCH_ITEMS = 1 << 24, 4096  # of one request
 MAX_BYTES = 1 << 32
-LOOKS = 5  # at files that vanish
+LOOKS = 5  # at files that vanish or change while they are read
 
 
 @frozen
@@ -82,6 +82,7 @@ class _Scan(Struct):
 
 class _Read(Struct):
     lengths: list[Count]
+    afterwards: dict[Name, tuple[int, int]] = {}  # each file's size and modification time
 
 
 class _Begun(Struct):
@@ -186,7 +187,7 @@ class Workspace:
 
     async def end_setup(self, contents: Contents, running: Running) -> None:
         """Note what the program has done before its first model call (P22)."""
-        await self._look_again_if_gone(contents)
+        await self._look_until_still(contents)
         tree = self._tree()
         setup = await to_daemon(lambda: {path: fingerprint(node) for path, node in tree.items()})
         cleared = [path for path, node in tree.items() if node.was == "dir" != node.kind]
@@ -199,7 +200,7 @@ class Workspace:
 
     async def save(self, contents: Contents) -> State:
         """Raises IncompleteState if a watched folder has changed since the setup (P23)."""
-        await self._look_again_if_gone(contents)
+        await self._look_until_still(contents)
         if changed := self._watched.items() ^ self._watched_after_setup.items():
             raise IncompleteState(
                 f"a restore would lose the change to {shown(min(changed)[0])}, which is on a mount "
@@ -208,7 +209,7 @@ class Workspace:
         return await to_daemon(self._state, self._pages.values(), contents)
 
     async def put(self, state: State, contents: Contents, running: Running = IDLE) -> None:
-        await self._look_again_if_gone(contents)
+        await self._look_until_still(contents)
         saved = await to_daemon(self._read_state, state, contents)
         if saved.origin and (other := self._watched.keys() ^ saved.origin.watched):
             raise SandboxError(f"{shown(min(other))} is not saved, and differs from the saved run")
@@ -239,7 +240,7 @@ class Workspace:
             wanted = {path: _dated(node, now.get(path)) for path, node in saved.tree.items()}
             return changes(_without(now, kept), _without(wanted, kept))
 
-        await self._look_again_if_gone(contents)
+        await self._look_until_still(contents)
         if made := await to_daemon(to_make):
             await self._write(made, contents, running.open_files)
             await self._look(contents, made)
@@ -310,18 +311,25 @@ class Workspace:
 
     # -- out of the sandbox --------------------------------------------------------------------
 
-    async def _look_again_if_gone(self, contents: Contents) -> None:
-        """A waiting program may still rename its own temporary files."""
-        for left in reversed(range(LOOKS)):
+    async def _look_until_still(self, contents: Contents) -> None:
+        """A waiting program may still rename or rewrite its own files, which tears their copies.
+        A file that grows again in a later look is a log, of which any beginning will do."""
+        for look in range(1, LOOKS + 1):
             try:
-                return await self._look(contents, {})
+                growth = await self._look(contents, {})
             except SandboxError as error:
-                if not left or not str(error).endswith(os.strerror(errno.ENOENT)):
+                if look == LOOKS or not str(error).endswith(os.strerror(errno.ENOENT)):
                     raise
-        return None
+                continue
+            if not (torn := [path for path, added in growth.items() if look == 1 or added <= 0]):
+                return
+        raise SandboxError(f"{shown(min(torn))} changes whenever it is read")
 
-    async def _look(self, contents: Contents, written: Tree) -> None:
-        """Bring the pages up to date, all or none. written: just now, so not worth reading."""
+    async def _look(self, contents: Contents, written: Tree) -> dict[str, int]:
+        """Bring the pages up to date, all or none. written: just now, so not worth reading.
+
+        Returns the files that changed meanwhile, with the bytes by which each has grown.
+        """
         known = {number: page.stamp for number, page in self._pages.items()}
         scan, _ = await ask(
             self._send,
@@ -335,10 +343,12 @@ class Workspace:
         kept = {n: page for n, page in self._pages.items() if n in scan.pages and n not in changed}
         unread = await to_daemon(self._unread, changed, kept.values(), written)
         chunks: dict[str, list[tuple[int, str]]] = {path: [] for path in unread}
-        wanted = ((chunk, chunk[2]) for at, seen in unread.items() for chunk in _chunks(at, seen))
+        wanted = ((chunk, chunk[2]) for at, seen in unread.items() for chunk in _to_read(at, seen))
+        afterwards = dict[str, tuple[int, int]]()
         for batch in _batches(wanted):
             read, data = await ask(self._send, _Read, operation="read", chunks=batch)
             await to_daemon(_keep, batch, read.lengths, data, contents, chunks)
+            afterwards |= read.afterwards
 
         def pages() -> dict[str, _Page]:
             for path, seen in unread.items():
@@ -348,6 +358,7 @@ class Workspace:
         new = await to_daemon(pages)
         await to_daemon(self._note_removed, kept, new)
         self._pages, self._watched = kept | new, scan.watched
+        return await to_daemon(_growth, unread, afterwards)
 
     def _note_removed(self, kept: Collection[str], new: Mapping[str, _Page]) -> None:
         before = {path for n, page in self._pages.items() if n not in kept for path in page.seen}
@@ -409,6 +420,19 @@ def _chunks(path: str, seen: _Seen) -> Iterator[Chunk]:
     size = seen.node.size
     for number in range(-(-size // CHUNK_BYTES)) if seen.sparse is None else seen.sparse:
         yield path, number, max(0, min(CHUNK_BYTES, size - number * CHUNK_BYTES))
+
+
+def _to_read(path: str, seen: _Seen) -> list[Chunk]:
+    """An empty file gets an empty chunk, because it may be in the middle of a rewrite."""
+    return list(_chunks(path, seen)) or [(path, 0, 0)] * (seen.node.kind == "file")
+
+
+def _growth(read: Mapping[str, _Seen], afterwards: Mapping[str, tuple[int, int]]) -> dict[str, int]:
+    return {
+        path: now[0] - seen.node.size
+        for path, seen in read.items()
+        if (now := afterwards.get(path)) and now != (seen.node.size, seen.node.mtime_ns)
+    }
 
 
 def _batches(sized: Iterable[tuple[T, int]]) -> Iterator[list[T]]:

@@ -9,7 +9,7 @@ import pytest
 
 from quiesce.participants.sandbox import workspace
 from quiesce.participants.sandbox.relay import relay
-from quiesce.sandbox import Contents, Launch, OverlaySandbox
+from quiesce.sandbox import Contents, Launch, OverlaySandbox, SandboxError
 from tests.programs.harnesses import NEEDS_HARNESSES
 from tests.waiting import settle
 
@@ -39,18 +39,52 @@ async def test_a_file_that_is_renamed_during_a_save_is_saved_under_its_new_name(
     started, monkeypatch
 ):
     """Claude Code writes its settings so, while it waits for the model."""
-    (sandbox, program), contents, ask = started, Contents(), workspace.ask
+    (sandbox, program), contents = started, Contents()
     await program.run(["sh", "-c", "echo text > draft"])
-
-    async def renaming(*given, **request):
-        if request["operation"] == "read":
-            await program.run(["mv", "draft", "final"])
-        return await ask(*given, **request)
-
-    monkeypatch.setattr(workspace, "ask", renaming)
+    rewriting(monkeypatch, program, ["mv draft final"])
     saved = b"".join(map(contents.get, (await sandbox.save("one", contents)).contents))
     assert b"/workspace/final" in saved
     assert b"/workspace/draft" not in saved
+
+
+def rewriting(monkeypatch, program, commands):
+    """Run the next of these commands between each scan and its read."""
+    ask, commands = workspace.ask, iter(commands)
+
+    async def interrupted(*given, **request):
+        if request["operation"] == "read" and (command := next(commands, None)):
+            await program.run(["sh", "-c", command])
+        return await ask(*given, **request)
+
+    monkeypatch.setattr(workspace, "ask", interrupted)
+
+
+@pytest.mark.parametrize("before", ["", "old", "a longer old text"])
+@pytest.mark.parametrize("how", ["> settings", "> new; mv new settings"])
+async def test_a_file_that_is_rewritten_during_a_save_is_not_torn(
+    started, monkeypatch, before, how
+):
+    (sandbox, program), contents = started, Contents()
+    await sandbox.save("one", contents)
+    await program.run(["sh", "-c", f"printf '{before}' > settings"])
+    rewriting(monkeypatch, program, [f"printf '[new text]' {how}"])
+    saved = list(map(contents.get, (await sandbox.save("one", contents)).contents))
+    assert b"[new text]" in saved
+    assert any(b'"size":10,' in page for page in saved)
+
+
+async def test_a_log_may_grow_during_a_save_but_no_other_file_may_keep_changing(
+    started, monkeypatch
+):
+    (sandbox, program), contents = started, Contents()
+    await sandbox.save("one", contents)
+    await program.run(["sh", "-c", "echo line > log"])
+    with monkeypatch.context() as patch:
+        rewriting(patch, program, ["echo line >> log"] * workspace.LOOKS)
+        assert b"line\nline\n" in map(contents.get, (await sandbox.save("one", contents)).contents)
+    rewriting(monkeypatch, program, [f"echo {number} > log" for number in range(workspace.LOOKS)])
+    with pytest.raises(SandboxError, match="'/workspace/log' changes whenever it is read"):
+        await sandbox.save("one", contents)
 
 
 async def test_a_program_may_connect_just_as_its_sandbox_is_stopped():

@@ -362,15 +362,21 @@ def chunks_with_data(path: bytes, size: int) -> Iterator[int]:
 
 
 def read(request: Message, _: bytes) -> tuple[Message, bytes]:
-    """Chunks of files, without the zeros at their ends."""
-    pieces = []
+    """Chunks of files without their trailing zeros, and each file's size and time afterwards."""
+    pieces, afterwards = [], {}
     for path, number, length in request["chunks"]:
-        fd = os.open(raw(path), os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK)
-        try:
-            pieces.append(os.pread(fd, length, number * CHUNK_BYTES).rstrip(b"\0"))
-        finally:
-            os.close(fd)
-    return {"lengths": [len(piece) for piece in pieces]}, b"".join(pieces)
+        pieces.append(_chunk(raw(path), number, length) if length else b"")
+        status = os.lstat(raw(path))
+        afterwards[path] = status.st_size, status.st_mtime_ns
+    return {"lengths": list(map(len, pieces)), "afterwards": afterwards}, b"".join(pieces)
+
+
+def _chunk(path: bytes, number: int, length: int) -> bytes:
+    fd = os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK)
+    try:
+        return os.pread(fd, length, number * CHUNK_BYTES).rstrip(b"\0")
+    finally:
+        os.close(fd)
 
 
 # -- putting files back ---------------------------------------------------------------------------

@@ -96,8 +96,8 @@ def ask(messages):
 
 if __name__ == "__main__":
     talk = ask([{"role": "user", "content": "begin"}])
-    replayed = os.path.exists("ran")  # a replay starts on the saved files
-    run("sh", "-c", "echo once >> ran")
+    token = os.urandom(8)  # a replay prints the token of the saved run
+    replayed = run("sh", "-c", "echo once >> ran; cat", stdin=token)[1] != token
     wrong = [(name, got) for name, got, wanted in cases(replayed) if got != wanted]
     ask([*talk, {"role": "user", "content": "end"}])
     print(repr(wrong)[:2000])
