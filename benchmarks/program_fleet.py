@@ -200,7 +200,7 @@ class Programs:
     async def until(self, count: str, number: int) -> None:
         """Until this count of the server has come so far. Raises RuntimeError if it never will."""
         while self.server.counts[count] < number:
-            if self.server.counts["failed_saves"]:
+            if self.server.counts["failed_saves"] or self.server.counts["incomplete_states"]:
                 raise RuntimeError("files were not saved; the log says why")
             for run in filter(asyncio.Task.done, self._runs):
                 raise RuntimeError(f"a program has ended: {run.result().error}")

@@ -22,7 +22,7 @@ from quiesce.participants.gym.servers.program.runs import ProgramRun
 from quiesce.participants.gym.servers.program.saved import SavePoint
 from quiesce.participants.gym.servers.runs.neighbours import Neighbours
 from quiesce.participants.sandbox.contents import Contents
-from quiesce.participants.sandbox.port import Sandbox, State
+from quiesce.participants.sandbox.port import IncompleteState, Sandbox, State
 
 SAVE_TIMEOUT_S = 900.0  # a reply waits for the save, so one that hangs must end
 UNSAVED_TURNS = 10  # before a warning
@@ -80,6 +80,11 @@ class Saver:
                     counts["save_points"] += 1
                 needed = point.needed() | (run.saved.point or point).needed()
                 self.contents = await to_daemon(self.contents.compacted, needed)
+            except IncompleteState as error:
+                self._failure = str(error)
+                counts["incomplete_states"] += 1
+                run.warn("incomplete", f"{error}. It keeps its last complete save point")
+                return
             except Exception as error:  # noqa: BLE001  a sandbox is somebody's code
                 self._failure = f"its files cannot be saved: {str(error) or type(error).__name__}"
                 counts["failed_saves"] += 1

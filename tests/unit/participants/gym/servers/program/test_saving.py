@@ -8,7 +8,7 @@ import pytest
 
 from quiesce import Config
 from quiesce.participants.gym.servers.program import commands, life, saver
-from quiesce.sandbox import SandboxError
+from quiesce.sandbox import IncompleteState, SandboxError
 from tests.program_world import TOOLS, DictSandbox, World, until
 from tests.waiting import settle
 
@@ -114,10 +114,15 @@ async def test_a_copy_during_which_a_command_ran_is_made_again(root):
         assert world.server.counts["save_points"] == 1
 
 
-async def test_files_that_cannot_be_saved_cost_only_their_save_points(root, caplog, monkeypatch):
+@pytest.mark.parametrize(
+    ("error", "count"), [(SandboxError, "failed_saves"), (IncompleteState, "incomplete_states")]
+)
+async def test_files_that_cannot_be_saved_cost_only_their_save_points(
+    root, caplog, monkeypatch, error, count
+):
     async def refuse(method):
         if method == "save" and len(sandbox.ran) >= 2 and len(sandbox.boxes) == 1:
-            raise SandboxError("'/workspace/disk': a device cannot be saved")
+            raise error("'/workspace/disk': a device cannot be saved")
 
     monkeypatch.setattr(saver, "UNSAVED_TURNS", 2)
     sandbox = DictSandbox()
@@ -127,10 +132,7 @@ async def test_files_that_cannot_be_saved_cost_only_their_save_points(root, capl
         await world.save()
     assert caplog.text.count("a device cannot be saved") == 2
     assert "a restore would repeat its last 2 turns" in caplog.text
-    assert (world.server.counts["failed_saves"], world.server.counts["most_unsaved_turns"]) == (
-        3,
-        2,
-    )
+    assert (world.server.counts[count], world.server.counts["most_unsaved_turns"]) == (3, 2)
     async with World(root, sandbox) as again:
         assert (await again.run()).replayed == 2
     assert sandbox.boxes[-1].files["log"] == WHOLE_LOG
