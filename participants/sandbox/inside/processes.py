@@ -26,20 +26,20 @@ def processes(request: Message, _: bytes) -> tuple[Message, bytes]:
     variables that it added, and `door` the URL that differs at each start."""
     found = _all_described()
     runner = next((pid for pid, one in found.items() if one["name"] == request["runner"]), "")
-    given = {os.fsencode(name): os.fsencode(value) for name, value in request["env"].items()}
-    inherited = given
+    inherited = {(os.fsencode(name), os.fsencode(value)) for name, value in request["env"].items()}
+    inherited.update(os.environb.items())  # Python may add a locale to what /proc shows
     with contextlib.suppress(OSError):  # it has just ended
-        inherited = {**_environment(runner), **given} if runner else given
+        inherited.update(_environment(runner).items() if runner else ())
     sockets, door = _sockets(request["door_port"]), request["door"].encode()
     for pid, one in found.items():
         one["command"] = one["command"].replace(request["door"], "{url}")
         with contextlib.suppress(OSError):  # another user's, or it protects its memory
             env = _environment(pid)
-            one["marked"] = MARK in env
+            one["marked"] = MARK in env and (MARK, env[MARK]) not in inherited
             one["env"] = {
                 _text(name): hashlib.sha256(value.replace(door, b"")).hexdigest()[:16]
                 for name, value in env.items()
-                if inherited.get(name) != value and name not in OF_SHELLS
+                if (name, value) not in inherited and name not in OF_SHELLS
             }
             one.update(
                 _descriptors(pid, sockets), cwd=_text(os.readlink(f"/proc/{pid}/cwd".encode()))
