@@ -223,7 +223,7 @@ async def test_an_evaluation_that_outlives_its_pause_is_held_by_the_next(root):
         sent = len(job.model.requests)
         beside = job.trainer.process.start(job.runner().run({}))
         await asyncio.sleep(10 * TURN_S)
-        assert len(job.model.requests) == sent
+        assert (len(job.model.requests), evaluation.done()) == (sent, False)
     assert [(await one).result for one in (evaluation, beside)] == [{"reward": 1.0}] * 2
 
 
