@@ -62,6 +62,18 @@ def changes(now: Tree, wanted: Tree) -> dict[str, Node]:
     return made
 
 
+def only_redated(now: Tree, made: Tree) -> set[str]:
+    """Return the files in `made` that need only another modification time."""
+    anew = {path for path, node in made.items() if node.was == "replaced"}
+    return {
+        path
+        for path, node in made.items()
+        if node.kind == "file"
+        and structs.replace(now.get(path, GONE), mtime_ns=node.mtime_ns) == node
+        and anew.isdisjoint(above(path))
+    }
+
+
 _FOLDER = Node("dir")
 
 

@@ -24,7 +24,7 @@ from quiesce.participants.sandbox.port import IncompleteState, SandboxError, Sta
 from quiesce.participants.sandbox.processes import IDLE, Running
 from quiesce.participants.sandbox.put_back import PutBack, fingerprint, is_private
 from quiesce.participants.sandbox.requests import Send, ask
-from quiesce.participants.sandbox.tree import Count, Name, Node, Tree, changes, shown
+from quiesce.participants.sandbox.tree import Count, Name, Node, Tree, changes, only_redated, shown
 
 T = TypeVar("T")
 Chunk = tuple[str, int, int]  # path, number, length
@@ -218,7 +218,8 @@ class Workspace:
         kept = await to_daemon(plan.kept, now, wanted)
         made = await to_daemon(lambda: changes(_without(now, kept), _without(wanted, kept)))
         if made:
-            await self._write(made, contents, running.open_files)
+            intact = await to_daemon(only_redated, now, made)
+            await self._write(made, contents, running.open_files, intact)
             await self._look(contents, made)
         self._origin.setup = plan.setup_after(kept, now, wanted)
         self._origin.watched, self._watched_after_setup = sorted(self._watched), self._watched
@@ -391,8 +392,15 @@ class Workspace:
 
     # -- into the sandbox ----------------------------------------------------------------------
 
-    async def _write(self, made: Tree, contents: Contents, in_use: Collection[str] = ()) -> None:
-        batches = _batches(_steps(made, contents, in_use))
+    async def _write(
+        self,
+        made: Tree,
+        contents: Contents,
+        in_use: Collection[str] = (),
+        intact: Collection[str] = (),
+    ) -> None:
+        """in_use: files that keep their inodes. intact: files that have their contents already."""
+        batches = _batches(_steps(made, contents, in_use, intact))
         while batch := await to_daemon(next, batches, None):
             steps, data = [step for step, _ in batch], b"".join(data for _, data in batch)
             await ask(self._send, dict, data, operation="write", steps=steps)
@@ -471,13 +479,13 @@ def _page(stamp: str, seen: dict[str, _Seen], contents: Contents) -> _Page:
 
 
 def _steps(
-    made: Tree, contents: Contents, in_use: Collection[str]
+    made: Tree, contents: Contents, in_use: Collection[str], intact: Collection[str]
 ) -> Iterator[tuple[tuple[Any, bytes], int]]:
     """Each with its bytes. Parents come first, and hard links after their files. Modes come last,
     children first: they may forbid writing."""
     made = {p: made[p] for p in sorted(made, key=lambda p: (made[p].kind == "hard_link", p))}
     said = {p: msgspec.to_builtins(structs.replace(node, chunks=())) for p, node in made.items()}
-    for path, node in made.items():
+    for path, node in _without(made, intact).items():
         step = "empty" if node.kind == "file" and path in in_use else "make"
         yield ((step, path, said[path]), b""), 0
         for number, digest in node.chunks:

@@ -27,6 +27,7 @@ OPERATIONS = st.lists(
                 "ln -fT {p} {q}",
                 "rm -rf {p}; ln -s /workspace/{q} {p}",
                 "rm -rf {p}; mkfifo {p}",
+                "touch -c {p}",
                 "chmod 500 {p}",
                 "chmod 755 {p}",
             ]
@@ -85,6 +86,17 @@ async def test_put_undoes_a_replay_and_keeps_new_files_in_the_home_folder(lab):
     await again.put(state)
     assert await again.tree() == await box.tree()
     assert await again.sh("cat ~/log $TMPDIR/own; test ! -e /tmp/new") == "1\n3\n"
+
+
+@on_both
+async def test_a_file_that_only_has_another_time_is_not_written_again(lab):
+    box = await lab.start()
+    await box.sh("echo text > new; touch -d 2001-01-01 new")
+    again = await lab.start(state := await box.save())
+    born = await again.sh("touch new; stat -c '%i %w' new")
+    await again.put(state)
+    assert await again.tree() == await box.tree()
+    assert await again.sh("stat -c '%i %w' new") == born
 
 
 @on_both
