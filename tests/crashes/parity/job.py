@@ -20,6 +20,8 @@ from tests.http_faults.job import CONFIG, MODEL, Job, Servers, Trainer
 from tests.http_faults.network import url_of
 from tests.http_faults.processes import Process
 
+# These columns say what happened to a rollout, so a crash has to change them.
+PROVENANCE = {"incarnation", "rolled_back", *(f"{kind}_at" for kind in wire.RESUMPTIONS)}
 SERVICES: Servers = {
     "agent": "agent",
     "policy": "policy",
@@ -48,6 +50,13 @@ class Learner(Trainer):
     def __init__(self, job: LearningJob, process: Process, root: Path) -> None:
         self.job, self.anchors = job, Anchors(job.checkpoints)
         super().__init__(job, process, root)
+        self._rows, self.rl.rows = self.rl.rows, self._samples
+
+    async def _samples(self, step: int) -> dict[str, dict[str, Any]]:
+        return {
+            name: {column: row[column] for column in row if column not in PROVENANCE}
+            for name, row in (await self._rows(step)).items()
+        }
 
 
 @frozen(kw_only=True)
