@@ -13,10 +13,11 @@ class Trouble:
     def __init__(self, log: logging.Logger) -> None:
         self._log, self.count = log, 0
 
-    def met(self, what: str, error: Exception) -> None:
+    def met(self, what: str, error: Exception, then: str = "Retrying.") -> None:
+        """Log the first error of a series. `then` says what happens next, or what to do."""
         if not self.count:
             why = str(error) or type(error).__name__
-            self._log.warning("%s: %s; this is said once, until it works again", what, why)
+            self._log.warning("%s (%s). %s Repeats of this error are not logged.", what, why, then)
         self.count += 1
 
     def over(self) -> None:
@@ -42,7 +43,7 @@ class Troubles:
 
     def met(self, server: str, who: str, kind: str, error: Exception) -> None:
         self._asking[server].add(who)
-        self._kinds[server][kind].met(f"{server} gives no result for {who}: asked again", error)
+        self._kinds[server][kind].met(f"{server} returned no result for {who}", error)
 
     def answered(self, server: str, who: str) -> None:
         helped = who in self._asking.get(server, ())

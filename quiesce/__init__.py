@@ -8,6 +8,9 @@ Parts that need an extra are in `quiesce.gym`, `quiesce.transfer_queue`, `quiesc
 `quiesce.controller` and `quiesce.testing`. `quiesce.local` saves rollouts that need no servers.
 """
 
+import importlib
+from typing import TYPE_CHECKING
+
 from quiesce.blocking import BlockingEngine, BlockingPause
 from quiesce.engine import Engine
 from quiesce.estimate import Estimate
@@ -91,3 +94,31 @@ __all__ = [
     "Unresolved",
     "ray_drain",
 ]
+
+# Imported on first use, because they are slow to import or need an extra.
+_LAZY_MODULES = (
+    "controller", "gym", "local", "metrics", "object_store", "rollouts", "sandbox", "spans",
+    "testing", "transfer_queue",
+)  # fmt: skip
+_LAZY_NAMES: dict[str, str] = {}  # a name, and the module that defines it
+
+# Type checkers see the imports and not `__getattr__`, so they still report a misspelled name.
+if TYPE_CHECKING:
+    from quiesce import controller as controller
+    from quiesce import gym as gym
+    from quiesce import local as local
+    from quiesce import metrics as metrics
+    from quiesce import object_store as object_store
+    from quiesce import rollouts as rollouts
+    from quiesce import sandbox as sandbox
+    from quiesce import spans as spans
+    from quiesce import testing as testing
+    from quiesce import transfer_queue as transfer_queue
+else:
+
+    def __getattr__(name: str) -> object:
+        if name in _LAZY_MODULES:
+            return importlib.import_module(f"{__name__}.{name}")
+        if name in _LAZY_NAMES:
+            return getattr(importlib.import_module(_LAZY_NAMES[name]), name)
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

@@ -55,25 +55,25 @@ GOOD_SKIPS = frozenset(
         SkipReason.PAUSED,
     }
 )
-_WITH_CHECKPOINTS = "take snapshots with the trainer's checkpoints: async with engine.exclusive()"
-_CHECK_STORE = "check the free space and the mount of the snapshot root, or that its bucket answers"
-_CHECK_LOAD = "check the log and the load of what was late, or raise that step's timeout in Config"
-_LOOK_UP = 'see "Saves keep failing" in docs/operations.md'
+_WITH_CHECKPOINTS = "Save the trainer's checkpoints inside `async with engine.exclusive()`."
+_CHECK_STORE = "Check the snapshot root's free space and mount, or that its bucket is reachable."
+_CHECK_LOAD = "Check the log and load of what was late, or raise that step's timeout in Config."
+_LOOK_UP = 'See "Saves keep failing" in docs/operations.md.'
 # What to do, by the code of a refusal, else by the reason.
 WAYS_OUT = {
-    wire.IO_ERROR: "make room on that server's disk, or look whether it answers",
-    wire.NOT_PARKED: "look at the server that they wait for",
-    wire.UNCERTAIN: "wait until these rollouts have ended, or start that server anew",
-    AbortReason.UNAVAILABLE: "start that server again at the same address",
+    wire.IO_ERROR: "Check that server's disk for free space and errors.",
+    wire.NOT_PARKED: "Check the server that these rollouts are waiting for.",
+    wire.UNCERTAIN: "Wait until these rollouts have ended, or restart that server.",
+    AbortReason.UNAVAILABLE: "If that server is down, restart it at the same address.",
     AbortReason.IO_ERROR: _CHECK_STORE,
     AbortReason.TIMEOUT: _CHECK_LOAD,
-    AbortReason.BAD_VALUE: "change the participant so that it no longer saves that value",
-    AbortReason.EXHAUSTED: "add memory, or run fewer rollouts at once",
+    AbortReason.BAD_VALUE: "Change the participant so that it no longer saves that value.",
+    AbortReason.EXHAUSTED: "Add memory, or run fewer rollouts at once.",
     SkipReason.NO_ROOM: _CHECK_STORE,
     AbortReason.TRAINER_MOVED: _WITH_CHECKPOINTS,
     SkipReason.HELD_OFF: _WITH_CHECKPOINTS,
     SkipReason.OPTIMIZER_COMMIT: _WITH_CHECKPOINTS,
-    SkipReason.NO_TRAINER_ANCHOR: "until then `anchor` may name the weights of the start",
+    SkipReason.NO_TRAINER_ANCHOR: "Until there is one, let `anchor` name the initial weights.",
 }
 MOST_NAMED = 3
 
@@ -106,7 +106,11 @@ class Failures:
         elif _is_ours(outcome):
             self._ours += 1
             self._last = _why(outcome)
-            self._warn(self._ours, outcome, f"; {self._limit} in a row end the trainer")
+            self._warn(
+                self._ours,
+                outcome,
+                f" The trainer stops after {self._limit} such failures in a row.",
+            )
         else:
             self._theirs += 1
             # Most often a trainer that was busy is ready the next time: nobody has to do anything.
@@ -120,11 +124,11 @@ class Failures:
     def check(self) -> None:
         """Raises TooManyFailures at the limit of our own."""
         if self._ours >= self._limit:
-            raise TooManyFailures(f"{self._ours} attempts failed in a row: {self._last}")
+            raise TooManyFailures(f"{self._ours} saves failed in a row: {self._last}")
 
     def _warn(self, times: int, outcome: SaveOutcome, more: str = "") -> None:
-        begun = "no snapshot" if times == 1 else f"{times} attempts failed in a row"
-        log.warning("%s: %s%s%s", begun, _why(outcome), _way_out(outcome), more)
+        begun = "no snapshot" if times == 1 else f"{times} saves failed in a row"
+        log.warning("%s: %s.%s%s", begun, _why(outcome).rstrip("."), _way_out(outcome), more)
 
 
 def note_last_save(outcome: SaveOutcome, total_s: float) -> None:
@@ -152,12 +156,12 @@ def _saved(outcome: Saved) -> str:
     by_reason = dict[str, list[str]]()
     for rollout, reason in sorted(outcome.left_out.items()):
         by_reason.setdefault(reason, []).append(rollout)
-    reasons = "; ".join(starmap(_of_reason, by_reason.items()))
-    return f"{said}; left out, to start over after a restore: {reasons}"
+    reasons = " ".join(starmap(_of_reason, by_reason.items()))
+    return f"{said}. Rollouts that were left out start over after a restore. {reasons}"
 
 
 def _paused(outcome: Paused) -> str:
-    said = f"paused for {outcome.why}: everybody waited {outcome.pause_s:.1f} s"
+    said = f"paused for {outcome.why}: rollouts were held for {outcome.pause_s:.1f} s"
     if outcome.lost is None:
         return said
     return (
@@ -167,18 +171,18 @@ def _paused(outcome: Paused) -> str:
 
 
 def _of_reason(reason: str, rollouts: Sequence[str]) -> str:
-    """`5 (p0_g0, p0_g1, p0_g2, ...): still under way at the deadline of the save`."""
+    """Return a sentence such as `Left out 2 (p0_g0, p0_g1): two agent servers both claim it.`"""
     names = ", ".join(rollouts[:MOST_NAMED]) + ", ..." * (len(rollouts) > MOST_NAMED)
-    return f"{len(rollouts)} ({names}): {wire.START_OVER.get(reason, reason)}"
+    return f"Left out {len(rollouts)} ({names}): {wire.START_OVER.get(reason, reason)}."
 
 
 def _way_out(outcome: SaveOutcome) -> str:
     if not isinstance(outcome, Aborted | Skipped):
-        return f"; {_CHECK_STORE}"
+        return f" {_CHECK_STORE}"
     if outcome.reason is AbortReason.CANCELLED:  # the trainer did that itself
         return ""
     code = outcome.cause.code if isinstance(outcome, Aborted) else ""
-    return f"; {WAYS_OUT.get(code) or WAYS_OUT.get(outcome.reason, _LOOK_UP)}"
+    return f" {WAYS_OUT.get(code) or WAYS_OUT.get(outcome.reason, _LOOK_UP)}"
 
 
 def _why(outcome: SaveOutcome) -> str:
@@ -188,4 +192,4 @@ def _why(outcome: SaveOutcome) -> str:
         return (
             f"{outcome.reason.value}: {outcome.detail}" if outcome.detail else outcome.reason.value
         )
-    return "it is not known whether the last one was published"
+    return "it is not known yet whether the snapshot was published"

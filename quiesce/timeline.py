@@ -165,10 +165,10 @@ def headline(
 def who_waited(pause_s: float, not_held: Sequence[str], duration: str) -> str:
     """Describe a save's pause. duration: `pause_s` as text."""
     if not not_held:
-        return f"everybody waited {duration}"
+        return f"rollouts were held for {duration}"
     if not pause_s:
         return "no rollout was held"
-    return f"everybody but {', '.join(not_held)} waited {duration}"
+    return f"rollouts, except those of {', '.join(not_held)}, were held for {duration}"
 
 
 def milliseconds(seconds: float) -> str:

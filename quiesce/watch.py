@@ -28,6 +28,7 @@ from quiesce.fsm.ports.outcome import Aborted, Cause, NotPaused, Paused, Restore
 from quiesce.fsm.ports.token import RestoreToken
 from quiesce.fsm.running.drive import Activity
 from quiesce.fsm.running.engine import SnapshotEngine
+from quiesce.fsm.tables.table import OPTIONAL
 from quiesce.history import HISTORY, make_room, taken_away
 from quiesce.participants.controller.costs import Note
 from quiesce.storage.disk.durable import or_closed, set_mode_of
@@ -300,16 +301,25 @@ def _fate(status: Mapping[str, Any]) -> str:
 
 
 def sentence(activity: Activity) -> str:
-    """`save-1-7: still in 'drain' after 12 s, waiting for gym (p2_g1); in 288 s: aborting`."""
+    """Say which step is taking long, what it waits for, and what its deadline will do."""
     waiting = ", ".join(
         f"{name} ({', '.join(names)})" if names else name
         for name, names in activity.waiting.items()
     )
-    until = "" if activity.left_s is None else f"; in {activity.left_s:.0f} s: {activity.then}"
     whom = f", waiting for {waiting}" if waiting else WAITS_FOR_YOU.get(activity.step or "", "")
-    return (
-        f"{activity.label}: still in {activity.step!r} after {activity.since_s:.0f} s{whom}{until}"
-    )
+    step = f"{activity.label} is still in step {activity.step!r} after {activity.since_s:.0f} s"
+    return f"{step}{whom}.{_at_deadline(activity)}"
+
+
+def _at_deadline(activity: Activity) -> str:
+    if activity.left_s is None:
+        return ""
+    left = f"{activity.left_s:.0f} s"
+    if activity.step in OPTIONAL:
+        return f" In {left} it continues without this step."
+    if activity.then == "aborting":
+        return f" In {left} it aborts."
+    return f" The step times out in {left}."
 
 
 def described(outcome: Outcome) -> dict[str, Any]:

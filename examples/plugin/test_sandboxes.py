@@ -143,7 +143,7 @@ def test_show_and_verify_understand_the_part(tmp_path: Path) -> None:
     run(main())
     shown = json.loads(quiesce("show", *snapshots, "--json"))
     assert shown["parts"] == {"sandboxes": {"sandboxes": 3}}
-    assert "every sandbox that is named is there: 3" in quiesce("verify", *snapshots)
+    assert "sandbox references: 3 checked, none missing" in quiesce("verify", *snapshots)
 
 
 def quiesce(*arguments: str | Path) -> str:

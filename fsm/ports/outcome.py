@@ -118,8 +118,8 @@ class PauseFailed(QuiesceError):
 
     def __init__(self, outcome: NotPaused) -> None:
         super().__init__(
-            f"no pause for {outcome.why}: {outcome.cause}; the block has not run, and rollouts go "
-            f"on: put that right, then enter paused() again"
+            f"no pause for {outcome.why}: {outcome.cause}. The block has not run, and rollouts "
+            f"continue. Fix the cause, then enter paused() again."
         )
         self.outcome = outcome
 
@@ -132,7 +132,7 @@ class SkipReason(enum.Enum):
     OPTIMIZER_COMMIT = "the trainer is committing an optimizer step"
     HELD_OFF = "the trainer holds snapshots off"
     NO_TRAINER_ANCHOR = "no trainer checkpoint exists that this snapshot could belong to"
-    RELEASE_PENDING = "servers of an earlier attempt are still to be released"
+    RELEASE_PENDING = "some servers have not confirmed that they resumed after the last pause"
     STAYING_PAUSED = "rollouts stay paused since the last snapshot: call let_go()"
     PAUSED = "the trainer is inside of paused()"
     PUBLISH_UNRESOLVED = "it is not known yet whether an earlier snapshot was published"

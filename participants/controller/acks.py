@@ -36,7 +36,7 @@ class AckOutbox:
                 await self._all(limit_s)
         except (Refused, OSError, TimeoutError) as error:
             owed = len(self._rl.ledger.owed())
-            self.trouble.met(f"{owed} results stay to be acknowledged", error)
+            self.trouble.met(f"Could not acknowledge {owed} results", error)
         else:
             self.trouble.over()
         return len(self._rl.ledger.owed())

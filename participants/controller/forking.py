@@ -130,9 +130,9 @@ class Forking(BookKeeper):
         """Raises Refused(not_forkable) if its forks could not be trained on."""
         prompt, generation = parent.prompt, point.task.get("generation")
         if prompt is None or as_json(self._task(prompt, generation), "task") != point.task:
-            why = "its task is no prompt of this controller's loader; use a Runner"
+            why = "its task is not in this controller's loader. Fork it with a Runner."
         elif not parent.rows.keys() >= set(point.rows):
-            why = "its token-capture rows are not at hand; read it with forkable=True"
+            why = "its token-capture rows were not loaded. Read it with forkable=True."
         else:
             return prompt
         raise Refused(NOT_FORKABLE, f"{point.parent}: {why}")

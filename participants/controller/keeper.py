@@ -250,7 +250,7 @@ class BookKeeper:
             await self.plane.clear(CAPTURE, [key for entry in owing for key in entry.rows])
             await self.plane.clear(TRAIN, over)
         except (OSError, TimeoutError) as error:
-            self._clearing.met(f"rows of {len(owing)} rollouts stay to be cleared", error)
+            self._clearing.met(f"Could not delete the rows of {len(owing)} rollouts", error)
             return
         self._clearing.over()
         self.ledger.cleared(slot, owing)

@@ -278,7 +278,7 @@ class RolloutPump:
             try:
                 await change()
             except (OSError, TimeoutError) as error:
-                self._of_the_plane.met("the data plane fails, and is asked again", error)
+                self._of_the_plane.met("A call to the data plane failed", error)
                 if attempt + 1 == 2 * self._attempts:
                     raise
                 await self._sleep(self._delay(attempt))

@@ -121,7 +121,7 @@ def _task_of(parent: History) -> dict[str, Any]:
     if entries and not parent.journal.beginning.seed:
         why = "it is a program, whose sandbox cannot be copied"
     elif not parent.journal.beginning.seed:
-        why = "its journal is not at hand; a finished rollout has one only if it was kept"
+        why = "its calls were not saved; set keep_rollouts to fork finished rollouts"
     elif task is None:
         why = "its journal has no task: it is of an earlier build, or of record_requests=False"
     else:

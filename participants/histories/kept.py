@@ -55,7 +55,9 @@ class KeptRollouts:
         try:
             await self._write(partial(self._segments.append, history, incarnation))
         except (OSError, TypeError, ValueError, RecursionError) as error:
-            self._trouble.met(f"finished rollouts are not being kept in {self.folder}", error)
+            self._trouble.met(
+                f"Could not archive finished rollouts in {self.folder}", error, "Check that disk."
+            )
         else:
             if lost := self._trouble.count:
                 log.warning(

@@ -118,9 +118,9 @@ class CatchUp:
 
     def _give_up(self, why: str) -> None:
         log.warning(
-            "the catch-up is given up: %s. Saved turns are still used, but repeated steps may get "
-            "other batches. Check that the trainer resumed from the snapshot's checkpoint, with "
-            "the same data, batch size and number of workers",
+            "Stopped waiting for the trainer to repeat its saved steps: %s. Saved turns are still "
+            "used, but repeated steps may get other batches. Check that the trainer resumed from "
+            "the snapshot's checkpoint, with the same data, batch size and number of workers.",
             why,
         )
         self.consumed.clear()

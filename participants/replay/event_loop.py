@@ -51,7 +51,7 @@ def _own_io(name: str, what: str) -> Any:
     async def method(self: Any, *args: Any, **kwargs: Any) -> Any:
         scheduler = CURRENT.get()
         if scheduler is not None:
-            scheduler.cannot_repeat(what.format(args[1:3]))
+            scheduler.cannot_repeat(what.format(args[1:3]), "Do that inside a `quiesce.gym.step`.")
         return await getattr(super(ParkingMixin, self), name)(*args, **kwargs)
 
     return method

@@ -85,9 +85,15 @@ class RunState:
         """The run is over: drop its callbacks."""
         self._on_stir = self._on_rest = ignore
 
-    def cannot_repeat(self, what: str) -> None:
-        """It did something that no journal can repeat: it is not saved, and starts over."""
+    def cannot_repeat(self, what: str, advice: str = "") -> None:
+        """Mark the run as unsaveable, because it did something that no journal can repeat.
+
+        Args:
+            what: What it did, worded to follow "an agent loop".
+            advice: What the user can do about it, as full sentences.
+        """
         if self.unrepeatable is None and not self.over:
             self.unrepeatable = what
             self._on_stir()
-            log.warning("a run %s; it is not saved, and starts over after a crash", what)
+            effect = "Its rollout is not saved, and starts over after a crash."
+            log.warning("An agent loop %s. %s", what, f"{effect} {advice}".rstrip())

@@ -67,7 +67,10 @@ def main(arguments: list[str] | None = None) -> int:
         say(command.name, "interrupted")
         return INTERRUPTED
     except RecursionError:
-        say(command.name, "a file there nests lists too deeply to be shown; quiesce writes none so")
+        say(
+            command.name,
+            "a file there nests lists too deeply to be shown; quiesce did not write it",
+        )
         return REFUSED
     except OSError as error:
         say(command.name, explained(error))

@@ -13,8 +13,8 @@ from quiesce.storage.format.names import long_id
 
 
 def _arguments(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("root", help="the snapshot root; no controller may be using it")
-    parser.add_argument("folder", help="the folder in it, by name or path")
+    parser.add_argument("root", help="the snapshot root; stop its trainer first")
+    parser.add_argument("folder", help="the name or path of the folder to rename, inside the root")
 
 
 def _run(given: argparse.Namespace) -> int:
@@ -29,8 +29,9 @@ def _run(given: argparse.Namespace) -> int:
 
 ADOPT = Command(
     "adopt",
-    "give a copied or renamed snapshot folder its own name back",
+    "rename a copied or renamed snapshot folder to its original name, so that it can be restored",
     _arguments,
     _run,
     signed=True,
+    destructive=True,
 )

@@ -25,8 +25,15 @@ MIN_DURATION_S, MAX_DURATION_S = 1e-6, 100 * 365 * 86_400
 
 @frozen
 class Command:
-    """One subcommand. arguments: adds its own to its parser. run: returns the exit code. signed: it
-    reads snapshots, and takes `--key-file`. json: it takes `--json`, see `answer`."""
+    """One subcommand.
+
+    Attributes:
+        arguments: Adds the command's arguments to its parser.
+        run: Runs the command and returns the exit code.
+        signed: It reads snapshots, and takes `--key-file`.
+        json: It takes `--json`; see `answer`.
+        destructive: It deletes or changes snapshots, so it is never suggested for a typo.
+    """
 
     name: str
     what: str
@@ -35,6 +42,7 @@ class Command:
     aliases: tuple[str, ...] = ()
     signed: bool = False
     json: bool = True
+    destructive: bool = False
 
 
 class Failed(Exception):

@@ -83,14 +83,14 @@ def _check(given: argparse.Namespace) -> int:
 
 DIAGRAM = Command(
     "diagram",
-    "print a state machine as a Mermaid diagram",
+    "for quiesce's developers: print an internal state machine as a Mermaid diagram",
     _diagram_arguments,
     _diagram,
     json=False,
 )
 CHECK = Command(
     "check",
-    "model-check quiesce's state machines (for snapshots, use verify)",
+    "for quiesce's developers: model-check its state machines (to check snapshots, use verify)",
     _check_arguments,
     _check,
 )

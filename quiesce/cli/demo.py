@@ -1,4 +1,4 @@
-"""`quiesce demo`: real rollouts, killed, restored, finished, audited."""
+"""`quiesce demo`: run rollouts, kill them, restore them, and check the results."""
 
 from __future__ import annotations
 
@@ -32,9 +32,9 @@ FALLBACKS = {"llm": ("policy", "scripted"), "tq": ("data_plane", "memory")}
 
 def _arguments(parser: argparse.ArgumentParser) -> None:
     add = parser.add_argument
-    add("--env", choices=ENVS, help="what the rollouts play in")
+    add("--env", choices=ENVS, help="the environment of the rollouts")
     add("--gym-python", metavar="FILE", help="the Python that has nemo-gym, if not this one")
-    add("--model-server", choices=MODEL_SERVERS, help="of NeMo Gym")
+    add("--model-server", choices=MODEL_SERVERS, help="which of NeMo Gym's model servers to use")
     add(
         "--policy",
         choices=["llm", "scripted"],
@@ -45,26 +45,30 @@ def _arguments(parser: argparse.ArgumentParser) -> None:
         choices=["transfer_queue", "memory"],
         help="default: transfer_queue, if installed",
     )
-    add("--rollouts", type=int, help="a multiple of 4")
+    add("--rollouts", type=int, help="number of rollouts, a multiple of 4")
     add("--turns", type=int, help="length of the longest FrozenLake rollouts")
-    add("--crashes", type=int, help="how often everything is killed")
-    add("--lose", choices=[*LOSSES, ALL], help="kill only one such server, while the job goes on")
-    add("--seed", type=int)
+    add("--crashes", type=int, help="how many times to kill all processes")
+    add(
+        "--lose",
+        choices=[*LOSSES, ALL],
+        help="kill only one server of this kind while the job continues",
+    )
+    add("--seed", type=int, help="the random seed")
     add("--concurrency", type=int, help="rollouts in flight")
     add(
         "--drain",
         choices=["calls", "none"],
         help="does a pause wait for model replies? (default: none for llm and programs)",
     )
-    add("--interval-s", type=float, help="between snapshots")
-    add("--delay-s", type=float, help="of a scripted reply")
-    add("--deadline-s", type=float, help="of the whole demo")
-    add("--folder", type=Path, help="kept; default: a new one in the temporary folder")
+    add("--interval-s", type=float, help="seconds between snapshots")
+    add("--delay-s", type=float, help="seconds that a scripted reply takes")
+    add("--deadline-s", type=float, help="time limit of the demo, in seconds")
+    add("--folder", type=Path, help="where to keep its files (default: a new temporary folder)")
     add("--plain", action="store_true", help="no live display and no colours")
     add("--verbose", action="store_true", help="print every event, and tables at the end")
     add("--rewind", action="store_true", help="after the second kill, go back two snapshots")
-    add("--servers", metavar="AxT", help="agent x tool servers: 2x3")
-    add("--restore-onto", metavar="AxT", help="so many after a kill, as before after the next")
+    add("--servers", metavar="AxT", help="numbers of agent and tool servers, such as 2x3")
+    add("--restore-onto", metavar="AxT", help="numbers of servers after every other kill")
     add("--sabotage", choices=sorted(sabotage.KINDS), help="break something on purpose")
 
 
@@ -189,5 +193,9 @@ def _show(options: Options, given: Path | None) -> int:
 
 
 DEMO = Command(
-    "demo", "real rollouts, killed, restored, finished, audited", _arguments, _run, json=False
+    "demo",
+    "run rollouts, kill them, restore them, and check the results",
+    _arguments,
+    _run,
+    json=False,
 )

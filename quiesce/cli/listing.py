@@ -132,7 +132,7 @@ def _said(facts: dict[str, Any], mark: str) -> Iterator[str]:
 
 LIST = Command(
     "list",
-    "every published snapshot of a root; * marks the current line",
+    "list the snapshots of a root; * marks those that restore() chooses from",
     _arguments,
     _run,
     signed=True,

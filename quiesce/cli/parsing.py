@@ -81,7 +81,7 @@ def parse(commands: Sequence[Command], words: Sequence[str]) -> argparse.Namespa
         tell([f"quiesce {_version()}"])
         main.exit()
     if name not in by_name:
-        main.error(_no_command(name, [command.name for command in commands]))
+        main.error(_no_command(name, commands))
     parser = by_name[name]
     # Intermixed parsing allows an option between two arguments, but mishandles "--".
     read = parser.parse_known_args if "--" in rest else parser.parse_known_intermixed_args
@@ -109,13 +109,16 @@ def _version() -> str:
         return "(version unknown: the package is not installed)"
 
 
-def _no_command(typed: str, names: Sequence[str]) -> str:
+def _no_command(typed: str, commands: Sequence[Command]) -> str:
+    names = [command.name for command in commands]
     choose = f"choose a command: {', '.join(names)}"
     if not typed:
         return choose
     if typed in TRAINER_VERBS:
         return f"unknown command {typed!r}; the trainer calls engine.save() and engine.restore()"
-    if meant := _meant(typed, [*names, "help", "version"]):
+    # Destructive commands take part in the match, so that their near misses get no wrong guess.
+    meant = _meant(typed, [*names, "help", "version"])
+    if meant and meant not in {command.name for command in commands if command.destructive}:
         return f"unknown command {typed!r}; did you mean 'quiesce {meant}'?"
     if typed.startswith("-"):
         return f"options go after the command: quiesce COMMAND ... {typed.partition('=')[0]}"

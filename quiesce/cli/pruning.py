@@ -27,9 +27,12 @@ from quiesce.storage.folder.pruning import Pruned, Rule, prune, would_prune
 
 
 def _arguments(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("root")
+    parser.add_argument("root", help="the snapshot root; stop its trainer first")
     parser.add_argument(
-        "--keep", type=at_least(1), metavar="N", help="keep the newest N on the current line"
+        "--keep",
+        type=at_least(1),
+        metavar="N",
+        help="keep the newest N snapshots that restore() chooses from, and delete the older ones",
     )
     parser.add_argument(
         "--older-than",
@@ -41,7 +44,8 @@ def _arguments(parser: argparse.ArgumentParser) -> None:
         "--left",
         type=age_s,
         metavar="AGE",
-        help="delete snapshots abandoned at least AGE ago (0s: all); by default they are kept",
+        help="delete the snapshots that were abandoned at least AGE ago by restoring an older one "
+        "(0s deletes all of them; by default they are kept)",
     )
     parser.add_argument("--dry-run", action="store_true", help="only list what would be deleted")
 
@@ -117,4 +121,5 @@ PRUNE = Command(
     _arguments,
     _run,
     signed=True,
+    destructive=True,
 )

@@ -32,10 +32,12 @@ def _turns(text: str) -> list[range]:
 
 def _arguments(parser: argparse.ArgumentParser) -> None:
     add_source(parser)
-    parser.add_argument("id", help="such as p7_g2, or p7_g2@1 for its run 1")
+    parser.add_argument("id", help="a rollout id such as p7_g2, or p7_g2@1 for its run 1")
     parser.add_argument("--turns", type=_turns, metavar="10-20", help="only these turns")
-    parser.add_argument("--all", action="store_true", help="cut neither texts nor turns")
-    parser.add_argument("--html", metavar="FILE", help="write one page for a browser")
+    parser.add_argument(
+        "--all", action="store_true", help="show every turn, and long texts in full"
+    )
+    parser.add_argument("--html", metavar="FILE", help="write the conversation as an HTML page")
 
 
 def _run(given: argparse.Namespace) -> int:
@@ -73,4 +75,4 @@ def _run(given: argparse.Namespace) -> int:
     return OK
 
 
-ROLLOUT = Command("rollout", "one rollout as a conversation", _arguments, _run, signed=True)
+ROLLOUT = Command("rollout", "show one rollout as a conversation", _arguments, _run, signed=True)

@@ -36,12 +36,16 @@ def _arguments(parser: argparse.ArgumentParser) -> None:
     add(
         "--grep",
         metavar="TEXT",
-        help="only those with this in the task or conversation, in any case",
+        help="only rollouts whose task or conversation contains this text, ignoring case",
     )
     add("--sort", choices=("id", *NUMBERS), default="id", help="lowest first (default: id)")
     add("--desc", action="store_true", help="sort highest first")
-    add("--limit", type=at_least(1), metavar="N", help="stop after so many")
-    add("--jsonl", action="store_true", help="print one rollout a line, with its conversation")
+    add("--limit", type=at_least(1), metavar="N", help="list at most N rollouts")
+    add(
+        "--jsonl",
+        action="store_true",
+        help="print each rollout as a line of JSON, with its conversation",
+    )
 
 
 def _some_of(choices: tuple[str, ...]) -> Callable[[str], list[str]]:
@@ -97,7 +101,7 @@ def _run(given: argparse.Namespace) -> int:
 
 ROLLOUTS = Command(
     "rollouts",
-    "list the rollouts of a snapshot and those that were kept: task, turns, tokens, reward, end",
+    "list saved and archived rollouts with their task, turns, tokens, reward and outcome",
     _arguments,
     _run,
     signed=True,

@@ -26,7 +26,9 @@ MOST_NAMED = 10
 
 def _arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
-        "path", nargs="?", help="a snapshot, or a root (or its URL): what restore() takes from it"
+        "path",
+        nargs="?",
+        help="a snapshot, or a root (folder or URL) to show the one that restore() would choose",
     )
     add_snapshot(parser)
     parser.add_argument(
@@ -34,11 +36,9 @@ def _arguments(parser: argparse.ArgumentParser) -> None:
         nargs="?",
         const="",
         metavar="ID_OR_PATH",
-        help="say instead why restore() does not take this snapshot",
+        help="explain why restore() would not choose this snapshot",
     )
-    parser.add_argument(
-        "--all", action="store_true", help="name every rollout that starts over, however many"
-    )
+    parser.add_argument("--all", action="store_true", help="list every rollout that starts over")
 
 
 def _run(given: argparse.Namespace) -> int:
@@ -164,7 +164,7 @@ def _indented(key: str, value: Any) -> Iterator[str]:
 
 SHOW = Command(
     "show",
-    "what is in a snapshot, who wrote it, where each rollout stands, which start over and why",
+    "describe a snapshot: its contents, its writer, and which rollouts resume or start over",
     _arguments,
     _run,
     signed=True,

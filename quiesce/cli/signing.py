@@ -23,7 +23,7 @@ def _arguments(parser: argparse.ArgumentParser) -> None:
         dest="old_key",
         type=partial(key_argument, parser),
         metavar="FILE",
-        help="to change keys: the key that the snapshots are signed with now",
+        help="when changing keys, the file with the key that signed the snapshots",
     )
 
 
@@ -47,5 +47,10 @@ def _run(given: argparse.Namespace) -> int:
 
 
 SIGN = Command(
-    "sign", "verify existing snapshots, and sign them with a key", _arguments, _run, signed=True
+    "sign",
+    "verify existing snapshots, and sign them with a key",
+    _arguments,
+    _run,
+    signed=True,
+    destructive=True,
 )

@@ -24,6 +24,7 @@ from quiesce.storage.disk import durable
 
 LITTLE_BYTES = 2**20
 STOPPED = ("exited", "closed")
+LABELS = {"held_s": "seconds held", "ends": "rollout runs ended"}
 
 
 @frozen
@@ -46,7 +47,7 @@ class _Status:
 
 
 def _arguments(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("root")
+    parser.add_argument("root", help="the trainer's snapshot folder")
 
 
 def _run(given: argparse.Namespace) -> int:
@@ -145,7 +146,7 @@ def _costs(status: Mapping[str, Any]) -> Iterator[str]:
             if key.startswith(f"{name}/")
         ]
         if parts:
-            words = "seconds held" if name == "held_s" else name.replace("_", " ")
+            words = LABELS.get(name, name.replace("_", " "))
             inexact = name == "turns_redone" and f"{name}/{RESTORE}" in costs
             caveat = "; a crash also loses turns that were not counted yet" if inexact else ""
             yield f"{words}: {_number(costs.get(name, 0))} ({', '.join(parts)}){caveat}"

@@ -20,9 +20,9 @@ MOST_COMPARED = 1000  # a week of saves, ten minutes apart
 
 
 def _arguments(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("path", help="a snapshot, or a root: its last save")
+    parser.add_argument("path", help="a snapshot, or a root to trace its last save")
     add_snapshot(parser)
-    parser.add_argument("--html", metavar="FILE", help="write one page for a browser")
+    parser.add_argument("--html", metavar="FILE", help="write the timeline as an HTML page")
 
 
 def _run(given: argparse.Namespace) -> int:
@@ -59,4 +59,6 @@ def _spans(attempt: dict[str, Any], history: Path) -> list[timeline.Span]:
         raise Failed(f"{history}: the trace cannot be read: {error}") from error
 
 
-TRACE = Command("trace", "when a save did what, and whom it called", _arguments, _run)
+TRACE = Command(
+    "trace", "show the timeline of a save: its steps and its calls to servers", _arguments, _run
+)

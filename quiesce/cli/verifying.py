@@ -18,7 +18,9 @@ from quiesce.storage.format import names
 
 
 def _arguments(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("path", help="a snapshot, or a root (or its URL): all of its snapshots")
+    parser.add_argument(
+        "path", help="a snapshot, or a root (folder or URL) to check all of its snapshots"
+    )
     add_snapshot(parser)
 
 
@@ -68,16 +70,16 @@ def _verdict(folder: Path, key: bytes | None) -> dict[str, Any]:
 
 
 def _lines(verdict: dict[str, Any]) -> Iterator[str]:
-    yield f"{verdict['id']}: whole; {files(verdict['files'])}, {verdict['size_bytes']} bytes"
+    yield f"{verdict['id']}: intact; {files(verdict['files'])}, {verdict['size_bytes']} bytes"
     if verdict.get("strays"):
         yield f"  {described(verdict['strays'])}"
     for name, count in verdict["references"].items():
-        yield f"  every {name} that is named is there: {count}"
+        yield f"  {name} references: {count} checked, none missing"
 
 
 VERIFY = Command(
     "verify",
-    "check every digest, and every reference between the parts",
+    "check that snapshots are intact: their checksums and the references between their parts",
     _arguments,
     _run,
     signed=True,

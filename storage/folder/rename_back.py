@@ -24,9 +24,9 @@ class RenamedBack:
 
     def __str__(self) -> str:
         if self.aside is None:
-            return f"{self.snapshot}: whole, and under its own name again"
+            return f"{self.snapshot}: intact, and renamed to its original name"
         before, now = self.aside
-        return f"{self.snapshot}: whole, under its own name; {before} was put aside as {now}"
+        return f"{self.snapshot}: intact, under its original name; {before} was moved to {now}"
 
 
 def rename_back(root: Path | str, folder: Path | str, key: bytes | None = None) -> RenamedBack:

@@ -100,7 +100,7 @@ async def test_an_earlier_turn_of_such_a_session_is_refused_before_any_generatio
     await job.until_turn(3)
     asked = []
     job.intercept(lambda name, request: asked.append((name, request.headers.get(wire.ROLLOUT, ""))))
-    with pytest.raises(Refused, match=r"not_forkable.*tools/add is answered otherwise"):
+    with pytest.raises(Refused, match=r"not_forkable.*tools/add returned a different"):
         await job.trainer.does(job.runner().fork(PARENT, 2))
     group = await job.fork(PARENT, 2)
     assert members(await job.trained(), group) == []

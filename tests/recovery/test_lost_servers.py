@@ -218,7 +218,7 @@ async def test_a_journal_that_cannot_be_written_stops_nobody(root, caplog):
     await job.start_trainer().restore()
     (root / "journals").write_text("in the way")
     await job.finish()
-    assert caplog.text.count("journals are not written ahead") == 1
+    assert caplog.text.count("Could not write journals ahead") == 1
 
 
 class Dice(Counter):

@@ -94,7 +94,7 @@ async def test_who_shows_a_key_once_only_is_told_why_he_starts_over(tmp_path, ca
     later = world(tmp_path, OLD, headers={"cookie": "session=7"})
     await _restored(later, snapshot, saved)
     assert code(await later.start(**CONTINUE)) == (409, wire.REVISION_MISMATCH)
-    assert "it had x-api-key, which is in no snapshot: send it with every call" in caplog.text
+    assert "Snapshots omit its credential x-api-key. Send that with every call." in caplog.text
     assert later.counter.counts == {}
 
 

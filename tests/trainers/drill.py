@@ -102,7 +102,7 @@ def drill(name, folder, *, short):
     runs = {"quiesce": run(module.live, folder / "quiesce", kills, quiesce=True)}
     check(whole, runs["quiesce"])
     said = (folder / "quiesce" / "log.txt").read_text(errors="replace")
-    warnings = re.findall(".*(?:starts over|is given up|are not saved|are not used).*", said)
+    warnings = re.findall(".*(?:starts over|Stopped waiting|are not saved|are not used).*", said)
     assert not warnings, warnings
     if not short:
         runs["alone"] = run(module.live, folder / "alone", kills, quiesce=False)

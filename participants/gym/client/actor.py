@@ -189,7 +189,7 @@ class NemoGymActor(RolloutCalls, WeightUpdates):
         left_s = countdown(message.timeout_s)
         await self._stop("fence", message)
         drain = wire.Drain(fence=message.fence, label=message.label, timeout_s=left_s())
-        return await self._drain(drain, wire.BUSY, "; if that does not end, start that server anew")
+        return await self._drain(drain, wire.BUSY, "; if this persists, restart that server")
 
     async def restore_checkpoint(self, message: wire.Stage) -> Reports:
         """Policy, agents, resources read and stage; each gets the files of its own part, or its

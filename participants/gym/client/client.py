@@ -156,8 +156,8 @@ class GymClient:
                 return await self._persist(server, method, route, body)
         except TimeoutError:
             raise Unavailable(
-                f"{server} did not answer {method} {route} within {timeout_s:.3g} s: "
-                "look whether its process runs and what its log says"
+                f"{server} did not answer {method} {route} within {timeout_s:.3g} s. "
+                "Check that it is running, and read its log"
             ) from None
 
     async def _persist(
@@ -253,10 +253,10 @@ def _refusal(status: int, body: Any, server: GymServer, route: str) -> Refused:
             "quiesce's agent, policy or resource server, or take it off the actor's list; behind "
             "an ingress it may not be up yet",
         )
-    return Unavailable(f"{server} answered {route} with HTTP {status}: look into its log")
+    return Unavailable(f"{server} answered {route} with HTTP {status}. Read its log")
 
 
 def _lost(server: GymServer, route: str, error: httpx.RequestError) -> Unavailable:
     what = str(error) or type(error).__name__
-    way_out = "" if tls.is_to_blame(error) else ": look whether its process runs"
+    way_out = "" if tls.is_to_blame(error) else ". Check that it is running"
     return Unavailable(f"{server} could not be reached for {route} ({what}){way_out}")

@@ -79,21 +79,21 @@ RESUMPTIONS = ("restored", "recovered", "went_back", "handed_off", "forked")
 # Why a rollout starts over (`Restart.reason`), for people who know neither the source nor the
 # protocol. Agent and resource servers decide in their `start_over_reason`.
 START_OVER = {
-    NOT_PARKED: "a call of it outlasted the save; the trainer's log names the server",
-    RESTART_ONLY: "its agent, or a server that it used, cannot be saved: their logs say why",
-    TWO_OWNERS: "two agent servers have it, and nobody knows which of them is right",
-    "row_missing": "the data plane lacks token-capture rows of it",  # said by the data plane
-    UNCERTAIN: "a tool call broke off, and nobody knows what it had changed by then",
-    LINEAGE_LOST: "its policy server was started anew, and does not know its earlier model calls",
-    REPLAY_MISMATCH: "its agent was run again, and did something else than the first time",
-    REVISION_MISMATCH: "its tool server was started anew, or answers otherwise than before",
-    STALE_ATTEMPT: "it was over, or a later run had taken its place",
-    CONFLICT: "its agent server was started anew, and does not know what it had done",
-    SERVER_LOST: "a server that it used was given up or started anew",
-    GIVEN_UP: "its agent server was given up",
+    NOT_PARKED: "one of its calls outlasted the save; the trainer's log names the server",
+    RESTART_ONLY: "its agent or a server that it used cannot be saved; see that server's log",
+    TWO_OWNERS: "two agent servers both claim it",
+    "row_missing": "some of its token-capture rows are missing",  # from the data plane
+    UNCERTAIN: "a tool call was interrupted, so the tool's state is unknown",
+    LINEAGE_LOST: "its policy server restarted and lost its earlier model calls",
+    REPLAY_MISMATCH: "its agent behaved differently when it was replayed",
+    REVISION_MISMATCH: "its tool server restarted, or returned a different response",
+    STALE_ATTEMPT: "it had ended, or a later run had replaced it",
+    CONFLICT: "its agent server restarted and lost its history",
+    SERVER_LOST: "a server that it used restarted or was declared lost",
+    GIVEN_UP: "its agent server was declared lost",
     SERVER_AWAY: "a server that it calls did not answer for a minute",
-    BAD_STATE: "a server could not write its state down, and has logged why",
-    NO_CONTINUATION: "its agent server was started anew after the restore, and does not have it",
+    BAD_STATE: "a server could not save its state; see that server's log",
+    NO_CONTINUATION: "its agent server restarted after the restore and lost it",
 }
 
 

@@ -20,6 +20,7 @@ from quiesce.participants.gym.protocol.reply import headers_of
 from quiesce.participants.replay.context import GUARD, calling_run
 from quiesce.participants.replay.event_loop import AT_A_TIME_BYTES, let_others_run
 from quiesce.participants.replay.patches.replacing import replace
+from quiesce.participants.replay.patches.unrecorded import report_unknown_address
 
 T = TypeVar("T")
 
@@ -44,7 +45,7 @@ def _connect(real: Any) -> Any:
         except httpx.TransportError as error:
             raise ClientOSError(None, str(error)) from error
         if scheduler is not None:
-            scheduler.cannot_repeat(f"calls {req.url.host} with a client of its own")
+            report_unknown_address(scheduler, url.scheme, url.host, url.port)
         connection: Connection = await real(self, req, *args, **kwargs)
         return connection
 

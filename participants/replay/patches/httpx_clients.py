@@ -20,6 +20,7 @@ from attrs import frozen
 from quiesce.participants.replay.context import GUARD, calling_run
 from quiesce.participants.replay.event_loop import AT_A_TIME_BYTES, in_good_time
 from quiesce.participants.replay.patches.replacing import replace
+from quiesce.participants.replay.patches.unrecorded import report_unknown_address
 from quiesce.participants.replay.scheduler import Scheduler
 
 LIBRARIES = ("httpx", "httpx2")
@@ -47,7 +48,7 @@ def _chosen(library: Any, real: Any) -> Any:
         if not isinstance(transport, library.HTTPTransport | library.AsyncHTTPTransport):
             return transport  # others say themselves what they do, or do nothing outside
         if scheduler is not None:
-            scheduler.cannot_repeat(f"calls {url.host} with a client of its own")
+            report_unknown_address(scheduler, url.scheme, url.host, url.port)
         if guard is not None and guard.may_be_control(httpx.URL(str(url))):
             return _Guarded(transport, guard, library)
         return transport

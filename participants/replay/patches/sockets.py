@@ -12,8 +12,13 @@ from typing import Any
 
 from quiesce.participants.replay.context import CURRENT
 from quiesce.participants.replay.patches.replacing import replace
+from quiesce.participants.replay.patches.unrecorded import host_and_port
 
 _NETWORKS = (socket.AF_INET, socket.AF_INET6)  # the event loop wakes itself by a socket of its own
+_ADVICE = (
+    "Only calls that httpx or aiohttp make to the job's model or tools are recorded. Use one of "
+    "these clients, or make the call a `quiesce.gym.step`."
+)
 
 
 def install() -> None:
@@ -26,7 +31,19 @@ def _seen(real: Any) -> Any:
     def method(self: socket.socket, *args: Any) -> Any:
         scheduler = CURRENT.get()
         if scheduler is not None and self.family in _NETWORKS:
-            scheduler.cannot_repeat("sends something over a connection of its own")
+            peer = _peer(self, args)
+            scheduler.cannot_repeat(f"uses a connection of its own to {peer}", _ADVICE)
         return real(self, *args)
 
     return method
+
+
+def _peer(connection: socket.socket, args: tuple[Any, ...]) -> str:
+    """Return the address that `connect` was given, or the one that the socket is connected to."""
+    try:
+        host, port, *_ = (
+            args[0] if args and isinstance(args[0], tuple) else connection.getpeername()
+        )
+    except (OSError, ValueError):  # the real method reports that
+        return "an unknown address"
+    return host_and_port(str(host), port)

@@ -37,7 +37,7 @@ class DryScheduler(Scheduler):
     on_overdue: Callable[[str], None]
     overdue, superseded = False, True
 
-    def cannot_repeat(self, what: str) -> None:
+    def cannot_repeat(self, what: str, advice: str = "") -> None:  # noqa: ARG002
         """A run's own code gets here before it connects or sends."""
         self.on_unrepeatable(what)
         if CURRENT.get() is self:

@@ -125,7 +125,7 @@ def test_our_own_failures_in_a_row_are_raised() -> None:
                 await asyncio.sleep(100 * EVERY_S)
         error = raised.value.exceptions[0]
         assert isinstance(error, TooManyFailures)
-        assert "3 attempts failed in a row" in str(error)
+        assert "3 saves failed in a row" in str(error)
         assert "No space left on device" in str(error)
 
     run(main())
@@ -146,7 +146,7 @@ def test_servers_that_are_away_are_only_warned_about(
 
     run(main())
     said = [text.partition(":")[0] for text in caplog.messages if "still in" not in text]
-    assert said[:2] == ["no snapshot", "2 attempts failed in a row"]
+    assert said[:2] == ["no snapshot", "2 saves failed in a row"]
 
 
 def test_the_log_has_each_outcome(caplog: pytest.LogCaptureFixture) -> None:
@@ -160,7 +160,7 @@ def test_the_log_has_each_outcome(caplog: pytest.LogCaptureFixture) -> None:
         run(main())
     failed, saved = (line for line in caplog.messages if "snapshot" in line)
     assert failed.startswith("no snapshot: a participant refused in 'drain' by ")
-    assert re.match(r"saved snapshot_\S+: everybody waited [0-9.]+ s", saved)
+    assert re.match(r"saved snapshot_\S+: rollouts were held for [0-9.]+ s", saved)
 
 
 def test_skips_that_go_on_are_warned_about_too(caplog: pytest.LogCaptureFixture) -> None:
@@ -174,7 +174,7 @@ def test_skips_that_go_on_are_warned_about_too(caplog: pytest.LogCaptureFixture)
             await asyncio.sleep(5 * (EVERY_S + CONFIG.release_timeout_s))
 
     run(main())
-    said = "3 attempts failed in a row: servers of an earlier attempt are still to be released"
+    said = "3 saves failed in a row: some servers have not confirmed that they resumed"
     assert said in caplog.text
 
 
@@ -187,7 +187,7 @@ def test_a_trainer_without_a_checkpoint_is_told_that_nothing_is_saved(
             await asyncio.sleep(4 * EVERY_S)
 
     run(main())
-    assert "3 attempts failed in a row: no trainer checkpoint exists" in caplog.text
+    assert "3 saves failed in a row: no trainer checkpoint exists" in caplog.text
 
 
 AWAY = Aborted(Cause("drain", AbortReason.UNAVAILABLE, "gym", "away"), {})
@@ -227,13 +227,13 @@ def test_only_our_own_failures_count_and_a_snapshot_forgives(
 @pytest.mark.parametrize(
     ("outcome", "advice"),
     [
-        (Aborted(Cause("seal", AbortReason.IO_ERROR, None, "full"), {}), "check the free space"),
-        (Skipped(SkipReason.NO_ROOM), "check the free space"),
-        (HANGING, "check the free space"),
+        (Aborted(Cause("seal", AbortReason.IO_ERROR, None, "full"), {}), "free space and mount"),
+        (Skipped(SkipReason.NO_ROOM), "free space and mount"),
+        (HANGING, "free space and mount"),
         (SLOW_DISK, "raise that step's timeout"),
-        (BAD_VALUE, "change the participant"),
-        (EXHAUSTED, "add memory"),
-        (AWAY, "start that server again"),
+        (BAD_VALUE, "Change the participant"),
+        (EXHAUSTED, "Add memory"),
+        (AWAY, "restart it at the same address"),
         (Skipped(SkipReason.DATA_PLANE), "docs/operations.md"),
         (Aborted(Cause("drain", AbortReason.REFUSED, "pool", "no", "busy"), {}), "operations.md"),
     ],
@@ -264,8 +264,8 @@ def test_a_servers_full_disk_never_ends_the_trainer(caplog: pytest.LogCaptureFix
     run(main())
     (first, *_, last) = [text for text in caplog.messages if "io_error" in text]
     assert first.startswith("no snapshot: reading or writing failed in 'commit' by ")
-    assert first.endswith("; make room on that server's disk, or look whether it answers")
-    assert last.startswith("9 attempts failed in a row")
+    assert first.endswith(". Check that server's disk for free space and errors.")
+    assert last.startswith("9 saves failed in a row")
 
 
 def test_who_is_left_out_of_a_snapshot_is_said(caplog: pytest.LogCaptureFixture) -> None:
@@ -276,9 +276,10 @@ def test_who_is_left_out_of_a_snapshot_is_said(caplog: pytest.LogCaptureFixture)
     assert caplog.text == ""
     failures.note(evolve(SAVED, facts=facts))
     assert caplog.messages == [
-        "saved snapshot_000001-000001: everybody waited 0.0 s; left out, to start over after a "
-        "restore: 4 (p0_g0, p0_g1, p0_g2, ...): a call of it outlasted the save; the trainer's log "
-        "names the server; 1 (p7_g2): sandbox_broken"
+        "saved snapshot_000001-000001: rollouts were held for 0.0 s. Rollouts that were left out "
+        "start over after a restore. Left out 4 (p0_g0, p0_g1, p0_g2, ...): one of its calls "
+        "outlasted the save; the trainer's log names the server. "
+        "Left out 1 (p7_g2): sandbox_broken."
     ]
     said = described(evolve(SAVED, facts=facts))
     assert said["left_out"] == {"not_parked": 4, "sandbox_broken": 1}
@@ -295,7 +296,7 @@ def test_a_trainer_that_is_never_ready_is_told_how_to_get_a_snapshot(
         failures.note(outcome)
     assert caplog.text == ""
     failures.note(Skipped(SkipReason.OPTIMIZER_COMMIT))
-    assert "3 attempts failed in a row: the trainer is committing" in caplog.text
+    assert "3 saves failed in a row: the trainer is committing" in caplog.text
     assert "engine.exclusive()" in caplog.text
     failures.check()
 

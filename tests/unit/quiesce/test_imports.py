@@ -5,6 +5,10 @@ from __future__ import annotations
 import subprocess
 import sys
 
+import pytest
+
+import quiesce
+
 EXTRAS = ("obstore", "ray", "starlette", "tensordict", "torch", "transfer_queue", "uvicorn")
 
 
@@ -29,3 +33,28 @@ def test_the_demo_costs_other_commands_nothing() -> None:
     )
     ran = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
     assert ran.stdout.strip() == "[]"
+
+
+def test_public_submodules_are_imported_on_first_use() -> None:
+    code = (
+        "import sys, quiesce\n"
+        "assert 'quiesce.rollouts' not in sys.modules\n"
+        "quiesce.rollouts.read, quiesce.local.play, quiesce.gym.Gym, quiesce.sandbox.Sandbox\n"
+        "quiesce.controller.Controller, quiesce.testing.Conformance, quiesce.metrics"
+    )
+    subprocess.run([sys.executable, "-c", code], check=True)
+
+
+def test_a_lazy_name_comes_from_its_module(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(quiesce._LAZY_NAMES, "LocalJob", "quiesce.local")
+    assert quiesce.LocalJob is quiesce.local.LocalJob
+
+
+def test_an_unknown_name_is_an_attribute_error() -> None:
+    assert not hasattr(quiesce, "rolouts")
+
+
+@pytest.mark.parametrize("methods", [("step",), ("reset", "step")])
+def test_the_wrong_checkpointed_points_to_the_right_one(methods: tuple[str, ...]) -> None:
+    with pytest.raises(TypeError, match=r"use quiesce\.local\.checkpointed"):
+        quiesce.gym.checkpointed(*methods)

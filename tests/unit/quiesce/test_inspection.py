@@ -118,11 +118,14 @@ def test_many_are_counted_by_reason(snapshot: Path, capsys: pytest.CaptureFixtur
     *_, head, counted, _ = inspection.lines(shown)
     assert (head, counted) == (
         "start over after a restore: 11",
-        "  11: a call of it outlasted the save; the trainer's log names the server (not_parked)",
+        "  11: one of its calls outlasted the save; the trainer's log names the server "
+        "(not_parked)",
     )
     leave_out(snapshot, {"p1_g0": "not_parked"})
     assert cli(["show", str(snapshot), "--all"]) == 0
-    assert capsys.readouterr().out.splitlines()[-1].startswith("  p1_g0: a call of it outlasted")
+    assert (
+        capsys.readouterr().out.splitlines()[-1].startswith("  p1_g0: one of its calls outlasted")
+    )
 
 
 def test_show_says_what_a_restore_would_refuse(

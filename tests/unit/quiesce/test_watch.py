@@ -139,7 +139,8 @@ def test_the_log_says_every_ten_seconds_who_is_still_waited_for(
     lines = [r.getMessage() for r in caplog.records if "still" in r.getMessage()]
     assert len(lines) == 3
     assert lines[0] == (
-        "save-1-1: still in 'drain' after 10 s, waiting for gym (p2_g1, p3_g0); in 50 s: aborting"
+        "save-1-1 is still in step 'drain' after 10 s, waiting for gym (p2_g1, p3_g0). "
+        "In 50 s it aborts."
     )
 
 

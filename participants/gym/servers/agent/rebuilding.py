@@ -32,7 +32,9 @@ class AnsweredOtherwise(Exception):
 
     def __init__(self, entry: Entry) -> None:
         path = entry.route.partition("?")[0]  # a query may hold a prompt (W29)
-        super().__init__(f"{entry.method} {entry.server}{path} is answered otherwise now")
+        super().__init__(
+            f"{entry.method} {entry.server}{path} returned a different response when sent again"
+        )
         self.entry = entry
 
 
@@ -89,8 +91,11 @@ class Rebuilding:
             if not await self._ask_again(carrier, revision or 0):
                 raise Refused(wire.SERVER_LOST, f"{server} has lost the session that it was making")
         except AnsweredOtherwise as other:
-            why = "its server is no function of its requests, and no state of this turn is at hand"
-            raise CannotAlign(f"call {other.entry.number}, {other}: {why}") from None
+            raise CannotAlign(
+                f"{other} (call {other.entry.number}), and there is no saved state of {server} "
+                "for this turn. Give the server a codec and fork at a turn whose state was saved, "
+                "or make its responses depend only on the session's requests."
+            ) from None
         finally:
             self._clock.start()
 
@@ -128,7 +133,7 @@ def _why_not(outcome: Outcome) -> str:
     if isinstance(outcome, Failure):
         return f"{outcome.kind}: {outcome.message}"
     ours = code_of(outcome) in (branching.NOT_FORKABLE, wire.RESTART_ONLY)
-    return detail_of(outcome) if ours else "it cannot put a session back"
+    return detail_of(outcome) if ours else "it cannot reset a session to an earlier turn"
 
 
 def _is_as_heard(now: Outcome, then: Outcome | None) -> bool:

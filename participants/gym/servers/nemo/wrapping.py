@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Awaitable, Callable, Iterable
-from typing import Any, TypeVar, get_args
+from typing import Any, ParamSpec, TypeVar, get_args
 
 import httpx
 
@@ -38,9 +38,26 @@ from quiesce.participants.replay.steps import outside
 log = logger("quiesce.gym.nemo")
 
 S = TypeVar("S")  # a SimpleServer of nemo_gym
+P = ParamSpec("P")
 PARKING_LOOP = "quiesce.participants.replay.event_loop:ParkingLoop"
 
 
+def _needs_a_class(function: Callable[P, S]) -> Callable[P, S]:
+    """Catch a mix-up with `quiesce.local.checkpointed` before Python rejects its arguments."""
+
+    @functools.wraps(function)
+    def checked(*args: P.args, **kwargs: P.kwargs) -> S:
+        if args and not isinstance(args[0], type):
+            raise TypeError(
+                f"quiesce.gym.checkpointed takes a NeMo Gym server class, not {args[0]!r:.80}. "
+                "To record the methods of a local environment, use quiesce.local.checkpointed."
+            )
+        return function(*args, **kwargs)
+
+    return checked
+
+
+@_needs_a_class
 def checkpointed(
     stock: type[S],
     *,

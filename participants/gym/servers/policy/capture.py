@@ -96,7 +96,9 @@ class Capture:
             raise Refused(wire.TOKENS_MISSING, problem)
         if (answer.format.name, hint) not in self._warned:
             self._warned.add((answer.format.name, hint))
-            log.warning("%s: %s; such rows are marked, this is said once", self._name, problem)
+            log.warning(
+                "%s: %s. Such rows are marked. Repeats are not logged.", self._name, problem
+            )
 
     async def put(self, key: str, row: Row) -> None:
         """The row is in the sink when this returns. Raises Refused(io_error)."""
@@ -105,7 +107,11 @@ class Capture:
                 await self._sink.put(key, row)
             except (OSError, TimeoutError) as error:
                 if pause_s is None:
-                    self._writing.met(f"{self._name}: rows are not written, calls fail", error)
+                    self._writing.met(
+                        f"{self._name} could not write token-capture rows",
+                        error,
+                        "Model calls fail until it can.",
+                    )
                     raise Refused(wire.IO_ERROR, f"row {key} was not written: {error}") from error
                 await asyncio.sleep(pause_s)
             else:

@@ -178,7 +178,8 @@ class Freezer:
             try:
                 await server.resume()
             except CallFailed as error:
-                self._trouble.met(f"{server.name} was not continued", error)
+                then = "Check its pause routes and key." if error.is_final else "Retrying."
+                self._trouble.met(f"Could not resume generation on {server.name}", error, then)
                 if error.is_final:
                     return
                 await asyncio.sleep(RETRY_PAUSE_S)

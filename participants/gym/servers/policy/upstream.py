@@ -199,7 +199,7 @@ class Upstream:
             except _LOST as error:
                 if tries == TRIES or not may_repeat():
                     raise
-                self._losing.met(f"a connection to {self.name} was lost: sent again", error)
+                self._losing.met(f"Lost a connection to {self.name}", error)
                 tries += 1
             else:
                 self._losing.over()

@@ -168,8 +168,9 @@ class RequestLog:
             reply, _ = await self._handle(app, _scope(scope, asked), asked)
             if not _is_as_before(reply, scope, asked):
                 raise AnsweredOtherwise(
-                    f"{asked.method} {asked.path}, request {number} of {len(saved.asked)}, is "
-                    f"answered with {reply.status}, and not as before: {_why(scope, asked)}",
+                    f"{asked.method} {asked.path}, request {number} of {len(saved.asked)}, "
+                    f"returned a different response (HTTP {reply.status}) when it was sent again. "
+                    f"{_why(scope, asked)}",
                     reply.body,
                 )
         self._asked = list(saved.asked)
@@ -265,8 +266,8 @@ def _is_as_before(reply: Reply, present: Mapping[str, Any], asked: LoggedRequest
 def _why(present: Mapping[str, Any], asked: LoggedRequest) -> str:
     had = {name for name, value in asked.headers if is_credential(name) and not value}
     if lost := had - {name.decode("latin-1") for name, _ in present["headers"]}:
-        return f"it had {', '.join(lost)}, which is in no snapshot: send it with every call"
-    return "this app is no function of its requests, and needs a codec"
+        return f"Snapshots omit its credential {', '.join(lost)}. Send that with every call."
+    return "The app's responses depend on more than its requests. Give the server a codec."
 
 
 def _digest(reply: Reply) -> str:

@@ -224,7 +224,7 @@ class RunServer(Part[SavedRun | KeptResult], Generic[R]):
         self._neighbours.go_without(message.lost)
         if message.forget:
             for run in self._runs():
-                run.cancel(wire.SERVER_LOST, "its server was given up")
+                run.cancel(wire.SERVER_LOST, "its server was declared lost")
             self._forget(list(self._known.entries), over=False)
 
     @staticmethod

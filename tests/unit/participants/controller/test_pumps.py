@@ -181,7 +181,7 @@ async def test_acks_that_fail_all_night_are_told_once_and_tried_more_slowly(
     running.cancel()
     await asyncio.wait({running})
     assert slept[-9:] == [0.5, 1, 2, 4, 8, 16, 30, 30, 30]
-    (told,) = (line for line in caplog.messages if "to be acknowledged" in line)
+    (told,) = (line for line in caplog.messages if "Could not acknowledge" in line)
     assert "TimeoutError" in told
 
 
@@ -298,7 +298,7 @@ async def test_a_data_plane_that_stays_away_is_raised_and_no_result_is_thrown_aw
     with pytest.raises(ExceptionGroup) as raised:
         await running
     assert raised.group_contains(OSError, match="machine is gone")
-    assert len([line for line in caplog.messages if "the data plane fails" in line]) == 1
+    assert len([line for line in caplog.messages if "data plane failed" in line]) == 1
     job.plane.pause = None
     await rollout_pump(job).run()
     assert [ask.attempt_index for ask in job.gym.asked] == [0, 0], "the same run"
@@ -315,7 +315,7 @@ async def test_troubles_of_a_server_are_counted_and_said_once(
     await until(lambda: len(job.gym.runs) == 9)
     assert pump.troubles == {"agent": 20}
     (said,) = (line for line in caplog.messages if "<html>" in line)
-    assert said.startswith("agent gives no result for p0_g0")
+    assert said.startswith("agent returned no result for p0_g0")
     job.gym.end("p0_g0")
     await until(lambda: job.rl.replay.buffered)
     assert pump.troubles == {}, "asking again has helped"

@@ -119,7 +119,7 @@ async def test_a_full_disk_costs_one_warning_and_no_other_line(tmp_path, monkeyp
     await keeper.keep(ended("p3"), 1)
     assert ids_in(tmp_path) == ["p0", "p3"]
     failed, again = caplog.messages
-    assert f"not being kept in {tmp_path}: [Errno 28] No space left" in failed
+    assert f"finished rollouts in {tmp_path} ([Errno 28] No space left" in failed
     assert "up to 2 rollouts are missing" in again
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import socket
 
 import httpx
 import pytest
@@ -76,8 +77,32 @@ def test_a_loop_that_goes_its_own_way_says_which(monkeypatch):
                 await own.get("http://127.0.0.1:1/")
         return [await ask(http, "a"), await ask(http, "b")]
 
-    why = "restart_only (the loop calls 127.0.0.1 with a client of its own)"
+    why = "restart_only (the loop calls 127.0.0.1:1, which is not a server of this job)"
     assert f"turn 1: started over: {why}" in failure(calls_elsewhere, model=MODEL)
+
+
+@pytest.mark.parametrize("client", ["httpx", "socket"])
+def test_the_warning_for_an_unknown_address_names_it_and_says_what_to_do(client, caplog):
+    with socket.socket() as unused:  # bound, but it does not listen
+        unused.bind(("127.0.0.1", 0))
+        host, port = unused.getsockname()
+
+        async def calls_elsewhere(task, http):
+            if client == "httpx":
+                async with httpx.AsyncClient(transport=httpx.AsyncHTTPTransport()) as own:
+                    with pytest.raises(httpx.ConnectError):
+                        await own.get(f"http://me:hunter2@{host}:{port}/v1?key=hunter2")
+            else:
+                with socket.socket() as own, pytest.raises(ConnectionRefusedError):
+                    own.connect((host, port))
+            return [await ask(http, "a"), await ask(http, "b")]
+
+        failure(calls_elsewhere, model=MODEL)
+    warning = next(line for line in caplog.messages if "is not saved" in line)
+    assert f"{host}:{port}" in warning
+    assert "model or" in warning
+    assert "quiesce.gym.step" in warning
+    assert "hunter2" not in warning
 
 
 def test_a_server_that_cannot_be_saved_is_named():

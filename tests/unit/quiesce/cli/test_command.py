@@ -90,11 +90,11 @@ def test_verify_takes_a_root_and_checks_each_snapshot(
     first = saved(tmp_path / "root")
     second = saved_after(tmp_path / "root")
     assert main(["verify", str(tmp_path / "root")]) == 0
-    assert capsys.readouterr().out.count(": whole;") == 2
+    assert capsys.readouterr().out.count(": intact;") == 2
     (first / "sandboxes" / "items.jsonl").write_text("")
     assert main(["verify", str(tmp_path / "root")]) == 1
     said = capsys.readouterr()
-    assert f"{second.name}: whole" in said.out
+    assert f"{second.name}: intact" in said.out
     assert "items.jsonl: 0 bytes" in said.err
     assert main(["verify", str(tmp_path / "root"), "--json"]) == 1
     verdicts = json.loads(capsys.readouterr().out)

@@ -84,6 +84,18 @@ def test_a_near_miss_is_answered_with_what_to_type(line: str, answer: str, typed
     assert answer in typed(line, 2)
 
 
+@pytest.mark.parametrize("word", ["run", "prun", "PRUNE", "rm", "clean", "adapt", "sing"])
+def test_a_destructive_command_is_never_suggested(word: str, typed: Typed) -> None:
+    answer = typed(f"{word} tasks.jsonl", 2)
+    assert "did you mean" not in answer
+    assert "choose a command" in answer
+
+
+@pytest.mark.parametrize("command", ["check", "diagram"])
+def test_commands_for_developers_say_so(command: str, typed: Typed) -> None:
+    assert "for quiesce's developers" in typed(f"{command} --help")
+
+
 def test_nothing_is_deleted_on_a_guess(tmp_path: Path, typed: Typed) -> None:
     answers = {
         "prune {} --keep 1 --dryrun": "did you mean --dry-run?",
@@ -96,8 +108,8 @@ def test_nothing_is_deleted_on_a_guess(tmp_path: Path, typed: Typed) -> None:
         "prune {} --keep 1 help": "unexpected argument 'help'",
         "prune {} --keep-latest 1": "did you mean --keep?",
         "--dry-run prune {} --keep 1": "options go after the command",
-        "prun {} --keep 1": "did you mean 'quiesce prune'?",
-        "rm {} --keep 1": "did you mean 'quiesce prune'?",
+        "prun {} --keep 1": "choose a command",
+        "rm {} --keep 1": "choose a command",
     }
     with quiet(root := tmp_path / "root"):
         for line, answer in answers.items():

@@ -59,7 +59,7 @@ def test_the_trace_of_a_snapshot_names_each_step_and_whom_it_called(
     first, second = saved(tmp_path / "root")
     assert main(["trace", str(tmp_path / "root" / first)]) == 0
     lines = capsys.readouterr().out.splitlines()
-    assert lines[0].startswith(f"saved {first}: everybody waited ")
+    assert lines[0].startswith(f"saved {first}: rollouts were held for ")
     steps = [line.split()[0] for line in lines[1:]]
     assert steps.index("pause") + 1 == steps.index("prepare") < steps.index("sandboxes.prepare")
     assert steps.index("commit") < steps.index("sandboxes.commit") < steps.index("seal")
@@ -91,7 +91,7 @@ def test_a_longer_pause_is_compared_with_others_and_its_cause_is_named(
     assert main(["trace", str(tmp_path)]) == 0
     head, _, *steps = capsys.readouterr().out.splitlines()
     assert head.endswith(
-        "everybody waited 2500 ms, usually 500 ms; judge took 2,000.0 ms more to commit"
+        "rollouts were held for 2500 ms, usually 500 ms; judge took 2,000.0 ms more to commit"
     )
     (commit,) = (line.split() for line in steps if line.startswith("  judge.commit"))
     assert commit[2:5] == ["2500.0", "ms", "500.0"]

@@ -156,6 +156,6 @@ def test_commands_take_a_short_id(url: str) -> None:
             assert (code, output.startswith(FIRST), "refused" in output) == (0, True, False)
             assert f"the newest there is {SECOND}" in told([*command, "2-5"])[1]
     for path in ("~/run7/snapshots/1-1", f"{url}/{FIRST}", f"{url}/snapshots/{FIRST}.json"):
-        assert told(["verify", path])[1].startswith(f"{FIRST}: whole")
+        assert told(["verify", path])[1].startswith(f"{FIRST}: intact")
     assert f"no trace of {FIRST}" in told(["trace", "~/run7/snapshots", "1-1"])[1]
     assert "name the root first" in told(["show", "--why-not", "1-1"])[1]

@@ -118,7 +118,8 @@ def test_the_command_says_what_it_did(root: Path, capsys: pytest.CaptureFixture[
     assert cli(["adopt", str(root), WRONG]) == 0
     said = capsys.readouterr().out
     assert (
-        said == f"{NEWER}: whole, under its own name; {WRONG} was put aside as quarantine_{WRONG}\n"
+        said
+        == f"{NEWER}: intact, under its original name; {WRONG} was moved to quarantine_{WRONG}\n"
     )
     assert cli(["adopt", str(root), WRONG]) == 1
     assert "no such folder in the root" in capsys.readouterr().err

@@ -420,7 +420,9 @@ async def test_restore_stages_each_part_where_it_belongs() -> None:
 async def test_what_does_not_end_before_a_restore_is_busy() -> None:
     gym = five_servers()
     gym["tools"].part.moving, gym["tools"].part.shared = ("p7_g2",), True
-    with pytest.raises(Refused, match=r"tools waits for 1: p7_g2; .* start that server") as caught:
+    with pytest.raises(
+        Refused, match=r"tools waits for 1: p7_g2; .* restart that server"
+    ) as caught:
         await actor_of(gym).fence(wire.FenceOff(**control(0.05), lease_s=60.0))
     assert caught.value.code == wire.BUSY
 
