@@ -16,6 +16,7 @@ from quiesce.engine import Engine
 from quiesce.estimate import Estimate
 from quiesce.failures import TooManyFailures
 from quiesce.fsm.ports.config import EngineConfig as Config
+from quiesce.fsm.ports.extras import missing_extra
 from quiesce.fsm.ports.outcome import (
     Aborted,
     AbortReason,
@@ -43,6 +44,7 @@ from quiesce.fsm.ports.participant import Attempt, Elsewhere, Participant, Pause
 from quiesce.fsm.ports.store import SavedPart
 from quiesce.fsm.ports.token import RestoreToken
 from quiesce.fsm.running.pause_steps import ActivePause
+from quiesce.jobs.errors import JobError, Preempted
 from quiesce.participants.data_plane.barrier import AsyncBarrier
 from quiesce.participants.testing.memory import Fault, MemoryParticipant
 from quiesce.preemption import Preemption, Signal, ray_drain
@@ -57,8 +59,10 @@ __all__ = [
     "AsyncBarrier",
     "Attempt",
     "BlockingEngine",
+    "BlockingJob",
     "BlockingPause",
     "Cause",
+    "CommandAgent",
     "Config",
     "Elsewhere",
     "Engine",
@@ -66,6 +70,8 @@ __all__ = [
     "Fault",
     "FolderStore",
     "InvariantError",
+    "Job",
+    "JobError",
     "MemoryParticipant",
     "MemoryStore",
     "NotPaused",
@@ -74,6 +80,7 @@ __all__ = [
     "Pause",
     "PauseFailed",
     "Paused",
+    "Preempted",
     "Preemption",
     "QuiesceError",
     "Refused",
@@ -81,6 +88,7 @@ __all__ = [
     "RestoreFailed",
     "RestoreToken",
     "Restored",
+    "Rollout",
     "SaveOutcome",
     "Saved",
     "SavedPart",
@@ -90,6 +98,7 @@ __all__ = [
     "Skipped",
     "SnapshotRejected",
     "TooManyFailures",
+    "Tool",
     "Unavailable",
     "Unresolved",
     "ray_drain",
@@ -100,7 +109,13 @@ _LAZY_MODULES = (
     "controller", "gym", "local", "metrics", "object_store", "rollouts", "sandbox", "spans",
     "testing", "transfer_queue",
 )  # fmt: skip
-_LAZY_NAMES: dict[str, str] = {}  # a name, and the module that defines it
+_LAZY_NAMES = {  # a name, and the module that defines it
+    "BlockingJob": "quiesce.jobs.blocking",
+    "CommandAgent": "quiesce.jobs.agents",
+    "Job": "quiesce.jobs.job",
+    "Rollout": "quiesce.jobs.results",
+    "Tool": "quiesce.jobs.tools",
+}
 
 # Type checkers see the imports and not `__getattr__`, so they still report a misspelled name.
 if TYPE_CHECKING:
@@ -114,11 +129,19 @@ if TYPE_CHECKING:
     from quiesce import spans as spans
     from quiesce import testing as testing
     from quiesce import transfer_queue as transfer_queue
+    from quiesce.jobs.agents import CommandAgent
+    from quiesce.jobs.blocking import BlockingJob
+    from quiesce.jobs.job import Job
+    from quiesce.jobs.results import Rollout
+    from quiesce.jobs.tools import Tool
 else:
 
     def __getattr__(name: str) -> object:
         if name in _LAZY_MODULES:
             return importlib.import_module(f"{__name__}.{name}")
         if name in _LAZY_NAMES:
-            return getattr(importlib.import_module(_LAZY_NAMES[name]), name)
+            try:
+                return getattr(importlib.import_module(_LAZY_NAMES[name]), name)
+            except ModuleNotFoundError as error:
+                raise missing_extra(name, "server", error) from error
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

@@ -171,10 +171,16 @@ class Engine(HurryingEngine):
         interval_s = self.config.snapshot_attempt_interval_s
         if interval_s is None:
             return
+        wait_s = interval_s
         while True:
-            await asyncio.sleep(interval_s)
-            await self._save_when_due()
+            await asyncio.sleep(wait_s)
+            outcome = await self._save_when_due()
             self._failures.check()
+            wait_s = max(interval_s, self._least_wait_s(outcome))
+
+    def _least_wait_s(self, outcome: SaveOutcome) -> float:  # noqa: ARG002
+        """Return how long the timer must wait after this outcome, if the interval is shorter."""
+        return 0.0
 
 
 def _check(config: object, store: object, barrier: object, sources: Mapping[str, object]) -> None:

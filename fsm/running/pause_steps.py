@@ -105,6 +105,16 @@ class ActivePause:
             raise ValueError("this pause is over: call set_policy_version() inside of its block")
         await self._pausing.new_weights(version)
 
+    async def forget_policy_version(self) -> None:
+        """Label the model calls that begin from now on with -1, as after a failed update.
+
+        Raises:
+            Refused: A policy server did not confirm.
+            TimeoutError: They did not answer within `lease_s`.
+        """
+        if not self._pausing.let_go.is_set():
+            await self._pausing.new_weights(-1)
+
 
 def check_why(why: object) -> None:
     if not (isinstance(why, str) and 0 < len(why) <= MAX_WHY and why.isprintable()):

@@ -50,6 +50,8 @@ class RlController(Forking):
     keep_rollouts: a folder that gets the history of every run that ends, such as ROOT/rollouts.
     """
 
+    keeps_errors = False  # a loop that raises is finished, with the row that `assemble` makes of it
+
     def __init__(
         self,
         plane: DataPlane,
@@ -104,8 +106,13 @@ class RlController(Forking):
             first = number * self.group_size
             turn = range(first, first + self.group_size)
             in_turn = [servers[index % len(servers)] for index in turn]
-            self.ledger.reserve(slot, f"p{number}", prompt, in_turn)
-            return f"p{number}"
+            group = self._group_name(number, prompt)
+            self.ledger.reserve(slot, group, prompt, in_turn)
+            return group
+
+    def _group_name(self, number: int, prompt: int) -> str:  # noqa: ARG002
+        """Return the name of the group that is drawn as this number, for this prompt."""
+        return f"p{number}"
 
     async def send(self, rollout_id: str) -> RunRequest | None:
         """Wait at the gate, then enter the run as sent. None: it is not to be sent any more."""

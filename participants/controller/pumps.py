@@ -304,9 +304,9 @@ class RolloutPump:
             await self.rl.keep(request, reply)
             if await self._outages.took(request, reply):
                 return None
-            if reply.error is not None and reply.error.startswith(wire.UNSENDABLE):
-                raise BadValue(request.rollout_id, reply.error)
-            if reply.error is not None:
+            if reply.error is not None and not self.rl.keeps_errors:
+                if reply.error.startswith(wire.UNSENDABLE):
+                    raise BadValue(request.rollout_id, reply.error)
                 _log.warning("%s: its loop failed: %s", request.rollout_id, reply.error)
                 return LOOP_FAILED
             await self._persist(partial(self.rl.finish, request, reply))

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Container, Mapping, Sequence
+from collections.abc import Callable, Container, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -134,6 +134,8 @@ class StepRollouts:
     `rl` is the bookkeeping, for the participant `Controller`. Other options are `RlController`'s.
     """
 
+    _controller_class: Callable[..., RlController] = _OfSteps
+
     def __init__(
         self,
         plane: DataPlane,
@@ -148,7 +150,7 @@ class StepRollouts:
         keep_rollouts: Path | str | None = None,
     ) -> None:
         self._loader = StepLoader()
-        self.rl: RlController = _OfSteps(
+        self.rl: RlController = self._controller_class(
             plane,
             barrier,
             gym,

@@ -18,6 +18,7 @@ from quiesce.cli.pruning import PRUNE
 from quiesce.cli.reading import ROLLOUT
 from quiesce.cli.replaying import REPLAY
 from quiesce.cli.rollouts import ROLLOUTS
+from quiesce.cli.running import FORK, RUN
 from quiesce.cli.showing import SHOW
 from quiesce.cli.signing import SIGN
 from quiesce.cli.status import STATUS
@@ -27,6 +28,8 @@ from quiesce.fsm.ports.outcome import SnapshotRejected
 
 # One line for each subcommand, in the order of `quiesce --help`.
 COMMANDS: tuple[Command, ...] = (
+    RUN,
+    FORK,
     LIST,
     SHOW,
     VERIFY,

@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING, Any
 
 from quiesce.cli.command import OK, REFUSED, USAGE, Command, Failed, answer, duration_s, say
 from quiesce.cli.finding import add_source, search
-from quiesce.cli.importing import imported
 from quiesce.fsm.ports.extras import missing_extra
+from quiesce.fsm.ports.importing import imported
 from quiesce.fsm.ports.logs import logger
 
 if TYPE_CHECKING:
@@ -73,7 +73,11 @@ def _loop_of(name: str) -> Any:
     from quiesce.participants.testing.replay_check.check import loop_or_server
 
     try:
-        return loop_or_server(imported(name))
+        found = imported(name)
+    except ValueError as error:
+        raise Failed(str(error), USAGE) from None
+    try:
+        return loop_or_server(found)
     except TypeError as error:
         raise Failed(f"{name}: {error}", USAGE) from None
 

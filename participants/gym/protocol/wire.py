@@ -6,7 +6,7 @@ time (H3). Servers and the actor both import this module, so it imports neither 
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Any, Literal
 
 from attrs import asdict, field, frozen
@@ -374,6 +374,14 @@ class RunReply:
     def is_outage(self) -> bool:
         """A sandbox or a server failed, not the agent."""
         return self.end in OUTAGES
+
+
+def resumptions_by_kind(resumptions: Iterable[tuple[str, int]]) -> dict[str, tuple[int, ...]]:
+    """Return a journal's resumptions in the form that `RunReply` has."""
+    by_kind: dict[str, tuple[int, ...]] = {}
+    for kind, turns in resumptions:
+        by_kind[kind] = (*by_kind.get(kind, ()), turns)
+    return by_kind
 
 
 @frozen(kw_only=True)

@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import logging
+import signal
 from collections.abc import Iterable
 from typing import Any
 
@@ -24,7 +27,14 @@ PORT_IN_USE = 2  # exit code
 SHUTDOWN_S = 2  # runs last for hours: the end of the process does not wait for them
 
 
-def serve(app: Any, host: str, port: int = 0, *, names: Iterable[str] = ()) -> None:
+def serve(
+    app: Any,
+    host: str,
+    port: int = 0,
+    *,
+    names: Iterable[str] = (),
+    stop_signal: int | None = None,
+) -> None:
     """Serve an ASGI app until the process is told to stop. One worker: state is per process.
 
     host: an interface of the cluster's private network; never all of them. Or `unix:PATH`, a socket
@@ -35,6 +45,9 @@ def serve(app: Any, host: str, port: int = 0, *, names: Iterable[str] = ()) -> N
 
     names: of a proxy in front or of a page of yours, such as `tools.example` or `localhost:3000`.
     Web pages from there may use the server, and on a loopback address it may be called so (W27).
+
+    stop_signal: stop at this signal only, quietly and without waiting for requests. SIGINT and
+    SIGTERM then keep the handlers that they have.
     """
     import uvicorn
 
@@ -61,4 +74,16 @@ def serve(app: Any, host: str, port: int = 0, *, names: Iterable[str] = ()) -> N
         logger(name)  # they log what an app raises: in plain text, too
     runs = asyncio.Runner(loop_factory=ParkingLoop)
     with listener, hidden_from_children(), runs as runner:
-        runner.run(uvicorn.Server(config).serve(sockets=[listener]))
+        server = uvicorn.Server(config)
+        if stop_signal is not None:
+            _stop_at(stop_signal, server)
+        runner.run(server.serve(sockets=[listener]))
+
+
+def _stop_at(number: int, server: Any) -> None:
+    def stop(*_: object) -> None:
+        logging.disable()  # every request in flight would log its cancellation
+        server.config.timeout_graceful_shutdown, server.should_exit = 0, True
+
+    server.capture_signals = contextlib.nullcontext
+    signal.signal(number, stop)

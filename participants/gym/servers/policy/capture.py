@@ -45,14 +45,15 @@ _PROMPTS = ("prompt_token_ids", "input_ids", "token_ids", "prompt")
 class Capture:
     """Makes a row of each model call, and puts it into the sink.
 
-    name: of the policy server. required: a reply without tokens is refused. keep_fields: paths of
+    name: of the policy server. tokens: as in `PolicyServer`. keep_fields: paths of
     further fields to keep.
     """
 
     def __init__(
-        self, name: str, sink: CaptureSink, *, required: bool, keep_fields: Iterable[str] = ()
+        self, name: str, sink: CaptureSink, *, tokens: str, keep_fields: Iterable[str] = ()
     ) -> None:
-        self.required, self.counts = required, Counter({ROWS: 0, WITHOUT_TOKENS: 0})
+        self.required, self._wanted = tokens == "required", tokens == "wanted"
+        self.counts = Counter({ROWS: 0, WITHOUT_TOKENS: 0})
         self._name, self._sink = name, sink
         self._paths = model_inputs.checked_paths(keep_fields)
         self._warned: set[tuple[str, str]] = set()
@@ -94,7 +95,7 @@ class Capture:
         problem = f"{path}: the reply has no {missing}: {hint}"
         if self.required:
             raise Refused(wire.TOKENS_MISSING, problem)
-        if (answer.format.name, hint) not in self._warned:
+        if self._wanted and (answer.format.name, hint) not in self._warned:
             self._warned.add((answer.format.name, hint))
             log.warning(
                 "%s: %s. Such rows are marked. Repeats are not logged.", self._name, problem

@@ -108,7 +108,7 @@ class PolicyServer(Part[Ledger]):
     ) -> None:
         check_choice("tokens", tokens, Tokens)
         self.name = name
-        self._capture = Capture(name, sink, required=tokens == "required", keep_fields=keep_fields)
+        self._capture = Capture(name, sink, tokens=tokens, keep_fields=keep_fields)
         self._upstream = Upstream(upstream, asks=tokens != "given", inner=inner)
         self._ledgers = TrackedDict[Ledger]()
         self._staged = {}

@@ -6,7 +6,7 @@ import json
 import os
 import re
 import shlex
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import PurePosixPath
 from typing import Any
 
@@ -35,6 +35,23 @@ def arguments_of(command: Command) -> list[str]:
     return arguments
 
 
+def filled(text: str, values: Mapping[str, Any], quote: Callable[[str], str] = str) -> str:
+    """Replace each `{name}` with its value. Raises ValueError for a name that has none."""
+
+    def value_of(found: re.Match[str]) -> str:
+        if found[1]:
+            return found[1]
+        if found[2] not in values:
+            raise ValueError(
+                f"the task has no {found[2]!r}{suggestion(found[2], values)}; there are "
+                f"{', '.join(values)}. Write {{{found[0]}}} for the text itself"
+            )
+        value = values[found[2]]
+        return quote(value if isinstance(value, str) else json.dumps(value))
+
+    return _FIELD.sub(value_of, text)
+
+
 @frozen
 class CommandLine:
     command: Sequence[str]
@@ -60,22 +77,11 @@ class CommandLine:
         """Raises ValueError for a field that the task does not have."""
         values = {**task, "url": url}
 
-        def value_of(found: re.Match[str]) -> str:
-            if found[1]:
-                return found[1]
-            if found[2] not in values:
-                raise ValueError(
-                    f"the task has no {found[2]!r}{suggestion(found[2], values)}; there are "
-                    f"{', '.join(values)}. Write {{{found[0]}}} for the text itself"
-                )
-            value = values[found[2]]
-            return value if isinstance(value, str) else json.dumps(value)
-
         return Launch(
             name=name,
             task=task,
-            command=[_FIELD.sub(value_of, argument) for argument in self.command],
-            env={key: _FIELD.sub(value_of, text) for key, text in self.env.items()},
-            files={path: _FIELD.sub(value_of, text) for path, text in self.files.items()},
+            command=[filled(argument, values) for argument in self.command],
+            env={key: filled(text, values) for key, text in self.env.items()},
+            files={path: filled(text, values) for path, text in self.files.items()},
             door=url,
         )

@@ -171,9 +171,6 @@ def result_of(run: Run, result: Any, error: str | None) -> wire.RunReply:
         result = json.loads(canonical(as_json(result, "result", wire.UNSENDABLE)))
     except BadValue as problem:
         result, error = None, error or str(problem)
-    resumptions: dict[str, tuple[int, ...]] = {}
-    for kind, turns in run.journal.resumptions:
-        resumptions[kind] = (*resumptions.get(kind, ()), turns)
     return wire.RunReply(
         rollout_id=run.rollout_id,
         attempt_index=run.run.attempt_index,
@@ -184,7 +181,7 @@ def result_of(run: Run, result: Any, error: str | None) -> wire.RunReply:
         replayed=run.journal.replayed_turns,
         error=error,
         journal=record_of(run.record()) if run.with_journal else None,
-        resumptions=resumptions,
+        resumptions=wire.resumptions_by_kind(run.journal.resumptions),
     )
 
 

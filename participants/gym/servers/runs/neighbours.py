@@ -118,4 +118,4 @@ class Neighbours:
 
 
 def _authority(url: httpx.URL) -> tuple[str, str, int | None]:
-    return url.scheme, url.host, url.port
+    return url.scheme, "127.0.0.1" if url.host == "localhost" else url.host, url.port

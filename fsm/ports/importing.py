@@ -10,28 +10,27 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any
 
-from quiesce.cli.command import USAGE, Failed
 from quiesce.fsm.ports.spelling import nearest
 
 
 def imported(given: str) -> Any:
     """given: `module:name` or `path/to/file.py:name`; the name may have dots. The current folder is
-    importable. Raises `Failed`."""
+    importable. Raises ValueError."""
     source, _, name = given.rpartition(":")
     if not source or not name:
-        raise Failed(f"{given!r} is not module:name or path/to/file.py:name", USAGE)
+        raise ValueError(f"{given!r} is not module:name or path/to/file.py:name")
     _make_importable(Path.cwd())
+    if _is_path(source) and not (Path(source).is_file() and source.endswith(".py")):
+        raise ValueError(f"{Path(source)} is not a Python file")
     try:
         found: Any = _file(Path(source)) if _is_path(source) else importlib.import_module(source)
-    except Failed:
-        raise
     except (Exception, SystemExit) as error:  # noqa: BLE001  a module is somebody's code
-        raise Failed(f"cannot import {source}: {_explained(error)}", USAGE) from None
+        raise ValueError(f"cannot import {source}: {_explained(error)}") from None
     for part in name.split("."):
         if not hasattr(found, part):
             meant = nearest(part, dir(found))
             hint = f"; did you mean {meant}?" if meant else ""
-            raise Failed(f"{source} has no {name}{hint}", USAGE)
+            raise ValueError(f"{source} has no {name}{hint}")
         found = getattr(found, part)
     return found
 
@@ -47,8 +46,6 @@ def _make_importable(folder: Path) -> None:
 
 def _file(path: Path) -> ModuleType:
     """Under the name that an import gives it: a journal knows steps by their module's name."""
-    if not path.is_file() or path.suffix != ".py":
-        raise Failed(f"{path} is not a Python file", USAGE)
     path = path.resolve()
     top, names = path.parent, [] if path.stem == "__init__" else [path.stem]
     while (top / "__init__.py").is_file():

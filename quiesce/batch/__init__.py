@@ -1,0 +1,1 @@
+"""`quiesce run`: plays every task of a file, and writes each result exactly once."""

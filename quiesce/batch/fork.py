@@ -1,0 +1,40 @@
+"""`quiesce fork`: plays forks of a saved rollout on servers of its own."""
+
+from __future__ import annotations
+
+import tempfile
+from collections.abc import Sequence
+from pathlib import Path
+
+from quiesce.batch.settings import Settings
+from quiesce.jobs.local_launcher import local_servers
+from quiesce.jobs.results import Group
+from quiesce.jobs.side_rollouts import SideRollouts, saved_history
+from quiesce.participants.data_plane.memory import MemoryDataPlane
+from quiesce.participants.histories.forking import ForkPoint
+from quiesce.participants.histories.kept import FOLDER
+from quiesce.participants.histories.runner import Runner
+
+
+async def fork(
+    folder: Path,
+    rollout_id: str,
+    settings: Settings,
+    *,
+    turn: int | None,
+    actions: Sequence[str | None],
+) -> Group:
+    """Return the forks, and keep them in the folder. The job in it may be running meanwhile.
+
+    Raises:
+        ValueError: There is no such rollout or turn.
+        Refused: The rollout cannot be forked.
+        JobError: The servers cannot start, or the agent has failed.
+    """
+    parent, plane = await saved_history(folder, rollout_id), MemoryDataPlane()
+    ForkPoint.of(parent, turn, actions)  # raises before any server starts
+    with tempfile.TemporaryDirectory(prefix="quiesce-fork-") as root:
+        async with local_servers(settings.specs(1), Path(root), plane) as servers:
+            await servers.start()
+            runner = Runner(servers.gym, plane, keep_rollouts=folder / FOLDER)
+            return await SideRollouts(runner, len(actions)).fork(parent, turn, None, actions)

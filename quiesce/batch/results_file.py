@@ -1,0 +1,107 @@
+"""`results.jsonl`: one line for each rollout. It alone decides which tasks are finished."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Sequence
+from pathlib import Path
+
+import msgspec
+
+from quiesce.batch.line_file import LineFile
+from quiesce.batch.summary import Result, Summary
+from quiesce.jobs.errors import JobError
+
+FILE = "results.jsonl"
+MAX_TASKS = 1 << 32
+
+
+class IndexSet(Collection[int]):
+    """A set of task indexes that takes one bit for each."""
+
+    def __init__(self) -> None:
+        self._bits, self._count = bytearray(), 0
+        self.end = 0  # above the highest member
+
+    def add(self, index: int) -> None:
+        self._count += index not in self
+        self.end = max(self.end, index + 1)
+        self._bits.extend(bytes(max(0, index // 8 + 1 - len(self._bits))))
+        self._bits[index // 8] |= 1 << index % 8
+
+    def __contains__(self, index: object) -> bool:
+        is_inside = isinstance(index, int) and 0 <= index < self.end
+        return (
+            isinstance(index, int) and is_inside and bool(self._bits[index // 8] >> index % 8 & 1)
+        )
+
+    def __iter__(self) -> Iterator[int]:
+        return filter(self.__contains__, range(self.end))
+
+    def __len__(self) -> int:
+        return self._count
+
+
+class ResultsFile:
+    """Appends the results of each task together, and only once.
+
+    Raises:
+        JobError: The file has lines that a run did not write.
+    """
+
+    def __init__(self, folder: Path, summary: Summary, *, retry_failed: bool = False) -> None:
+        self._file, self.summary, self.finished = LineFile(folder / FILE), summary, IndexSet()
+        try:
+            self._file.open()
+            if retry_failed:
+                tasks = self._tasks()
+                self._file.replace(data for data, results in tasks if not _has_failure(results))
+            for _, results in self._tasks():
+                self._count(results)
+        except BaseException:
+            self._file.close()
+            raise
+
+    def add(self, results: Sequence[Result]) -> None:
+        """Append the results of one task, unless it has them already."""
+        if results[0].task_index not in self.finished:
+            self._file.append(b"".join(msgspec.json.encode(one) + b"\n" for one in results))
+            self._count(results)
+
+    def sync(self) -> None:
+        self._file.sync()
+
+    def close(self) -> None:
+        self._file.close()
+
+    def _count(self, results: Sequence[Result]) -> None:
+        self.finished.add(results[0].task_index)
+        self.summary.add(results)
+
+    def _tasks(self) -> Iterator[tuple[bytes, list[Result]]]:
+        """Yield the lines of each task, and remove those of a last one that is incomplete."""
+        decoder, size, seen = msgspec.json.Decoder(Result), 0, IndexSet()
+        data, results = b"", list[Result]()
+        for number, line in enumerate(self._file.lines(), 1):
+            try:
+                result = decoder.decode(line)
+                first = results[0] if results else result
+                if (result.task_index, result.sample) != (first.task_index, len(results)):
+                    raise ValueError("the samples of a task do not follow each other")
+                if result.task_index in seen or not 0 <= result.task_index < MAX_TASKS:
+                    raise ValueError("its task_index is repeated or out of range")
+            except ValueError as error:
+                raise JobError(
+                    f"{self._file.path}, line {number}, is not as it was written: {error}. Remove "
+                    "all lines of that task to play it again, or use another --out."
+                ) from None
+            data += line
+            results.append(result)
+            if len(results) == self.summary.samples:
+                yield data, results
+                seen.add(result.task_index)
+                size, data, results = size + len(data), b"", []
+        self._file.truncate(size)
+
+
+def _has_failure(results: Sequence[Result]) -> bool:
+    return any(result.failed for result in results)

@@ -1,0 +1,151 @@
+"""One start of `quiesce run`, from the checks of its folder to its summary."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+from collections.abc import Iterator
+from pathlib import Path
+
+from quiesce.batch import results_file
+from quiesce.batch.collector import Collector
+from quiesce.batch.progress import Scan, show_progress
+from quiesce.batch.results_file import ResultsFile
+from quiesce.batch.settings import Settings
+from quiesce.batch.summary import Summary
+from quiesce.batch.task_log import TaskLog
+from quiesce.engine import Engine
+from quiesce.fsm.ports.daemons import to_daemon
+from quiesce.fsm.ports.logs import logger
+from quiesce.jobs.errors import JobError
+from quiesce.jobs.runtime import Runtime, config_of, default_notices, saving
+from quiesce.storage.folder.store import FolderStore
+from quiesce.task_files import TaskFile
+
+log = logger("quiesce.run")
+
+SUMMARY = "summary.json"
+SCAN_FIRST_S = 2.0  # a small file is checked completely before anything starts
+
+
+class Run:
+    """Plays the tasks of a file that the folder has no results for.
+
+    Attributes:
+        summary: Of all results in the folder, including those of earlier starts.
+        costs: What crashes and outages have cost.
+    """
+
+    def __init__(
+        self,
+        tasks: TaskFile,
+        folder: str,
+        settings: Settings,
+        *,
+        concurrency: int,
+        workers: int = 1,
+        pass_reward: float = 1.0,
+        retry_failed: bool = False,
+    ) -> None:
+        self._tasks, self._settings = tasks, settings
+        self._concurrency, self._retry_failed = concurrency, retry_failed
+        self._runtime = Runtime(FolderStore(folder), settings.specs(workers), config_of(None))
+        self.folder: Path = self._runtime.root
+        self.summary = Summary(settings.samples, pass_reward)
+        self.costs: dict[str, float] = {}
+
+    async def play(self) -> None:
+        """Raises JobError, TaskFileError, Preempted, and the errors of a store or a restore."""
+        scan = Scan(self._tasks, self.folder)
+        scanning = asyncio.create_task(scan.run())
+        try:
+            await asyncio.wait([scanning], timeout=SCAN_FIRST_S)
+            if scanning.done():
+                scanning.result()
+            self._check_folder()
+            async with self._runtime:
+                await self._play(scan, scanning)
+        finally:
+            scanning.cancel()
+            await asyncio.gather(scanning, return_exceptions=True)
+
+    async def _play(self, scan: Scan, scanning: asyncio.Task[None]) -> None:
+        tasks = TaskLog(self._tasks, self.folder)
+        collector = Collector(self._runtime, tasks, self._settings.samples)
+        engine = await self._runtime.open(collector)
+        self._settings.write(self.folder)
+        await self._runtime.start_servers()
+        # A result or a rollout that is lost is played again, so an older snapshot does no harm.
+        await engine.restore(if_none="start", if_bad="older")
+        results = await to_daemon(
+            lambda: ResultsFile(self.folder, self.summary, retry_failed=self._retry_failed)
+        )
+        with contextlib.closing(results), contextlib.closing(tasks):
+            restored = (entry.prompt + 1 for entry in collector.ledger.entries())
+            started = max([results.finished.end, *restored])
+            await to_daemon(tasks.open, results.finished, started)
+            self._report_start(collector)
+            with self._summed_up(collector):
+                await self._collect(engine, collector, results, scan, scanning)
+        if tasks.error is not None:
+            raise tasks.error
+
+    async def _collect(
+        self,
+        engine: Engine,
+        collector: Collector,
+        results: ResultsFile,
+        scan: Scan,
+        scanning: asyncio.Task[None],
+    ) -> None:
+        async def finish_scan() -> None:
+            await scanning
+            scan.report()
+
+        async with saving(engine, default_notices()), asyncio.TaskGroup() as group:
+            scanned = group.create_task(finish_scan())
+            progress = group.create_task(show_progress(self.summary, scan))
+            await collector.collect(results, self._concurrency)
+            await scanned
+            progress.cancel()
+
+    @contextlib.contextmanager
+    def _summed_up(self, collector: Collector) -> Iterator[None]:
+        try:
+            yield
+        finally:
+            self.costs = collector.costs.totals()
+            with contextlib.suppress(OSError):  # it must not hide the error of a full disk
+                facts = json.dumps(self.summary.facts(self.costs), indent=2)
+                (self.folder / SUMMARY).write_text(f"{facts}\n")
+
+    def _check_folder(self) -> None:
+        earlier = Settings.read(self.folder)
+        if earlier is None:
+            if self.folder.is_dir() and any(map(_is_foreign, self.folder.iterdir())):
+                raise JobError(f"{self.folder} is not empty, and not a run. Use a new folder.")
+            return
+        if earlier.samples != self._settings.samples:
+            raise JobError(
+                f"{self.folder} has {earlier.samples} samples of each task. Pass --samples "
+                f"{earlier.samples}, or use another --out."
+            )
+        changes = self._settings.changes_since(earlier)
+        if changes and (self.folder / results_file.FILE).exists():
+            log.warning("Earlier results were made with other settings: %s.", "; ".join(changes))
+
+    def _report_start(self, collector: Collector) -> None:
+        entries = collector.ledger.entries()
+        continued = sum(entry.unfinished and not entry.begins_anew for entry in entries)
+        if self.summary.tasks or continued:
+            log.info(
+                "Resuming: %d tasks are finished, and %d rollouts continue from their saved turns.",
+                self.summary.tasks, continued,
+            )  # fmt: skip
+
+
+def _is_foreign(path: Path) -> bool:
+    """Return False for what a crash can leave before the settings are written."""
+    ours = ("lock", "root.json", "lineage", "status.json", "run.json", "tmp_", ".", "lost+found")
+    return not path.name.startswith(ours)

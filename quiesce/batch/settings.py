@@ -1,0 +1,134 @@
+"""What a run plays its tasks with. It is kept in the run's folder, for `quiesce fork`."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+from typing import Any
+
+import msgspec
+from attrs import asdict, evolve, field, frozen
+
+from quiesce.fsm.ports.secrets import redacted_url
+from quiesce.jobs.agents import Agent, CommandAgent
+from quiesce.jobs.errors import JobError
+from quiesce.jobs.hosted_api import NO_KEY
+from quiesce.jobs.servers import ServerSpec, server_specs
+from quiesce.jobs.tools import Tool
+
+FILE, FORMAT = "run.json", 1
+DEFAULT_KEY = "OPENAI_API_KEY"
+
+
+@frozen(kw_only=True)
+class Settings:
+    """The options of `quiesce run` that can change a result. docs/guide/run.md explains them."""
+
+    models: tuple[str, ...] = ()
+    agent: str | None = None
+    tools: dict[str, str] = field(factory=dict)
+    tool_modes: dict[str, str] = field(factory=dict)
+    forkable: tuple[str, ...] = ()
+    command: str | None = None
+    image: str | None = None
+    check: str | None = None
+    check_timeout_s: float = 600.0
+    read_only: tuple[str, ...] = ()
+    env: dict[str, str] = field(factory=dict)
+    max_turns: int | None = None
+    samples: int = 1
+    token_ids: bool = False
+    api_key_env: str | None = None
+
+    def specs(self, workers: int) -> list[ServerSpec]:
+        """Return the servers of the run, and point OpenAI clients at its model.
+
+        Raises:
+            ValueError: The settings do not fit together.
+        """
+        specs = server_specs(
+            agent=self._agent(), model=self.models, tools=self._tools(), workers=workers,
+            api_key=self.api_key(),
+            policy_options={"tokens": "wanted" if self.token_ids else "given"},
+        )  # fmt: skip
+        # Workers inherit these, so `AsyncOpenAI()` needs no arguments.
+        os.environ["OPENAI_BASE_URL"] = self.openai_url()
+        os.environ[DEFAULT_KEY] = self.api_key() or NO_KEY
+        return specs
+
+    def openai_url(self) -> str:
+        url = self.models[0].rstrip("/")
+        return url if url.count("/") > 2 else f"{url}/v1"
+
+    def api_key(self) -> str | None:
+        key = os.environ.get(self.api_key_env or DEFAULT_KEY, "").strip()
+        if self.api_key_env and not key:
+            # The name is not repeated, because people paste the key itself here.
+            raise ValueError("--api-key-env takes the name of a variable that is set to the key.")
+        return key or None
+
+    def write(self, folder: Path) -> None:
+        """Write them without passwords, and without the values of variables."""
+        draft = folder / f"{FILE}.tmp"
+        record = {"format": FORMAT, **asdict(self._without_secrets())}
+        with open(draft, "wb") as file:
+            file.write(msgspec.json.format(msgspec.json.encode(record)) + b"\n")
+            file.flush()
+            os.fsync(file.fileno())
+        draft.replace(folder / FILE)
+
+    @classmethod
+    def read(cls, folder: Path) -> Settings | None:
+        """Return the settings of the run in this folder, if there is one. Raises JobError."""
+        try:
+            record = msgspec.json.decode((folder / FILE).read_bytes(), type=dict[str, Any])
+            if record.pop("format", None) != FORMAT:
+                raise ValueError("it is of another release")
+            return msgspec.convert(record, cls)
+        except (FileNotFoundError, NotADirectoryError):
+            return None
+        except ValueError as error:
+            raise JobError(f"Cannot read {folder / FILE}: {error}. Use another folder.") from None
+
+    def changes_since(self, earlier: Settings) -> list[str]:
+        before, now = asdict(earlier), asdict(self._without_secrets())
+        names = [
+            name
+            for name in now
+            if msgspec.to_builtins(now[name]) != msgspec.to_builtins(before[name])
+        ]
+        return [f"{name} was {before[name]!r}, and is now {now[name]!r}" for name in names]
+
+    def _without_secrets(self) -> Settings:
+        return evolve(
+            self,
+            models=tuple(map(redacted_url, self.models)),
+            tools={redacted_url(name): redacted_url(app) for name, app in self.tools.items()},
+            env=dict.fromkeys(self.env, "***"),
+        )
+
+    def _agent(self) -> Agent:
+        if (self.agent is None) == (self.command is None):
+            raise ValueError("Give either --agent MODULE:FUNCTION, or --command with --image.")
+        if self.agent is not None:
+            if self.image or self.check or self.read_only or self.env or self.max_turns:
+                flags = "--image, --check, --read-only, --env and --max-turns"
+                raise ValueError(f"{flags} go with --command, and not with --agent.")
+            return self.agent
+        if self.image is None:
+            raise ValueError("--command needs --image, the folder that its workspace starts as.")
+        return CommandAgent(
+            self.command or "", image=self.image, check=self.check, read_only=self.read_only,
+            check_timeout_s=self.check_timeout_s,
+            options={"env": self.env, "max_turns": self.max_turns},
+        )  # fmt: skip
+
+    def _tools(self) -> dict[str, Tool]:
+        if unknown := {*self.tool_modes, *self.forkable} - self.tools.keys():
+            raise ValueError(f"There is no tool {min(unknown)}. Add it with --tool.")
+        tools = {}
+        for name, target in self.tools.items():
+            mode: Any = self.tool_modes.get(name)
+            tool = Tool(url=target) if "://" in target else Tool(target)
+            tools[name] = evolve(tool, mode=mode, forkable=name in self.forkable)
+        return tools

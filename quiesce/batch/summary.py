@@ -1,0 +1,124 @@
+"""The result of a rollout, and the statistics of a run, in constant memory."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any
+
+import msgspec
+
+
+class Result(msgspec.Struct, kw_only=True):
+    """One line of `results.jsonl`.
+
+    Each column has one type, because Arrow cannot load a file whose types change from line to line.
+    So `task` and `result`, which may have any shape, are JSON texts.
+    """
+
+    id: str
+    task_index: int
+    sample: int
+    status: str  # "ok" or "failed"
+    reward: float | None = None
+    error: str = ""
+    turns: int = 0
+    prompt_tokens: int = 0
+    generated_tokens: int = 0
+    task: str
+    result: str = "null"
+
+    @property
+    def failed(self) -> bool:
+        return self.status != "ok"
+
+
+class Summary:
+    """Sums up the results of a run, task by task.
+
+    Args:
+        samples: The number of rollouts of each task.
+        pass_reward: The least reward with which a rollout passes.
+    """
+
+    def __init__(self, samples: int, pass_reward: float = 1.0) -> None:
+        self.samples, self._pass_reward = samples, pass_reward
+        self.tasks = self.failed = self.turns = self.prompt_tokens = self.generated_tokens = 0
+        self.first_failure: Result | None = None
+        self._scored_tasks, self._mean, self._squares = 0, 0.0, 0.0
+        powers = (2**power for power in range(samples.bit_length()))
+        self._passes = dict.fromkeys(sorted({*powers, samples}), 0.0)
+
+    def add(self, results: Sequence[Result]) -> None:
+        self.tasks += 1
+        for result in results:
+            self.turns += result.turns
+            self.prompt_tokens += result.prompt_tokens
+            self.generated_tokens += result.generated_tokens
+            if result.failed:
+                self.failed += 1
+                self.first_failure = self.first_failure or result
+        rewards = [result.reward for result in results if result.reward is not None]
+        if rewards:
+            # The samples of a task are correlated, so the task is the unit (Welford's method).
+            mean = math.fsum(rewards) / len(rewards)
+            self._scored_tasks += 1
+            delta = mean - self._mean
+            self._mean += delta / self._scored_tasks
+            self._squares += delta * (mean - self._mean)
+        if passed := sum(reward >= self._pass_reward for reward in rewards):
+            # The unbiased estimator of Chen et al. (2021), arXiv:2107.03374.
+            for k in self._passes:
+                self._passes[k] += 1 - math.comb(self.samples - passed, k) / math.comb(
+                    self.samples, k
+                )
+
+    @property
+    def mean_reward(self) -> float | None:
+        return self._mean if self._scored_tasks else None
+
+    @property
+    def standard_error(self) -> float | None:
+        count = self._scored_tasks
+        return math.sqrt(self._squares / (count - 1) / count) if count > 1 else None
+
+    @property
+    def pass_at_k(self) -> dict[int, float]:
+        passes = self._passes if self._scored_tasks else {}
+        return {k: total / self.tasks for k, total in passes.items()}
+
+    def facts(self, costs: Mapping[str, float]) -> dict[str, Any]:
+        return {
+            "tasks": self.tasks,
+            "rollouts": self.tasks * self.samples,
+            "failed": self.failed,
+            "mean_reward": self.mean_reward,
+            "standard_error": self.standard_error,
+            "pass_reward": self._pass_reward,
+            "pass_at_k": self.pass_at_k,
+            "turns": self.turns,
+            "prompt_tokens": self.prompt_tokens,
+            "generated_tokens": self.generated_tokens,
+            "costs": dict(costs),
+        }
+
+    def lines(self, costs: Mapping[str, float]) -> Iterator[str]:
+        rollouts = self.tasks * self.samples
+        yield f"tasks        {self.tasks:,} ({rollouts:,} rollouts, {self.failed:,} failed)"
+        if self.mean_reward is not None:
+            error = self.standard_error
+            spread = "" if error is None else f" +- {error:.2g} (standard error)"
+            left_out = ", without the failed rollouts" if self.failed else ""
+            yield f"mean reward  {self.mean_reward:.4g}{spread}{left_out}"
+            passes = ", ".join(f"pass@{k} {share:.3f}" for k, share in self.pass_at_k.items())
+            yield f"passed       {passes} (reward >= {self._pass_reward:g})"
+        tokens = f"{self.prompt_tokens:,} prompt, {self.generated_tokens:,} generated"
+        known = self.prompt_tokens or self.generated_tokens or not self.turns
+        yield f"tokens       {tokens if known else 'not reported'}, in {self.turns:,} turns"
+        turns, start_overs = int(costs["turns_redone"]), int(costs["start_overs"])
+        if turns or start_overs:
+            yield f"redone       at least {turns:,} turns; {start_overs:,} rollouts started over"
+        else:
+            yield "redone       no turn that is known of"
+        if self.first_failure is not None:
+            yield f"first error  {self.first_failure.id}: {self.first_failure.error:.300}"

@@ -1,0 +1,144 @@
+"""The tasks of a run: read from the user's file as they are needed, and logged when they start.
+
+The log is what a later start compares the file with, and where unfinished tasks are read from.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from pathlib import Path
+from typing import Any
+
+from quiesce.batch.line_file import LineFile
+from quiesce.jobs.errors import JobError
+from quiesce.participants.gym.protocol.merge import some
+from quiesce.task_files import Task, TaskFile, TaskFileError
+
+FILE = "started.jsonl"
+
+
+def line_of(task: Task) -> bytes:
+    return json.dumps(task.fields, separators=(",", ":")).encode() + b"\n"
+
+
+class TaskLog:
+    """The `Loader` of a run. A prompt's index is the position of its task in the file.
+
+    Which tasks are left follows from the results, and not from a snapshot, which may be older.
+
+    Attributes:
+        error: What has stopped the reading of the file, if anything has.
+    """
+
+    def __init__(self, tasks: TaskFile, folder: Path) -> None:
+        self._tasks, self.drawn = tasks, 0
+        self._unread: Iterator[Task] = iter(())
+        self._next: Task | None = None
+        self._started = 0
+        self._places: dict[int, tuple[int, int]] = {}  # offset and size of each unfinished task
+        self._again: dict[int, None] = {}  # unfinished tasks that have no group
+        self.error: TaskFileError | None = None
+        self._log = LineFile(folder / FILE)
+
+    def open(self, finished: Collection[int], at_least: int) -> None:
+        """Check the file against the log, and go to its first new task.
+
+        Args:
+            finished: The tasks that have their results.
+            at_least: So many tasks have started, even if a power cut has shortened the log.
+
+        Raises:
+            JobError: A task that has started is no longer the same.
+            TaskFileError: The file cannot be read.
+        """
+        self._log.open()
+        self._unread, offset = iter(self._tasks), 0
+        for line in self._log.lines():
+            self._compare(next(self._unread, None), line)
+            if self._started not in finished:
+                self._places[self._started] = offset, len(line)
+            self._started, offset = self._started + 1, offset + len(line)
+        self._next = next(self._unread, None)
+        while self._started < at_least:
+            if self._next is None:
+                self._compare(None, b"")
+            if (index := self._start_next()) in finished:
+                del self._places[index]
+        self._again = dict.fromkeys(self._places)
+
+    def close(self) -> None:
+        self._log.close()
+
+    def have_groups(self, indexes: Iterable[int]) -> None:
+        """Do not draw these tasks again, because a restore has brought back their rollouts."""
+        for index in indexes:
+            self._again.pop(index, None)
+
+    def finish(self, index: int) -> None:
+        self._places.pop(index, None)
+
+    @property
+    def exhausted(self) -> bool:
+        return not self._again and self._next is None
+
+    def draw(self) -> int | None:
+        if self.exhausted:
+            return None
+        index = next(iter(self._again)) if self._again else self._start_next()
+        self._again.pop(index, None)
+        self.drawn += 1
+        return index
+
+    def put_back(self, index: int) -> None:
+        self._again[index] = None
+
+    def task(self, index: int) -> dict[str, Any]:
+        task: dict[str, Any] = json.loads(self._log.read(*self._places[index]))
+        return task
+
+    def state_dict(self) -> dict[str, Any]:
+        return {"task_file_drawn": self.drawn}
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        if type(drawn := state.get("task_file_drawn")) is not int:
+            raise ValueError("it is the snapshot of a training job, and not of `quiesce run`")
+        self.drawn = drawn
+
+    def _start_next(self) -> int:
+        assert self._next is not None
+        index, line = self._started, line_of(self._next)
+        self._places[index] = self._log.append(line), len(line)
+        self._started += 1
+        try:
+            self._next = next(self._unread, None)
+        except TaskFileError as error:
+            self._next, self.error = None, error
+        return index
+
+    def _compare(self, task: Task | None, logged: bytes) -> None:
+        name = os.fspath(self._tasks.path)
+        if task is None:
+            problem = f"{name} has only {self._started} tasks, but more have started."
+        elif line_of(task) == logged:
+            return
+        else:
+            before, now = json.loads(logged), task.fields
+            changed = [key for key in before | now if _text(before, key) != _text(now, key)]
+            if not changed:
+                return  # its fields have another order
+            key = changed[0]
+            problem = (
+                f"{name}, {task.where}: task {self._started} has changed since it started, in "
+                f"{some(map(repr, changed))}. It had {_text(before, key):.80}, and now has "
+                f"{_text(now, key):.80}."
+            )
+        raise JobError(
+            f"{problem} Tasks may only be appended. Undo the change, or use another --out. "
+            f"{self._log.path} has the tasks as they were."
+        )
+
+
+def _text(fields: Mapping[str, Any], key: str) -> str:
+    return json.dumps(fields[key], sort_keys=True) if key in fields else "no such field"

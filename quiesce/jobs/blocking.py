@@ -1,0 +1,206 @@
+"""`BlockingJob`: a `Job` for trainers without an event loop."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import threading
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
+from concurrent.futures import Future, wait
+from types import TracebackType
+from typing import Any, Self, TypeVar
+
+from quiesce.blocking import SIGNALS_EVERY_S
+from quiesce.engine import Engine
+from quiesce.fsm.ports.config import Duration
+from quiesce.fsm.ports.outcome import SaveOutcome
+from quiesce.fsm.ports.participant import Generations
+from quiesce.fsm.ports.pause_block import inside_pause
+from quiesce.fsm.running.pause_steps import ActivePause
+from quiesce.jobs.job import Job
+from quiesce.jobs.results import Group, Rollout
+from quiesce.jobs.runtime import default_notices
+from quiesce.participants.controller.steps import Task
+from quiesce.participants.gym.servers.policy.formats.reply_format import Action
+from quiesce.preemption import Notice, Signal
+
+T = TypeVar("T")
+
+
+class BlockingJob:
+    """A `Job` without `async` and `await`. It takes the same arguments. Use it with `with`.
+
+    The job runs in a thread of its own, so rollouts and saves continue while you train. After
+    SIGTERM it saves at once, and the next call raises `Preempted`.
+    """
+
+    def __init__(
+        self, *folder: Any, notices: Sequence[Notice] | None = None, **options: Any
+    ) -> None:
+        given = default_notices() if notices is None else notices
+        self._signals = [notice for notice in given if isinstance(notice, Signal)]
+        # This thread catches the signals, and the job's thread only asks whether one has come.
+        polled = [_Polled(one) if isinstance(one, Signal) else one for one in given]
+        self._job = Job(*folder, notices=polled, **options)
+        self._stack = contextlib.ExitStack()
+        self._task = Future[asyncio.Task[Any]]()  # holds the job open, in the job's thread
+        self._ready, self._ended = Future[None](), Future[None]()
+
+    @property
+    def step(self) -> int:
+        """As `Job.step`."""
+        return self._read(lambda: self._job.step)
+
+    @property
+    def engine(self) -> Engine:
+        """As `Job.engine`. Run its coroutines with `call`, as in `job.call(job.engine.save)`."""
+        return self._read(lambda: self._job.engine)
+
+    @property
+    def costs(self) -> dict[str, float]:
+        """As `Job.costs`."""
+        return self._read(lambda: self._job.costs)
+
+    def play(self, step: int, tasks: Iterable[Task]) -> list[Group]:
+        """As `Job.play`."""
+        return self.call(lambda: self._job.play(step, tasks))
+
+    def stream(self, groups_per_step: int, *, max_staleness: int = 1) -> Iterator[list[Group]]:
+        """As `Job.stream`."""
+        steps = self._job.stream(groups_per_step, max_staleness=max_staleness)
+        while (groups := self.call(lambda: anext(steps, None))) is not None:
+            yield groups
+
+    @contextlib.contextmanager
+    def new_weights(
+        self, *, generations: Generations = "finish", timeout_s: Duration | None = None
+    ) -> Iterator[ActivePause]:
+        """As `Job.new_weights`."""
+        pause = self._job.new_weights(generations=generations, timeout_s=timeout_s)
+        with self._entered(pause) as held, inside_pause(held.fence):
+            yield held
+
+    def checkpoint(self, save: Callable[[], object]) -> SaveOutcome:
+        """As `Job.checkpoint`. `save` runs in the calling thread."""
+        with self._entered(self._job._checkpointing()) as outcomes:
+            save()
+        return outcomes[0]
+
+    def evaluate(self, tasks: Iterable[Task], *, samples: int = 1) -> list[Group]:
+        """As `Job.evaluate`. Call it in another thread to evaluate beside training."""
+        return self.call(lambda: self._job.evaluate(tasks, samples=samples))
+
+    def fork(
+        self,
+        rollout: Rollout | str,
+        turn: int | None = None,
+        *,
+        n: int | None = None,
+        actions: Sequence[Action | None] | None = None,
+    ) -> Group:
+        """As `Job.fork`."""
+        return self.call(lambda: self._job.fork(rollout, turn, n=n, actions=actions))
+
+    def call(self, function: Callable[[], Awaitable[T]]) -> T:
+        """Run an async function in the job's thread, and return its result."""
+        if not self._ready.done():
+            raise ValueError("The job is not running. Use it inside `with BlockingJob(...)`.")
+
+        async def run() -> T:
+            return await function()
+
+        future, coroutine = Future[T](), run()
+        try:
+            future = asyncio.run_coroutine_threadsafe(coroutine, self._task.result().get_loop())
+        except RuntimeError:  # the event loop is closed
+            coroutine.close()
+        try:
+            _wait_for_one(future, self._ended)
+            succeeded = future.done() and not future.cancelled() and future.exception() is None
+            if succeeded or self._job._running is not None:
+                return future.result()
+        finally:
+            future.cancel()
+        self._join()
+        raise ValueError("The job has ended. Use it inside `with BlockingJob(...)`.")
+
+    def __enter__(self) -> Self:
+        if self._task.done():
+            raise ValueError("A BlockingJob can be entered once. Make another one.")
+        with contextlib.ExitStack() as stack:
+            for signal in self._signals:
+                stack.enter_context(signal.caught())
+            threading.Thread(target=self._run, name="quiesce", daemon=True).start()
+            stack.callback(self._stop)
+            _wait_for_one(self._ready, self._ended)
+            if self._ready.done():
+                self._stack = stack.pop_all()
+        return self
+
+    def __exit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        traceback: TracebackType | None,
+    ) -> None:
+        self._stack.__exit__(kind, error, traceback)
+
+    def _run(self) -> None:
+        try:
+            asyncio.run(self._hold())
+        except asyncio.CancelledError:
+            self._ended.set_result(None)
+        except BaseException as error:  # noqa: BLE001  raised in the trainer's thread
+            self._ended.set_exception(error)
+
+    async def _hold(self) -> None:
+        task = asyncio.current_task()
+        assert task is not None
+        self._task.set_result(task)
+        async with self._job:
+            self._ready.set_result(None)
+            await asyncio.Future()
+
+    def _stop(self) -> None:
+        task = self._task.result()
+        if self._job._running is not None or not self._ready.done():
+            with contextlib.suppress(RuntimeError):  # the event loop is closed
+                task.get_loop().call_soon_threadsafe(task.cancel)
+        self._join()
+
+    def _join(self) -> None:
+        """Wait until the job has stopped, and raise the error that stopped it."""
+        _wait_for_one(self._ended)
+        self._ended.result()
+
+    def _read(self, getter: Callable[[], T]) -> T:
+        async def read() -> T:
+            return getter()
+
+        return self.call(read)
+
+    @contextlib.contextmanager
+    def _entered(self, manager: contextlib.AbstractAsyncContextManager[T]) -> Iterator[T]:
+        value = self.call(manager.__aenter__)
+        try:
+            yield value
+        except BaseException as error:
+            details = type(error), error, error.__traceback__
+            self.call(lambda: manager.__aexit__(*details))
+            raise
+        self.call(lambda: manager.__aexit__(None, None, None))
+
+
+class _Polled:
+    """A signal that another thread catches, as a notice."""
+
+    def __init__(self, signal: Signal) -> None:
+        self._signal, self.__name__ = signal, repr(signal)
+
+    def __call__(self) -> float | None:
+        return self._signal()
+
+
+def _wait_for_one(*futures: Future[Any]) -> None:
+    while not any(future.done() for future in futures):
+        wait(futures, timeout=SIGNALS_EVERY_S, return_when="FIRST_COMPLETED")

@@ -1,0 +1,414 @@
+"""`Job`: the object that a trainer uses."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import inspect
+import os
+from collections import deque
+from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
+from pathlib import Path
+from types import TracebackType
+from typing import Any, Self
+
+from attrs import frozen
+
+from quiesce.engine import Engine
+from quiesce.fsm.ports.config import Duration, EngineConfig
+from quiesce.fsm.ports.logs import logger
+from quiesce.fsm.ports.outcome import Anchor, Refused, SaveOutcome, SnapshotRejected
+from quiesce.fsm.ports.participant import Generations, IfDiverged, Participant
+from quiesce.fsm.ports.pause_block import enclosing_pause
+from quiesce.fsm.ports.store import Store
+from quiesce.fsm.running.pause_steps import ActivePause
+from quiesce.jobs.agents import Agent
+from quiesce.jobs.controllers import JobController, Steps, Stream, VersionedLoader
+from quiesce.jobs.results import Group, Rollout
+from quiesce.jobs.runtime import Runtime, config_of, default_notices, saving
+from quiesce.jobs.servers import server_specs
+from quiesce.jobs.side_rollouts import SideRollouts, saved_history
+from quiesce.jobs.tools import Tools
+from quiesce.participants.controller.steps import Task
+from quiesce.participants.gym.protocol.values import to_builtins
+from quiesce.participants.gym.servers.policy.formats.reply_format import Action
+from quiesce.participants.histories.kept import FOLDER
+from quiesce.participants.histories.runner import Runner
+from quiesce.preemption import Notice
+from quiesce.storage.folder.store import FolderStore
+
+log = logger("quiesce.job")
+
+KEPT_CHECKPOINTS = 3  # the newest snapshot of each stays, so that a trainer can go back to it
+
+
+@frozen
+class _Running:
+    engine: Engine
+    source: Steps | Stream
+    runner: Runner
+    side_rollouts: SideRollouts
+
+
+class Job:
+    """Plays the rollouts of a training job, and continues them after a crash.
+
+    Use it with `async with`. That starts the servers, and restores the job if its folder has a
+    snapshot. Inside the block it saves every few seconds. When the block ends it saves once more
+    and stops the servers. SIGTERM does the same, and raises `Preempted`.
+
+    Args:
+        folder: Where the job is saved. A store, such as a `BucketStore`, works too.
+        agent: A function of a task, async or blocking, that returns a reward or a result with
+            `reward` in it. It runs in worker processes. A 'module:name' or a `CommandAgent` works
+            too.
+        model: The base URL of the model server, as the agent calls it, or a list of several.
+        tools: For each name or URL that the agent calls, an ASGI app, its 'module:name', the URL of
+            a running server, or a `Tool`.
+        group_size: How many rollouts each task gets.
+        tasks: The data set of an asynchronous trainer, for `stream`. Leave it out to use `play`.
+        epochs: How often `stream` goes through `tasks`. None means for ever.
+        step: The step of the checkpoint that you have loaded, if you choose it yourself. By default
+            the job chooses, and `job.step` tells you which one to load.
+        concurrency: The most training rollouts that play at once.
+        workers: How many processes run agents.
+        api_key: Sent to the model server with calls that have no key of their own.
+        max_start_overs: How often a rollout may fail before its group is given up.
+        max_masked: How many rollouts a group may lack after outages. By default they are repeated.
+        keep_rollouts: Whether to keep finished rollouts in the folder, to read or fork them.
+        if_diverged: What becomes of a saved rollout that the agent no longer reproduces.
+        config: Keys of `Config` to change, or a whole `Config` in place of the job's defaults.
+        participants: Further state to save in the same snapshots.
+        notices: What announces a preemption. The default is SIGTERM with 30 seconds of grace.
+        policy_options: Further arguments of `PolicyServer`, such as `pause_routes`.
+        agent_options: Further arguments of `AgentServer`, such as `write_ahead`.
+
+    Raises:
+        ValueError: An argument is wrong, or the agent or a tool cannot be sent to a worker.
+        JobError: On entering, a server could not start.
+        SnapshotRejected: On entering, the snapshot is damaged or belongs to another kind of job.
+    """
+
+    def __init__(
+        self,
+        folder: str | os.PathLike[str] | Store,
+        *,
+        agent: Agent,
+        model: str | Sequence[str],
+        tools: Tools | None = None,
+        group_size: int = 1,
+        tasks: Sequence[Task] | None = None,
+        epochs: int | None = 1,
+        step: int | None = None,
+        concurrency: int = 256,
+        workers: int = 1,
+        api_key: str | None = None,
+        max_start_overs: int = 4,
+        max_masked: int = 0,
+        keep_rollouts: bool = True,
+        if_diverged: IfDiverged = "start_over",
+        config: EngineConfig | Mapping[str, Any] | None = None,
+        participants: Iterable[Participant] = (),
+        notices: Sequence[Notice] | None = None,
+        policy_options: Mapping[str, Any] = {},
+        agent_options: Mapping[str, Any] = {},
+    ) -> None:
+        self._store: Store = (
+            FolderStore(os.fspath(folder)) if isinstance(folder, str | os.PathLike) else folder
+        )
+        self._group_size = _at_least(1, "group_size", group_size)
+        self._concurrency = _at_least(1, "concurrency", concurrency)
+        self._given_step = None if step is None else _at_least(0, "step", step)
+        specs = server_specs(
+            agent=agent, model=model, tools={} if tools is None else tools, workers=_at_least(1, "workers", workers),
+            api_key=api_key, agent_options=agent_options, policy_options=policy_options,
+        )  # fmt: skip
+        self._runtime = Runtime(self._store, specs, config_of(config))
+        self._loader = None if tasks is None else VersionedLoader(tasks, epochs)
+        self._limits = {"max_start_overs": max_start_overs, "max_masked": max_masked}
+        self._keep_rollouts, self._if_diverged = keep_rollouts, if_diverged
+        self._participants, self._notices = list(participants), notices
+        self._step = self._given_step or 0
+        self._checkpoints = deque([self._step], maxlen=KEPT_CHECKPOINTS)
+        self._block: contextlib.AbstractAsyncContextManager[None] | None = None
+        self._running: _Running | None = None
+
+    @property
+    def step(self) -> int:
+        """The last step that has its rollouts. At the start, that of the checkpoint to load."""
+        self._check_running()
+        return self._step
+
+    @property
+    def engine(self) -> Engine:
+        """The engine that saves the job."""
+        return self._check_running().engine
+
+    @property
+    def costs(self) -> dict[str, float]:
+        """What crashes and outages have cost so far, such as `turns_redone`, for your logger."""
+        return self._check_running().source.rl.costs.totals()
+
+    async def play(self, step: int, tasks: Iterable[Task]) -> list[Group]:
+        """Play the rollouts of one step, and return a group of them for each task.
+
+        After a crash, call it with the same tasks. Finished rollouts are returned as they were, and
+        the others continue from their last saved turn.
+
+        Args:
+            step: `job.step + 1`. Steps count from 1, because step 0 is the model before training.
+            tasks: Dicts of JSON values.
+
+        Raises:
+            ValueError: It is not the next step, or a task is not a dict of JSON values.
+            Refused: A rollout kept failing. Call it again to repeat only that group.
+        """
+        source, tasks = self._check_running().source, _task_list(tasks)
+        if not isinstance(source, Steps):
+            raise ValueError("This job was given `tasks`, so get its rollouts from job.stream().")
+        _check_not_paused("play")
+        step = _at_least(0, "step", step)
+        if step != self._step + 1 and not self._checkpoints[-1] < step == self._step:
+            raise ValueError(
+                f"The next step is {self._step + 1}, not {step}. Loop from job.step + 1. If you "
+                "have loaded another checkpoint, pass its step to Job(step=...)."
+            )
+        groups = await source.groups(step, tasks)
+        self._step = step
+        await self._save()  # the trainer may now block the event loop, and with it the timer
+        return groups
+
+    async def stream(
+        self, groups_per_step: int, *, max_staleness: int = 1
+    ) -> AsyncIterator[list[Group]]:
+        """Yield the groups of each step, while the rollouts of later steps play on.
+
+        It needs `Job(tasks=...)`, and ends when those are used up, so the last step may have fewer
+        groups. `job.step` is the step that was yielded last. Do not block the event loop while you
+        train: use `asyncio.to_thread`, or `BlockingJob`.
+
+        Args:
+            groups_per_step: How many groups a step gets.
+            max_staleness: By how many steps the weights that sampled a token may be behind those
+                that it trains. With 0, training is on-policy.
+
+        Raises:
+            JobError: Rollouts keep failing.
+        """
+        source = self._check_running().source
+        if not isinstance(source, Stream):
+            raise ValueError("job.stream() needs a data set. Pass it to Job(tasks=...).")
+        count = _at_least(1, "groups_per_step", groups_per_step)
+        max_staleness = _at_least(0, "max_staleness", max_staleness)
+        while True:
+            _check_not_paused("stream")
+            if (groups := await source.groups(self._step + 1, count, max_staleness)) is None:
+                return
+            self._step += 1
+            yield groups
+
+    @contextlib.asynccontextmanager
+    async def new_weights(
+        self, *, generations: Generations = "finish", timeout_s: Duration | None = None
+    ) -> AsyncIterator[ActivePause]:
+        """Hold all rollouts while you load the weights of `job.step` into the model servers.
+
+        Tokens that are sampled afterwards are labelled with that step. Do this once after a restore
+        too, because the model servers may have other weights than the checkpoint.
+
+        Args:
+            generations: "finish" waits for model calls in flight. "freeze" pauses them, and needs
+                `policy_options={"pause_routes": ...}`.
+            timeout_s: How long rollouts get to stop.
+
+        Raises:
+            PauseFailed: The rollouts could not be held, and the block has not run.
+        """
+        running, version = self._check_running(), self._step
+        pause = running.engine.paused("weights", generations=generations, timeout_s=timeout_s)
+        async with pause as held:
+            try:
+                yield held
+            except BaseException:
+                # Rollouts continue when the block ends, perhaps on weights that are half loaded.
+                with contextlib.suppress(Refused, TimeoutError):
+                    await held.forget_policy_version()
+                raise
+            await held.set_policy_version(version)
+            if isinstance(running.source, Stream):
+                running.source.set_version(version)
+
+    async def checkpoint(self, save: Callable[[], object]) -> SaveOutcome:
+        """Write your checkpoint of `job.step`, and a snapshot that belongs to it.
+
+        From then on, a restart continues after this step. Keep the previous checkpoint until this
+        has returned `Saved`, or else tell the job which one you have with `Job(step=...)`.
+
+        Args:
+            save: Writes the checkpoint. It may be async. Otherwise it runs in a thread.
+        """
+        if not callable(save):
+            raise ValueError("checkpoint() takes a function, such as `lambda: save(weights)`.")
+        async with self._checkpointing() as outcomes:
+            written = save() if inspect.iscoroutinefunction(save) else await asyncio.to_thread(save)
+            if inspect.isawaitable(written):
+                await written
+        return outcomes[0]
+
+    async def evaluate(self, tasks: Iterable[Task], *, samples: int = 1) -> list[Group]:
+        """Play rollouts that belong to no step, and return `samples` of them for each task.
+
+        They can play beside training, in a task of their own. Inside `job.engine.paused(...)` they
+        have the model servers, and one version of the weights, to themselves. A crash loses them.
+
+        Raises:
+            JobError: The agent raised an exception, or an outage lasted for minutes.
+        """
+        side_rollouts = self._check_running().side_rollouts
+        return await side_rollouts.evaluate(_task_list(tasks), _at_least(1, "samples", samples))
+
+    async def fork(
+        self,
+        rollout: Rollout | str,
+        turn: int | None = None,
+        *,
+        n: int | None = None,
+        actions: Sequence[Action | None] | None = None,
+    ) -> Group:
+        """Play new rollouts that share the first turns of another one, and return them.
+
+        They belong to no step, and a crash loses them. The column `shared` of their rows marks the
+        parent's turns. Tools with state must be `Tool(forkable=True)`.
+
+        Args:
+            rollout: The parent or its id. It may be finished, or still playing.
+            turn: How many turns the forks share. The default is all that are finished.
+            n: How many forks. The default is `group_size`, or one for each action.
+            actions: What the model says next in each fork. None asks the model.
+
+        Raises:
+            ValueError: There is no such rollout or turn.
+            Refused: The rollout cannot be forked.
+            JobError: As in `evaluate`.
+        """
+        running = self._check_running()
+        name = rollout.id if isinstance(rollout, Rollout) else rollout
+        entry, parent = running.source.rl.ledger.get(name), None
+        if entry is not None and entry.state == "dispatched":
+            with contextlib.suppress(Refused):  # it has just finished
+                parent = await running.runner.history(name)
+        parent = parent or await saved_history(self._runtime.root, name)
+        n = self._group_size if n is None and actions is None else n
+        return await running.side_rollouts.fork(parent, turn, n, actions)
+
+    async def __aenter__(self) -> Self:
+        if self._block is not None:
+            raise ValueError("A Job can be entered once. Make another one with the same folder.")
+        self._block = self._run()
+        await self._block.__aenter__()
+        return self
+
+    async def __aexit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        traceback: TracebackType | None,
+    ) -> bool | None:
+        assert self._block is not None
+        return await self._block.__aexit__(kind, error, traceback)
+
+    @contextlib.asynccontextmanager
+    async def _run(self) -> AsyncIterator[None]:
+        async with self._runtime as runtime, contextlib.AsyncExitStack() as stack:
+            kept = runtime.root / FOLDER if self._keep_rollouts else None
+            source = self._source(kept)
+            engine = await runtime.open(
+                source.rl,
+                participants=self._participants,
+                anchor=lambda: Anchor(self._checkpoints[-1], f"step {self._checkpoints[-1]}"),
+                kept_anchors=lambda: self._checkpoints,
+            )
+            await runtime.start_servers()
+            await self._restore(engine, source)
+            if isinstance(source, Stream):
+                stack.push_async_callback(source.stop)
+            runner = Runner(
+                runtime.gym, runtime.plane, incarnation=source.rl.incarnation, keep_rollouts=kept
+            )
+            side_rollouts = SideRollouts(runner, self._concurrency, source.rl.rollbacks)
+            stack.push_async_callback(side_rollouts.stop)
+            async with saving(
+                engine, default_notices() if self._notices is None else self._notices
+            ):
+                self._running = _Running(engine, source, runner, side_rollouts)
+                try:
+                    yield
+                finally:
+                    self._running = None
+
+    def _source(self, kept: Path | None) -> Steps | Stream:
+        parts = self._runtime.plane, self._runtime.barrier, self._runtime.gym
+        options: dict[str, Any] = {
+            "group_size": self._group_size, "keep_rollouts": kept, **self._limits,
+        }  # fmt: skip
+        if self._loader is None:
+            return Steps(*parts, concurrency=self._concurrency, **options)
+        return Stream(JobController(*parts, self._loader, **options), concurrency=self._concurrency)
+
+    async def _restore(self, engine: Engine, source: Steps | Stream) -> None:
+        step = source.rl.checkpoint_step = self._given_step
+        chooses = step is not None and getattr(self._store, "unrestored", None)
+        try:
+            restored = await engine.restore(
+                anchor=(lambda anchor: anchor.step <= self._step) if chooses else None,
+                if_none="raise" if chooses else "start",
+                if_diverged=self._if_diverged,
+            )
+        except SnapshotRejected as error:
+            error.add_note("To begin again instead, give the job another folder.")
+            raise
+        if step is None and restored.anchor is not None:
+            self._step = self._checkpoints[0] = restored.anchor.step
+        await source.start(self._step)
+
+    @contextlib.asynccontextmanager
+    async def _checkpointing(self) -> AsyncIterator[list[SaveOutcome]]:
+        """The trainer writes its checkpoint inside this block."""
+        running, step = self._check_running(), self._step
+        if isinstance(running.source, Stream):
+            # If only the checkpoint survives a crash, a snapshot must know which groups it used.
+            await self._save()
+        async with running.engine.exclusive("checkpoint") as outcomes:
+            yield outcomes
+            if step > self._checkpoints[-1]:
+                await running.source.saved(step)
+                self._checkpoints.append(step)
+
+    async def _save(self) -> None:
+        """Unlike `engine.save`, wait for a save in progress, which may have missed something."""
+        async with self.engine.exclusive("step"):
+            pass
+
+    def _check_running(self) -> _Running:
+        if self._running is None:
+            raise ValueError("The job is not running. Use it inside `async with Job(...) as job:`.")
+        return self._running
+
+
+def _at_least(least: int, name: str, given: object) -> int:
+    value = to_builtins(given)
+    if type(value) is not int or value < least:
+        raise ValueError(f"{name} must be a whole number of at least {least}, not {given!r:.80}.")
+    return value
+
+
+def _task_list(tasks: Iterable[Task]) -> list[Task]:
+    listed = [] if isinstance(tasks, Mapping | str) else list(tasks)
+    if not listed or not all(hasattr(task, "keys") for task in listed):
+        raise ValueError(f"tasks must be a list of one or more dicts, not {tasks!r:.80}.")
+    return listed
+
+
+def _check_not_paused(method: str) -> None:
+    if enclosing_pause() is not None:
+        raise ValueError(f"Rollouts are held inside this block. Call job.{method}() after it.")

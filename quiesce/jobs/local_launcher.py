@@ -1,0 +1,171 @@
+"""Runs the servers of a job as processes on this machine.
+
+They listen on Unix sockets in a private folder. So a job takes no ports, a restarted server has the
+same address, and other users of the machine can reach neither the tools nor the model's API key.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import hashlib
+import pickle
+import secrets
+import shutil
+import socket
+import subprocess
+import sys
+import tempfile
+from collections.abc import AsyncIterator, Sequence
+from functools import partial
+from pathlib import Path
+
+import httpx
+from attrs import frozen
+
+from quiesce.fsm.ports.daemons import to_daemon
+from quiesce.fsm.ports.logs import logger
+from quiesce.jobs.errors import JobError
+from quiesce.jobs.servers import TRAINER, Context, Servers, ServerSpec, redirected
+from quiesce.participants.data_plane.participant import CaptureSink
+from quiesce.participants.gym.client.actor import NemoGymActor
+from quiesce.participants.gym.client.client import GymServer
+from quiesce.participants.gym.client.connections import Connections
+from quiesce.participants.gym.servers.http.listening import UNIX, serving
+from quiesce.participants.gym.servers.policy.sink import receiver
+
+log = logger("quiesce.job")
+
+START_TIMEOUT_S = 1800.0  # a tool may load a model; a server that fails is reported at once
+MAX_FOLDER_CHARS = 60  # the path of a Unix socket has at most 107 bytes
+ALL_UP = b"."
+_ORIGIN = "http://server"
+
+
+@frozen
+class UnixSockets:
+    """The `Network` of a job on one machine."""
+
+    folder: Path
+
+    def path_of(self, server: str) -> str:
+        return str(self.folder / hashlib.sha256(server.encode()).hexdigest()[:16])
+
+    def transport_to(self, server: str) -> httpx.AsyncBaseTransport:
+        return _ToSocket(self.path_of(server))
+
+
+class _ToSocket(httpx.AsyncBaseTransport):
+    def __init__(self, path: str) -> None:
+        self._inner = Connections(sockets={_ORIGIN: path})
+
+    async def handle_async_request(self, request: httpx.Request) -> httpx.Response:
+        url = httpx.URL(_ORIGIN, raw_path=request.url.raw_path)
+        return await self._inner.handle_async_request(redirected(request, url))
+
+    async def aclose(self) -> None:
+        await self._inner.aclose()
+
+
+@contextlib.asynccontextmanager
+async def local_servers(
+    specs: Sequence[ServerSpec], root: Path, sink: CaptureSink
+) -> AsyncIterator[Servers]:
+    """Prepare the servers, and stop them when the block ends. `sink` gets the captured tokens."""
+    parent = tempfile.gettempdir()
+    folder = tempfile.mkdtemp(
+        prefix="quiesce-", dir=parent if len(parent.encode()) < MAX_FOLDER_CHARS else "/tmp"
+    )
+    async with contextlib.AsyncExitStack() as stack:
+        stack.callback(shutil.rmtree, folder, ignore_errors=True)
+        sockets, token = UnixSockets(Path(folder)), secrets.token_hex(32)
+        listener = serving(receiver(sink, token), 0, UNIX + sockets.path_of(TRAINER))
+        await stack.enter_async_context(listener)
+        supervisor = _SupervisorProcess(specs, Context(root, sockets, token))
+        stack.push_async_callback(supervisor.stop)
+        servers = [
+            GymServer(spec.kind, spec.name, _url_of(spec.name), sockets.path_of(spec.name))
+            for spec in specs
+        ]
+        gym = NemoGymActor(servers, token, run_token=token)
+        stack.push_async_callback(gym.close)
+        yield Servers(gym, partial(supervisor.start, gym))
+
+
+def _url_of(server: str) -> str:
+    return f"http://{server.replace('/', '.replica')}"
+
+
+class _SupervisorProcess:
+    """The trainer's handle on `supervisor`, which is restarted too if something kills it."""
+
+    def __init__(self, specs: Sequence[ServerSpec], context: Context) -> None:
+        self._orders = pickle.dumps((sys.path, sys.argv, list(specs), context))
+        self._process: subprocess.Popen[bytes] | None = None
+        self._watching: asyncio.Task[None] | None = None
+
+    async def start(self, gym: NemoGymActor) -> None:
+        await self._spawn()
+        report = asyncio.create_task(self._report())
+        all_up = asyncio.create_task(gym.until_up(START_TIMEOUT_S))
+        try:
+            await asyncio.wait([report, all_up], return_when=asyncio.FIRST_COMPLETED)
+            if report.done():
+                raise JobError(report.result() or "The job's servers exited while they started.")
+            all_up.result()
+        finally:
+            report.cancel()
+            all_up.cancel()
+            await asyncio.wait([report, all_up])
+        await self._send(ALL_UP)
+        self._watching = asyncio.create_task(self._watch())
+
+    async def stop(self) -> None:
+        if self._watching is not None:
+            self._watching.cancel()
+            await asyncio.wait([self._watching])
+        await self._end_process()
+
+    async def _spawn(self) -> None:
+        self._channel, theirs = socket.socketpair()
+        self._channel.setblocking(False)
+        with theirs:
+            # In a session of its own, the terminal's Ctrl-C reaches only the trainer, which still
+            # needs the servers for its last snapshot.
+            self._process = subprocess.Popen(  # noqa: ASYNC220  it returns at once
+                [sys.executable, "-P", "-m", "quiesce.jobs.supervisor", str(theirs.fileno())],
+                stdin=subprocess.DEVNULL,
+                pass_fds=[theirs.fileno()],
+                start_new_session=True,
+            )
+        await self._send(len(self._orders).to_bytes(8) + self._orders)
+
+    async def _send(self, data: bytes) -> None:
+        with contextlib.suppress(ConnectionError):  # `_report` notices that it has exited
+            await asyncio.get_running_loop().sock_sendall(self._channel, data)
+
+    async def _report(self) -> str:
+        """Wait until the supervisor has exited, and return why a server could not start."""
+        report = b""
+        with contextlib.suppress(ConnectionError):
+            while piece := await asyncio.get_running_loop().sock_recv(self._channel, 1 << 16):
+                report += piece
+        return report.decode(errors="replace")
+
+    async def _watch(self) -> None:
+        while True:
+            await self._report()
+            await self._end_process()
+            log.warning("The process that supervises the job's servers has died. Restarting it.")
+            await asyncio.sleep(1)
+            await self._spawn()
+            await self._send(ALL_UP)
+
+    async def _end_process(self) -> None:
+        if self._process is None:
+            return
+        # A forked data loader may hold a copy of the socket, so closing it would not be enough.
+        with contextlib.suppress(OSError):
+            self._channel.shutdown(socket.SHUT_RDWR)
+        self._channel.close()
+        await to_daemon(self._process.wait)

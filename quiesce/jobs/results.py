@@ -1,0 +1,89 @@
+"""Finished rollouts, as a job hands them to the trainer."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from attrs import evolve, field, frozen
+
+from quiesce.participants.controller import training_rows
+from quiesce.participants.controller.rollout import MASKED
+from quiesce.participants.controller.trajectory import Trajectory, trajectories
+from quiesce.participants.data_plane.participant import Row
+from quiesce.participants.gym.protocol.wire import RunReply
+
+
+@frozen
+class Rollout:
+    """One finished rollout.
+
+    Attributes:
+        id: Such as "p7_g2". `quiesce rollout` and `Job.fork` take it.
+        task: The task that it played.
+        result: What the agent returned.
+        row: Its training row, with the columns that docs/reference/rows.md lists.
+    """
+
+    id: str
+    task: Mapping[str, Any] = field(repr=False)
+    result: Any = field(repr=False)
+    row: Row = field(repr=False)
+
+    @classmethod
+    def of(cls, row: Row, task: Mapping[str, Any]) -> Rollout:
+        return cls(row["rollout"], task, json.loads(row["result"]), row)
+
+    @property
+    def reward(self) -> float:
+        """The number that the agent returned, or the `reward` in its result.
+
+        Raises:
+            ValueError: The agent returned neither.
+        """
+        if "reward" not in self.row:
+            raise ValueError(
+                f"{self.id} has no reward. Have the agent return a number, or a dict with 'reward'."
+            )
+        return float(self.row["reward"])
+
+    @property
+    def turns(self) -> int:
+        """The number of its model calls."""
+        return int(self.row["turns"])
+
+    @property
+    def trajectories(self) -> list[Trajectory]:
+        """Its token sequences, with masks, logprobs and weight versions. Most rollouts have one."""
+        return trajectories(self.row)
+
+    @property
+    def rolled_back(self) -> bool:
+        """Whether some of its turns were sampled from weights that a crash has lost."""
+        return any(self.row.get("rolled_back", ()))
+
+
+Group = list[Rollout]
+
+
+def groups_of(rows: Sequence[Row], tasks: Mapping[int, Mapping[str, Any]]) -> list[Group]:
+    """Return the rows by group, without masked ones. `tasks` are by the rows' `prompt`."""
+    groups: dict[str, Group] = {}
+    for row in rows:
+        if MASKED not in row:
+            groups.setdefault(row["group"], []).append(Rollout.of(row, tasks[row["prompt"]]))
+    return list(groups.values())
+
+
+def assemble(calls: Sequence[Row], reply: RunReply) -> dict[str, Any]:
+    """Return the training row of a rollout. Trainers that score whole groups need no reward."""
+    if has_reward(reply.result):
+        return training_rows.assemble(calls, reply)
+    row = training_rows.assemble(calls, evolve(reply, result={"reward": 0.0}))
+    del row["reward"]
+    return row | {"result": json.dumps(reply.result, sort_keys=True)}
+
+
+def has_reward(result: object) -> bool:
+    return isinstance(result, Mapping) and "reward" in result

@@ -1,0 +1,218 @@
+"""Which servers a job needs, and how each is built in the process that serves it.
+
+Nothing here knows where servers run. A launcher chooses that, and describes it as a `Network`.
+"""
+
+from __future__ import annotations
+
+import pickle
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from pathlib import Path
+from typing import Any, Protocol
+
+import httpx
+from attrs import field, frozen
+
+from quiesce.fsm.ports.secrets import redacted_url
+from quiesce.jobs.agents import Agent, CommandAgent, loop_of, program_options
+from quiesce.jobs.hosted_api import HostedApi
+from quiesce.jobs.serializing import serialized
+from quiesce.jobs.tools import Tool, Tools, app_of, named_tools
+from quiesce.participants.gym.client.actor import NemoGymActor
+from quiesce.participants.gym.client.connections import Connections
+from quiesce.participants.gym.client.urls import base_url
+from quiesce.participants.gym.protocol import wire
+from quiesce.participants.gym.protocol.credentials import bearer
+from quiesce.participants.gym.protocol.placement import service_of
+from quiesce.participants.gym.servers.agent.server import AgentServer
+from quiesce.participants.gym.servers.http.asgi import App
+from quiesce.participants.gym.servers.policy.server import PolicyServer
+from quiesce.participants.gym.servers.policy.sink import HttpSink
+from quiesce.participants.gym.servers.program.server import ProgramServer
+from quiesce.participants.gym.servers.resource.server import ResourceServer
+
+TRAINER = "trainer"  # the name under which servers reach the trainer
+# A trainer that blocks its event loop should delay model calls, and not fail them.
+SINK_TIMEOUT_S = 3600.0
+
+
+class Network(Protocol):
+    """How the processes of a job reach each other. It must be picklable."""
+
+    def transport_to(self, server: str) -> httpx.AsyncBaseTransport:
+        """Return a transport that delivers every request to this server, whatever its URL is."""
+
+
+@frozen
+class Context:
+    """What a server learns from its launcher."""
+
+    root: Path
+    network: Network
+    token: str = field(repr=False)
+
+
+@frozen
+class ServerSpec:
+    """One server of a job.
+
+    Attributes:
+        kind: Whether it is an agent, policy or resource server.
+        name: Such as "agent/0". It stays the same when the server is restarted.
+        builder: A pickled function from the name and a `Context` to the server's app. It is
+            unpickled only in the server's own process, because that imports the user's code.
+    """
+
+    kind: wire.Kind
+    name: str
+    builder: bytes = field(repr=False)
+
+    def build(self, context: Context) -> App:
+        build: Callable[[str, Context], App] = pickle.loads(self.builder)
+        return build(self.name, context)
+
+
+@frozen
+class Servers:
+    """What a launcher gives the trainer.
+
+    Attributes:
+        gym: The client of all servers.
+        start: Starts them, and returns when all answer. From then on, one that dies is restarted.
+            Raises JobError if one cannot start.
+    """
+
+    gym: NemoGymActor
+    start: Callable[[], Awaitable[None]]
+
+
+def server_specs(
+    *,
+    agent: Agent,
+    model: str | Sequence[str],
+    tools: Tools,
+    workers: int = 1,
+    api_key: str | None = None,
+    agent_options: Mapping[str, Any] = {},
+    policy_options: Mapping[str, Any] = {},
+) -> list[ServerSpec]:
+    """Return the servers of a job. The arguments are those of `Job`. Raises ValueError."""
+    bearer(api_key, "the API key")
+    models, named = _model_urls(model), named_tools(tools)
+    _check_addresses(models, named)
+    if isinstance(agent, CommandAgent):
+        if named:
+            raise ValueError("A command reaches only the model. Put its tools into its image.")
+    elif not isinstance(agent, str):
+        loop_of(agent)
+
+    # Each model server gets the same number of policy servers, and so the same load.
+    policies = models * -(-workers // len(models))
+    urls = {f"policy/{number}": url for number, url in enumerate(policies)}
+    specs = [
+        ServerSpec("policy", name, serialized(_Policy(url, api_key, policy_options), "the options"))
+        for name, url in urls.items()
+    ]
+    for name, tool in named.items():
+        builder = serialized(_Resource(tool), f"the tool {name}", by_name=[tool.app, tool.codec])
+        for number in range(tool.replicas):
+            specs.append(ServerSpec("resource", f"{name}/{number}", builder))
+            urls[f"{name}/{number}"] = tool.url or f"http://{name}"
+    builder = serialized(_Agent(agent, urls, agent_options), "the agent")
+    return specs + [ServerSpec("agent", f"agent/{number}", builder) for number in range(workers)]
+
+
+def _model_urls(model: str | Sequence[str]) -> list[str]:
+    """Return the URLs without `/v1`, which agents add to some of their calls and not to others."""
+    given: Sequence[Any] = model if isinstance(model, list | tuple) and model else [model]
+    urls = [base_url(url, "model") for url in given]
+    if any(url.path.rstrip("/").endswith("/completions") for url in urls):
+        raise ValueError("model is the server's base URL. Remove what follows /v1 from it.")
+    return [str(url).rstrip("/").removesuffix("/v1") for url in urls]
+
+
+def _check_addresses(models: Sequence[str], tools: Mapping[str, Tool]) -> None:
+    owners = {httpx.URL(url).netloc: "the model" for url in models}
+    for name, tool in tools.items():
+        netloc = httpx.URL(tool.url or f"http://{name}").netloc
+        if (owner := owners.setdefault(netloc, name)) != name:
+            raise ValueError(
+                f"The tool {name} and {owner} are both at {redacted_url(tool.url or name)}. Give "
+                "each its own host or port."
+            )
+
+
+@frozen
+class _Policy:
+    upstream: str
+    api_key: str | None = field(repr=False)
+    options: Mapping[str, Any]
+
+    def __call__(self, name: str, context: Context) -> App:
+        sink = HttpSink(
+            f"http://{TRAINER}",
+            context.token,
+            timeout_s=SINK_TIMEOUT_S,
+            inner=context.network.transport_to(TRAINER),
+        )
+        inner = HostedApi(Connections(retries=2), self.api_key)
+        return PolicyServer(
+            name, self.upstream, sink, context.root, context.token, inner=inner, **self.options
+        ).app
+
+
+@frozen
+class _Resource:
+    tool: Tool
+
+    def __call__(self, name: str, context: Context) -> App:
+        tool = self.tool
+        return ResourceServer(
+            name, app_of(tool), tool.codec, root=context.root, token=context.token, mode=tool.mode,
+            isolation=tool.isolation, format_version=tool.format_version, reads=tool.reads,
+            forkable=tool.forkable,
+        ).app  # fmt: skip
+
+
+@frozen
+class _Agent:
+    """`urls` are the addresses that the agent uses. Calls to them go to the job's own servers."""
+
+    agent: Agent
+    urls: Mapping[str, str]
+    options: Mapping[str, Any]
+
+    def __call__(self, name: str, context: Context) -> App:
+        transports = {server: context.network.transport_to(server) for server in self.urls}
+        for server, url in self.urls.items():
+            if service_of(server) == "policy" and (path := httpx.URL(url).raw_path.rstrip(b"/")):
+                transports[server] = _WithoutPrefix(transports[server], path)
+        common = {
+            "servers": self.urls, "root": context.root, "token": context.token,
+            "run_token": context.token, "inner": transports, **self.options,
+        }  # fmt: skip
+        if isinstance(self.agent, CommandAgent):
+            return ProgramServer(name, **common, **program_options(self.agent)).app
+        return AgentServer(name, loop_of(self.agent), **common).app
+
+
+class _WithoutPrefix(httpx.AsyncBaseTransport):
+    """Removes the path of the model's base URL, because the policy server adds it again."""
+
+    def __init__(self, inner: httpx.AsyncBaseTransport, prefix: bytes) -> None:
+        self._inner, self._prefix = inner, prefix
+
+    async def handle_async_request(self, request: httpx.Request) -> httpx.Response:
+        url = request.url.copy_with(raw_path=request.url.raw_path.removeprefix(self._prefix))
+        return await self._inner.handle_async_request(redirected(request, url))
+
+    async def aclose(self) -> None:
+        await self._inner.aclose()
+
+
+def redirected(request: httpx.Request, url: httpx.URL) -> httpx.Request:
+    """Return a copy with another URL and the same headers. The original may be sent again."""
+    return httpx.Request(
+        request.method, url, headers=request.headers, stream=request.stream,
+        extensions=request.extensions,
+    )  # fmt: skip

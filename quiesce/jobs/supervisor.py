@@ -1,0 +1,191 @@
+"""The process that runs the servers of a job on one machine.
+
+It forks each server, restarts one that dies, and ends them and all their descendants when the
+trainer closes its channel or dies. It runs no code of the user, so nothing can block it.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import ctypes
+import gc
+import os
+import pickle
+import select
+import shutil
+import signal
+import socket
+import sys
+import time
+import traceback
+from pathlib import Path
+from typing import NoReturn
+
+from attrs import define
+
+from quiesce.fsm.ports.logs import logger
+from quiesce.jobs.local_launcher import UnixSockets
+from quiesce.jobs.servers import Context, ServerSpec
+from quiesce.participants.gym.servers.http.listening import UNIX
+from quiesce.participants.gym.servers.serve import serve
+
+log = logger("quiesce.job")
+
+PR_SET_PDEATHSIG, PR_SET_NAME, PR_SET_CHILD_SUBREAPER = 1, 15, 36
+# Schedulers send these to every process of a job, and the trainer's last save needs the servers.
+IGNORED = (signal.SIGINT, signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2)
+STOP = signal.SIGHUP
+POLL_S = 0.05
+STOP_TIMEOUT_S = 5.0
+MAX_BACKOFF_S = 10.0
+
+
+@define
+class _Server:
+    spec: ServerSpec
+    pid: int | None = None
+    start_at_s: float = 0.0
+    backoff_s: float = 0.0
+
+
+class Supervisor:
+    def __init__(self, channel: socket.socket, specs: list[ServerSpec], context: Context) -> None:
+        assert isinstance(context.network, UnixSockets)
+        self._channel, self._context, self._sockets = channel, context, context.network
+        self._servers = [_Server(spec) for spec in specs]
+        self._all_were_up = False
+
+    def run(self, trainer_pid: int) -> None:
+        try:
+            while os.getppid() == trainer_pid and self._keep_running() and self._channel_is_open():
+                pass
+        finally:
+            self._stop_all()
+            if os.getppid() != trainer_pid:
+                shutil.rmtree(self._sockets.folder, ignore_errors=True)
+
+    def _channel_is_open(self) -> bool:
+        if not select.select([self._channel], [], [], POLL_S)[0]:
+            return True
+        with contextlib.suppress(ConnectionError):
+            if self._channel.recv(1):
+                self._all_were_up = True
+                return True
+        return False
+
+    def _keep_running(self) -> bool:
+        """Start the servers that are due. Return False if one has died before the job began."""
+        now_s = time.monotonic()
+        for server, code in self._reap():
+            ending = f"was killed by signal {-code}" if code < 0 else f"exited with status {code}"
+            if not self._all_were_up:
+                if code != os.EX_CONFIG:
+                    self._report(f"The server {server.spec.name} {ending} while it started.")
+                return False
+            was_stable = now_s - server.start_at_s > MAX_BACKOFF_S
+            server.backoff_s = 0.1 if was_stable else min(2 * server.backoff_s + 0.1, MAX_BACKOFF_S)
+            server.start_at_s = now_s + server.backoff_s
+            log.warning("The server %s %s. Restarting it.", server.spec.name, ending)
+        for server in self._servers:
+            if server.pid is None and server.start_at_s <= now_s:
+                server.start_at_s, supervisor_pid = now_s, os.getpid()
+                server.pid = os.fork() or self._serve(server.spec, supervisor_pid)
+        return True
+
+    def _reap(self) -> list[tuple[_Server, int]]:
+        """Return the servers that have exited, with their exit codes. Their children are killed."""
+        ended = []
+        with contextlib.suppress(ChildProcessError):
+            while (child := os.waitpid(-1, os.WNOHANG))[0]:
+                for server in self._servers:
+                    if server.pid == child[0]:
+                        _kill(-server.pid, signal.SIGKILL)
+                        server.pid = None
+                        ended.append((server, os.waitstatus_to_exitcode(child[1])))
+        return ended
+
+    def _stop_all(self) -> None:
+        for server in self._servers:
+            if server.pid is not None:
+                _kill(server.pid, STOP)
+        deadline_s = time.monotonic() + STOP_TIMEOUT_S
+        while any(server.pid for server in self._servers) and time.monotonic() < deadline_s:
+            time.sleep(POLL_S / 5)
+            self._reap()
+        # Orphans become our children, so this also finds those that left their process group.
+        while children := {*_children(), *(server.pid for server in self._servers if server.pid)}:
+            for pid in children:
+                _kill(pid, signal.SIGKILL)
+            time.sleep(POLL_S / 5)
+            self._reap()
+
+    def _report(self, problem: str) -> None:
+        with contextlib.suppress(OSError):
+            self._channel.sendall(f"{problem}\n".encode(errors="replace"))
+
+    def _serve(self, spec: ServerSpec, supervisor_pid: int) -> NoReturn:
+        """Run in the forked process."""
+        code = 1
+        try:
+            os.setpgid(0, 0)
+            _prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
+            _prctl(PR_SET_NAME, spec.name.encode())
+            if os.getppid() == supervisor_pid:
+                code = self._build_and_serve(spec)
+        except Exception:  # noqa: BLE001  it must not return into the supervisor's loop
+            traceback.print_exc()
+        finally:
+            with contextlib.suppress(OSError, ValueError):
+                sys.stdout.flush()
+            os._exit(code)
+
+    def _build_and_serve(self, spec: ServerSpec) -> int:
+        try:
+            app = spec.build(self._context)
+        except Exception as error:
+            if self._all_were_up:
+                raise
+            self._report(f"The server {spec.name} could not start: {type(error).__name__}: {error}")
+            return os.EX_CONFIG
+        self._channel.close()
+        serve(app, UNIX + self._sockets.path_of(spec.name), stop_signal=STOP)
+        return 0
+
+
+def _prctl(option: int, argument: int | bytes) -> None:
+    if sys.platform == "linux":
+        ctypes.CDLL(None).prctl(option, argument, 0, 0, 0)
+
+
+def _kill(pid: int, number: int) -> None:
+    with contextlib.suppress(ProcessLookupError, PermissionError):
+        os.kill(pid, number)
+
+
+def _children() -> list[int]:
+    found = []
+    for path in Path("/proc").glob("[0-9]*/stat"):
+        with contextlib.suppress(OSError, IndexError):
+            if int(path.read_bytes().rpartition(b")")[2].split()[1]) == os.getpid():
+                found.append(int(path.parent.name))
+    return found
+
+
+def main() -> None:
+    trainer_pid = os.getppid()
+    for number in IGNORED:
+        signal.signal(number, lambda *_: None)  # programs that tools start would inherit SIG_IGN
+    _prctl(PR_SET_CHILD_SUBREAPER, 1)
+    with socket.socket(fileno=int(sys.argv[1])) as channel:
+        channel.set_inheritable(False)
+        size, orders = int.from_bytes(channel.recv(8, socket.MSG_WAITALL)), b""
+        while len(orders) < size and (piece := channel.recv(size - len(orders))):
+            orders += piece
+        if size and len(orders) == size:
+            sys.path[:], sys.argv[:], specs, context = pickle.loads(orders)
+            gc.freeze()  # the servers then share the pages of what is imported
+            Supervisor(channel, specs, context).run(trainer_pid)
+
+
+if __name__ == "__main__":
+    main()

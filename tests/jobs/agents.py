@@ -1,0 +1,78 @@
+"""Agents and tools as a user writes them. They know nothing of quiesce."""
+
+import os
+import subprocess
+import sys
+import uuid
+
+import httpx
+from starlette.applications import Starlette
+from starlette.responses import JSONResponse
+from starlette.routing import Route
+
+TOOL = "http://localhost:9"  # nothing listens there
+totals = {}
+client, blocking_client = httpx.AsyncClient(timeout=None), httpx.Client(timeout=None)
+
+
+async def _add(request):
+    session = request.headers.get("x-quiesce-rollout")
+    totals[session] = totals.get(session, 0) + (await request.json())["n"]
+    return JSONResponse({"total": totals[session]})
+
+
+async def _start_daemon(request):
+    sleep = [sys.executable, "-c", "import time; time.sleep(600)", uuid.uuid4().hex]
+    return JSONResponse(subprocess.Popen(sleep, start_new_session=True).pid)  # noqa: ASYNC220
+
+
+counter = Starlette(
+    routes=[
+        Route("/add", _add, methods=["POST"]),
+        Route("/daemon", _start_daemon, methods=["POST"]),
+    ]
+)
+
+
+def prompt_of(task):
+    return f"{task['name']}/{task['generation']}"
+
+
+def _episode(task, model):
+    """Yield each request, and receive its reply."""
+    messages, total = [{"role": "user", "content": prompt_of(task)}], 0
+    for _ in range(int(task.get("turns", 3))):
+        reply = yield f"{model}/chat/completions", {"model": "m", "messages": messages}
+        messages.append(reply["choices"][0]["message"])
+        number = int(messages[-1]["content"])
+        total = (yield f"{task.get('tool', TOOL)}/add", {"n": number})["total"]
+        messages.append({"role": "user", "content": f"={total}"})
+    if str(task.get("fails")) == str(task["generation"]):
+        raise RuntimeError("this task is broken")
+    return {"reward": total, "said": [message["content"] for message in messages]}
+
+
+async def add_up(task, *, model=None):
+    """Add the numbers that the model names, with a tool. The total is the reward."""
+    episode, reply = _episode(task, model or os.environ["OPENAI_BASE_URL"]), None
+    headers = {"authorization": f"Bearer {os.environ.get('OPENAI_API_KEY', 'unused')}"}
+    while True:
+        try:
+            url, body = episode.send(reply)
+        except StopIteration as end:
+            return end.value
+        reply = (await client.post(url, json=body, headers=headers)).raise_for_status().json()
+
+
+def add_up_blocking(task, *, model):
+    episode, reply = _episode(task, model), None
+    while True:
+        try:
+            url, body = episode.send(reply)
+        except StopIteration as end:
+            return end.value
+        reply = blocking_client.post(url, json=body).raise_for_status().json()
+
+
+async def start_daemon(task):
+    return {"pid": (await client.post(f"{TOOL}/daemon")).json()}

@@ -1,0 +1,288 @@
+"""`Job`, with real worker processes."""
+
+import asyncio
+import contextlib
+import os
+import signal
+import threading
+from functools import partial
+
+import pytest
+
+from quiesce import BlockingJob, Job, JobError, MemoryParticipant, Refused, Saved, Tool
+from quiesce.fsm.ports.outcome import SnapshotRejected
+from quiesce.jobs.runtime import PacedEngine
+from tests.jobs import agents
+from tests.jobs.model import Model, served, until
+from tests.jobs.support import descendants, expected, options, processes, saved_turns, tasks_of
+
+
+def results(groups):
+    return [[rollout.result for rollout in group] for group in groups]
+
+
+def undisturbed(tasks, size=2):
+    return [[expected(task, number) for number in range(size)] for task in tasks]
+
+
+async def test_a_step_returns_rewards_results_and_labelled_tokens(model, tmp_path):
+    async with Job(tmp_path, **options(model.url, workers=2)) as job:
+        assert job.step == 0
+        await job.play(1, tasks_of(1))
+        async with job.new_weights():
+            pass
+        groups = await job.play(2, tasks_of(2))
+        assert (
+            results(await job.play(2, tasks_of(2))) == results(groups) == undisturbed(tasks_of(2))
+        )
+        with pytest.raises(ValueError, match="next step is 3, not 5"):
+            await job.play(5, tasks_of(5))
+        with pytest.raises(ValueError, match="list of one or more dicts"):
+            await job.play(3, {"name": "not in a list"})
+    rollout = groups[1][0]
+    assert (rollout.id, rollout.task, rollout.turns) == ("p3_g0", tasks_of(2)[1], 3)
+    assert rollout.reward == rollout.result["reward"]
+    [sequence] = rollout.trajectories
+    said = rollout.result["said"]
+    assert bytes(sequence.prompt_ids + sequence.completion_ids).decode() == "".join(said[:-1])
+    sampled = [
+        token for token, on in zip(sequence.completion_ids, sequence.mask, strict=True) if on
+    ]
+    assert bytes(sampled).decode() == "".join(said[1::2])
+    assert set(sequence.policy_versions) == {1}
+    assert (model.repeated, descendants(os.getpid())) == (set(), {})
+
+
+@pytest.mark.parametrize("agent", [agents.add_up, agents.add_up_blocking])
+async def test_an_error_of_the_trainer_is_raised_as_it_is_after_a_last_save(model, tmp_path, agent):
+    notes = MemoryParticipant("notes")
+    given = options(model.url, agent=partial(agent, model=f"{model.url}/v1"), config={})
+    model.holds = lambda prompt, turn: turn == 2
+    with pytest.raises(ZeroDivisionError):
+        async with Job(tmp_path, participants=[notes], **given) as job:
+            notes.work("a note")
+            playing = asyncio.create_task(job.play(1, tasks_of(1)))
+            await until(lambda: len(model.held) == 4)
+            playing.cancel()
+            raise ZeroDivisionError
+    model.release()
+    notes = MemoryParticipant("notes")
+    async with Job(tmp_path, participants=[notes], **given | {"workers": 2}) as job:
+        groups = await job.play(1, tasks_of(1))
+    assert results(groups) == undisturbed(tasks_of(1))
+    assert [rollout.row["restored_at"] for group in groups for rollout in group] == [[2]] * 4
+    assert (model.repeated, notes.items) == (set(), ["a note"])
+
+
+@pytest.mark.parametrize("victim", ["agent/0", "policy/0", "localhost-9/0", "the supervisor"])
+async def test_a_server_that_dies_is_restarted(model, tmp_path, victim):
+    model.holds = lambda prompt, turn: turn == 2
+    async with Job(tmp_path, **options(model.url)) as job:
+        playing = asyncio.create_task(job.play(1, tasks_of(1)))
+        await until(lambda: len(model.held) == 4 and saved_turns(tmp_path) == [2] * 4)
+        pids = {name: pid for pid, name in descendants(os.getpid()).items()}
+        os.kill(pids.get(victim) or processes()[pids["agent/0"]][0], signal.SIGKILL)
+        model.release()
+        assert results(await playing) == undisturbed(tasks_of(1))
+    assert {turn for _, turn in model.repeated} <= {2}
+
+
+async def test_a_daemon_that_a_tool_has_started_ends_with_the_job(model, tmp_path):
+    async with Job(tmp_path, **options(model.url, agent=agents.start_daemon)) as job:
+        [[rollout, _]] = await job.play(1, [{}])
+        assert rollout.result["pid"] in processes()
+        with pytest.raises(ValueError, match="has no reward"):
+            _ = rollout.reward
+    assert rollout.result["pid"] not in processes()
+
+
+async def test_the_job_goes_back_to_the_checkpoint_that_the_trainer_has(model, tmp_path):
+    async with Job(tmp_path, **options(model.url, step=10)) as job:
+        for step in (11, 12):
+            await job.play(step, tasks_of(step))
+            assert isinstance(await job.checkpoint(partial(asyncio.sleep, 0)), Saved)
+    async with Job(tmp_path, **options(model.url)) as job:
+        assert job.step == 12
+    async with Job(tmp_path, **options(model.url, step=11)) as job:
+        assert results(await job.play(12, tasks_of(12))) == undisturbed(tasks_of(12))
+    assert model.repeated == set()
+    with pytest.raises(SnapshotRejected):
+        async with Job(tmp_path, **options(model.url, step=3)):
+            pass
+
+
+async def test_tokens_after_a_failed_update_have_no_version(model, tmp_path):
+    async with Job(tmp_path, **options(model.url)) as job:
+        with contextlib.suppress(ConnectionError):
+            async with job.new_weights():
+                raise ConnectionError
+        [[rollout, _]] = await job.play(1, tasks_of(1, 1))
+    assert rollout.row["policy_version"] == [-1] * 3
+
+
+async def test_a_failing_agent_costs_only_its_own_group(model, tmp_path):
+    tasks = [{"name": "good"}, {"name": "bad", "fails": 1}]
+    async with Job(tmp_path, **options(model.url, max_start_overs=0)) as job:
+        for _ in range(2):
+            with pytest.raises(Refused, match="gave_up"):
+                await job.play(1, tasks)
+        assert job.step == 0
+        with pytest.raises(JobError, match="this task is broken"):
+            await job.evaluate(tasks[1:], samples=2)
+    assert not any(prompt.startswith("good") for prompt, _ in model.repeated)
+
+
+async def test_evaluations_and_forks_play_beside_training(model, tmp_path):
+    async with Job(tmp_path, **options(model.url)) as job:
+        outcomes = []
+        job.engine.listen(outcomes.append)
+        held_out = tasks_of("eval", 20)
+        evaluated, groups = await asyncio.gather(
+            job.evaluate(held_out, samples=2), job.play(1, tasks_of(1, 8))
+        )
+        assert (results(evaluated), results(groups)) == (
+            undisturbed(held_out), undisturbed(tasks_of(1, 8)),
+        )  # fmt: skip
+        parent = groups[0][0]
+        same, other = await job.fork(parent, turn=1, actions=[None, "0"])
+        async with job.engine.paused("evaluation"):
+            assert results(await job.evaluate(tasks_of("x", 1))) == undisturbed(tasks_of("x", 1), 1)
+        with pytest.raises(ValueError, match="no rollout p99_g0"):
+            await job.fork("p99_g0")
+    assert [type(one).__name__ for one in outcomes if type(one).__name__ == "Aborted"] == []
+    assert (same.result, same.row["shared"]) == (parent.result, [1, 0, 0])
+    assert same.trajectories == parent.trajectories
+    assert other.result["said"][:4] == [*parent.result["said"][:3], "0"]
+    assert model.calls["s1t0/0", 0] == 1
+
+
+async def test_a_rollout_that_is_playing_can_be_forked(model, tmp_path):
+    model.holds = lambda prompt, turn: turn == 2
+    async with Job(tmp_path, **options(model.url, group_size=1)) as job:
+        playing = asyncio.create_task(job.play(1, tasks_of(1, 1)))
+        await until(lambda: model.held)
+        [fork] = await job.fork("p0_g0", actions=["0"])
+        model.release()
+        [[parent]] = await playing
+    assert fork.result["said"][:6] == [*parent.result["said"][:5], "0"]
+
+
+@pytest.mark.parametrize("max_staleness", [0, 1, 2])
+async def test_a_stream_waits_for_a_slow_group_when_it_is_due(model, tmp_path, max_staleness):
+    tasks = tasks_of("", 11)
+    model.holds = lambda prompt, turn: prompt == "st0/0" and turn == 1
+    steps = []
+    async with Job(tmp_path, **options(model.url, tasks=tasks)) as job:
+        stream = job.stream(2, max_staleness=max_staleness)
+
+        async def update():
+            # A generation that is held would keep the pause waiting.
+            job._running.source.set_version(job.step)
+
+        for _ in range(max_staleness):
+            steps.append(await anext(stream))
+            await update()
+        due = asyncio.ensure_future(anext(stream))
+        admitted = 2 * (2 * max_staleness + 1)
+        await until(lambda: sum(turn == 2 for _, turn in model.calls) == 2 * admitted - 1)
+        await asyncio.sleep(0.3)
+        assert not due.done()
+        model.release()
+        steps.append(await due)
+        assert "st0" in [group[0].task["name"] for group in steps[-1]]
+        await update()
+        async for groups in stream:
+            steps.append(groups)
+            await update()
+    assert list(map(len, steps)) == [2, 2, 2, 2, 2, 1]
+    everything = [group for groups in steps for group in results(groups)]
+    assert sorted(map(str, everything)) == sorted(map(str, undisturbed(tasks)))
+
+
+async def test_a_stream_of_failing_rollouts_raises(model, tmp_path):
+    given = options(model.url, tasks=tasks_of(1, turns=0, fails=0), epochs=None, max_start_overs=0)
+    with pytest.raises(JobError, match="keep failing"):
+        async with Job(tmp_path, **given) as job:
+            await anext(job.stream(4))
+
+
+def test_a_blocking_job_streams_while_its_trainer_blocks(model, tmp_path):
+    threads, tasks = [], tasks_of("", 4)
+    with BlockingJob(tmp_path, **options(model.url, tasks=tasks)) as job:
+        for _ in job.stream(2):
+            asyncio.run(until(lambda: len(model.calls) == 4 * 2 * 3))
+            with job.new_weights():
+                pass
+            job.checkpoint(lambda: threads.append(threading.current_thread()))
+        assert job.step == 2
+        [[rollout]] = job.evaluate(tasks[:1])
+        assert [fork.result for fork in job.fork(rollout, 2, n=1)] == [rollout.result]
+        with pytest.raises(ValueError, match=r"job\.stream"):
+            job.play(3, tasks)
+    assert threads == [threading.current_thread()] * 2
+    with pytest.raises(ValueError, match="has ended"):
+        job.evaluate(tasks)
+
+
+async def test_models_below_a_path_and_running_tools_keep_their_urls(model, tmp_path):
+    with Model().running() as second, served(agents.counter) as tool:
+        urls = [f"{model.url}/api/v1", f"{second.url}/api/v1/"]
+        given = options(urls, agent=partial(agents.add_up, model=urls[0]), api_key="a-long-key")
+        tasks = tasks_of(1, 12, tool=tool)
+        async with Job(tmp_path, **given | {"tools": {"counter": tool}}) as job:
+            groups = await job.play(1, tasks)
+    assert results(groups) == undisturbed(tasks)
+    assert all(rollout.turns == 3 for group in groups for rollout in group)
+    for server in (model, second):
+        sent = {(path, headers["authorization"]) for path, headers, _ in server.requests}
+        assert sent == {("/api/v1/chat/completions", "Bearer a-long-key")}
+
+
+async def test_a_task_keeps_its_own_field_named_generation(model, tmp_path):
+    async with Job(tmp_path, **options(model.url, agent=lambda task: task)) as job:
+        groups = await job.play(1, [{"generation": "mine"}, {}])
+    assert results(groups) == [[{"generation": "mine"}] * 2, [{"generation": n} for n in (0, 1)]]
+
+
+async def test_a_server_that_cannot_start_is_named_with_the_cause(model, tmp_path):
+    with pytest.raises(JobError, match=r"sql/0 could not start.*No module named 'no_such_module'"):
+        async with Job(tmp_path, **options(model.url, tools={"sql": "no_such_module:app"})):
+            pass
+    assert descendants(os.getpid()) == {}
+    async with Job(tmp_path, **options(model.url)):
+        with pytest.raises(OSError, match=str(os.getpid())):
+            async with Job(tmp_path, **options(model.url)):
+                pass
+
+
+@pytest.mark.parametrize(
+    ("changes", "problem"),
+    [
+        ({"agent": lambda llm, http, task: 0}, r"takes \(llm, http, task\)"),
+        ({"agent": 7}, "An agent is a function"),
+        ({"agent": partial(agents.add_up, model=threading.Lock())}, "Cannot send the agent"),
+        ({"model": "localhost:8000"}, "must start with http"),
+        ({"model": "http://host/v1/chat/completions"}, "base URL"),
+        ({"model": []}, "URL is missing"),
+        ({"tools": [agents.counter]}, "tools is a dict"),
+        ({"tools": {"policy": agents.counter}}, "cannot name a tool"),
+        ({"tools": {"sql": 3}}, "must be an ASGI app"),
+        ({"tools": {"http://host:1": agents.counter}}, "both at"),
+        ({"tools": {"sql": Tool(agents.counter, replicas=0)}}, "at least 1 replica"),
+        ({"group_size": 0}, "group_size"),
+        ({"workers": "2"}, "workers"),
+        ({"config": {"drian": "none"}}, "did you mean 'drain'"),
+        ({"api_key": "key\n"}, "line break"),
+    ],
+)
+def test_a_wrong_argument_is_refused_before_anything_starts(tmp_path, changes, problem):
+    with pytest.raises(ValueError, match=problem):
+        Job(tmp_path / "run", **options("http://host:1") | changes)
+    assert not (tmp_path / "run").exists()
+
+
+@pytest.mark.parametrize(("pause_s", "wait_s"), [(0, 0), (1, 19), (100, 600)])
+def test_expensive_saves_are_spaced_out(pause_s, wait_s):
+    saved = Saved.__new__(Saved)
+    object.__setattr__(saved, "pause_s", pause_s)
+    assert PacedEngine._least_wait_s(None, saved) == pytest.approx(wait_s)

@@ -1,0 +1,257 @@
+"""`quiesce run` and `quiesce fork`, as processes."""
+
+import json
+import os
+import signal
+import statistics
+import time
+
+import pyarrow.json
+import pytest
+from starlette.responses import JSONResponse
+
+from tests.jobs import agents
+from tests.jobs.model import wait_until
+from tests.jobs.support import expected, finish, python, saved_turns, tasks_of
+from tests.sandboxes import needs_bubblewrap
+
+AGENT = (
+    *("--agent", "tests.jobs.agents:add_up"),
+    *("--tool", f"{agents.TOOL}=tests.jobs.agents:counter", "--forkable", agents.TOOL),
+)
+KEY = "sk-test-0123456789abcdef"
+
+
+class Folder:
+    def __init__(self, path, model):
+        self.path, self.out, self._model = path, path / "out", model
+
+    def write(self, tasks):
+        (self.path / "tasks.jsonl").write_text("".join(json.dumps(task) + "\n" for task in tasks))
+
+    def start(self, *more, agent=AGENT, **options):
+        line = ("run", "tasks.jsonl", "--model", self._model.url, "--out", "out", *agent, *more)
+        return python("-m", "quiesce", *line, cwd=self.path, **options)
+
+    def run(self, *more, **options):
+        with self.start(*more, **options) as process:
+            return finish(process)
+
+    def quiesce(self, *line):
+        with python("-m", "quiesce", *line, cwd=self.path) as process:
+            return finish(process)
+
+    def results(self):
+        lines = (self.out / "results.jsonl").read_text().splitlines()
+        return sorted(map(json.loads, lines), key=lambda one: (one["task_index"], one["sample"]))
+
+    def assert_complete(self, tasks, samples=1):
+        assert [(one["id"], json.loads(one["result"])) for one in self.results()] == [
+            (f"p{index}_g{sample}", expected(task, sample))
+            for index, task in enumerate(tasks)
+            for sample in range(samples)
+        ]
+
+
+@pytest.fixture
+def folder(tmp_path, model):
+    return Folder(tmp_path, model)
+
+
+def test_a_run_writes_results_and_a_summary_and_can_be_read_and_forked(folder, model):
+    model.gives_tokens = False
+    folder.write(tasks := tasks_of("", 6))
+    code, out, err = folder.run("-n", 2, "--pass-reward", 15)
+    assert (code, err) == (0, "")
+    folder.assert_complete(tasks, samples=2)
+    assert all(body.keys() == {"model", "messages"} for *_, body in model.requests)
+
+    rewards = [[expected(task, sample)["reward"] for sample in (0, 1)] for task in tasks]
+    means = list(map(statistics.mean, rewards))
+    summary = json.loads((folder.out / "summary.json").read_text())
+    assert summary["mean_reward"] == pytest.approx(statistics.mean(means))
+    assert summary["standard_error"] == pytest.approx(statistics.stdev(means) / 6**0.5)
+    assert summary["pass_at_k"] == pytest.approx(
+        {
+            "1": statistics.mean(reward >= 15 for pair in rewards for reward in pair),
+            "2": statistics.mean(max(pair) >= 15 for pair in rewards),
+        }
+    )
+    assert (summary["turns"], summary["generated_tokens"]) == (36, 36)
+    assert f"mean reward  {summary['mean_reward']:.4g}" in out
+    table = pyarrow.json.read_json(folder.out / "results.jsonl")
+    assert (table.num_rows, str(table["reward"].type)) == (12, "double")
+
+    code, out, err = folder.quiesce(
+        "fork", "out", "p4_g1", "--turn", 2, "-n", 2, "--say", 0, "--json"
+    )
+    assert (code, err) == (0, "")
+    given, sampled = json.loads(out)
+    said = expected(tasks[4], 1)["said"]
+    assert (given["result"]["said"][:6], sampled["result"]["said"]) == ([*said[:5], "0"], said)
+    assert given["id"] in folder.quiesce("rollouts", "out")[1]
+    assert "st4/1" in folder.quiesce("rollout", "out", "p4_g1")[1]
+    assert folder.quiesce("status", "out")[0] == 0
+    assert folder.quiesce("fork", "out", "p4_g1", "--turn", 9)[0] == 2
+
+
+@pytest.mark.parametrize(
+    ("number", "status"), [(signal.SIGKILL, -9), (signal.SIGINT, 130), (signal.SIGTERM, 143)]
+)
+def test_the_same_command_continues_each_rollout(folder, model, number, status):
+    folder.write(tasks := tasks_of("", 8))
+    model.holds = lambda prompt, turn: prompt >= "st4" and turn == 2
+    with folder.start("--concurrency", 4) as process:
+        wait_until(lambda: len(model.held) == 4)
+        if number == signal.SIGKILL:
+            wait_until(lambda: saved_turns(folder.out) == [2] * 4)
+        os.killpg(process.pid, number)
+        code, _, err = finish(process)
+    assert (code, "Traceback" in err) == (status, False), err
+    model.release()
+    code, _, err = folder.run()
+    assert (code, "4 rollouts continue" in err) == (0, True), err
+    folder.assert_complete(tasks)
+    assert model.repeated == set()
+
+
+def test_results_that_are_newer_than_the_snapshot_are_not_written_again(folder, model):
+    folder.write(tasks := tasks_of("", 3))
+    model.holds = lambda prompt, turn: turn == 2
+    with folder.start("-n", 2) as process:
+        wait_until(lambda: len(model.held) == 6)
+        process.terminate()
+        finish(process)
+    model.release()
+    os.rename(folder.out, folder.path / "early")
+    folder.run("-n", 2)
+    lines = (folder.out / "results.jsonl").read_bytes().splitlines(keepends=True)
+    os.rename(folder.out, folder.path / "late")
+    os.rename(folder.path / "early", folder.out)
+    # One task is complete. The crash came in the middle of the next one's second line.
+    (folder.out / "results.jsonl").write_bytes(b"".join(lines[:3]) + lines[3][:40])
+    (folder.out / "started.jsonl").write_bytes(b"")
+    model.calls.clear()
+    assert folder.run("-n", 2)[0] == 0
+    folder.assert_complete(tasks, samples=2)
+    assert [turn for _, turn in model.calls] == [2] * 4
+
+
+def test_appended_tasks_are_played_and_other_changes_are_named(folder, model):
+    folder.write(tasks_of("", 2))
+    folder.run()
+    folder.write(tasks := tasks_of("", 4))
+    code, _, err = folder.run()
+    assert (code, "2 tasks were appended" in err) == (0, True), err
+    for changed, problem in [
+        ([tasks[0], {"name": "other"}, *tasks[2:]], "line 2: task 1 has changed"),
+        (tasks[:3], "has only 3 tasks"),
+    ]:
+        folder.write(changed)
+        code, _, err = folder.run()
+        assert (code, problem in err) == (1, True), err
+    code, _, err = folder.run("-n", 3)
+    assert (code, "Pass --samples 1" in err) == (1, True), err
+    folder.assert_complete(tasks)
+    assert model.repeated == set()
+
+
+def test_a_task_that_fails_is_recorded_once_and_the_others_go_on(folder, model):
+    folder.write([{"name": "good"}, {"name": "bad", "fails": 1}])
+    code, out, _ = folder.run("-n", 2)
+    assert (code, "p1_g1: RuntimeError: this task is broken" in out) == (3, True)
+    assert [(one["status"], one["reward"] is None) for one in folder.results()] == [
+        *[("ok", False)] * 3,
+        ("failed", True),
+    ]
+    assert model.repeated == set()
+    before = folder.results()
+    assert folder.run("-n", 2, "--retry-failed")[0] == 3
+    assert folder.results() == before
+    assert {prompt for prompt, _ in model.repeated} == {"bad/0", "bad/1"}
+
+
+def test_rate_limits_are_waited_out_and_the_key_is_written_nowhere(folder, model):
+    times = []
+
+    def refuse(request):
+        times.append(time.monotonic())
+        if len(times) == 1:
+            return JSONResponse({"error": "slow down"}, 429, headers={"retry-after": "2"})
+        if len(times) == 5:
+            return JSONResponse({"error": f"{request.headers['authorization']} is no good"}, 400)
+        return None
+
+    model.refuse = refuse
+    folder.write(tasks_of("", 2))
+    code, out, err = folder.run("--api-key-env", "MY_KEY", "--concurrency", 1, env={"MY_KEY": KEY})
+    assert (code, [one["status"] for one in folder.results()]) == (3, ["ok", "failed"])
+    assert times[1] - times[0] >= 2
+    assert {headers["authorization"] for _, headers, _ in model.requests} == {f"Bearer {KEY}"}
+    written = b"".join(path.read_bytes() for path in folder.out.rglob("*") if path.is_file())
+    assert b"*** is no good" in written
+    assert KEY not in written.decode(errors="replace") + out + err
+
+
+def test_a_wrong_key_stops_the_run_and_fails_no_task(folder, model):
+    model.refuse = lambda request: JSONResponse({"error": "Incorrect API key"}, 401)
+    folder.write(tasks_of("", 20))
+    code, _, err = folder.run()
+    assert (code, "Incorrect API key" in err.splitlines()[-1], folder.results()) == (1, True, []), (
+        err
+    )
+
+
+@pytest.mark.parametrize(
+    ("tasks", "line", "status", "problem"),
+    [
+        ('{"name": "a"}\n{"name": \n', AGENT, 2, "line 2"),
+        ("{}", ("--agent", "tests.jobs.agents:add_upp"), 1, "did you mean add_up?"),
+        ("{}", (), 2, "Give either --agent"),
+        ("{}", ("--command", "true"), 2, "needs --image"),
+        ("{}", (*AGENT, "--api-key-env", KEY), 2, "name of a variable"),
+        ("{}", (*AGENT, "--out", "."), 1, "is not empty"),
+    ],
+)
+def test_a_mistake_gets_one_line(folder, model, tasks, line, status, problem):
+    (folder.path / "tasks.jsonl").write_text(tasks)
+    code, out, err = folder.run(agent=line)
+    assert (code, out, len(err.splitlines()), problem in err) == (status, "", 1, True), err
+    assert (model.requests, KEY in err) == ([], False)
+
+
+PROGRAM = """
+import json, os, subprocess, sys, urllib.request
+
+messages = [{"role": "user", "content": sys.argv[1]}]
+for _ in range(3):
+    body = json.dumps({"messages": messages}).encode()
+    url = os.environ["OPENAI_BASE_URL"] + "/chat/completions"
+    reply = json.load(urllib.request.urlopen(url, body))["choices"][0]["message"]
+    command = ["sh", "-c", f"echo {reply['content']} >> numbers; wc -l < numbers"]
+    messages += [reply, {"role": "user", "content": subprocess.check_output(command, text=True)}]
+print(os.environ["OPENAI_API_KEY"])
+"""
+
+
+@needs_bubblewrap
+def test_a_command_continues_with_its_files_and_never_sees_the_key(folder, model):
+    (folder.path / "repo").mkdir()
+    (folder.path / "repo" / "agent.py").write_text(PROGRAM)
+    folder.write([{"task": "it's a", "lines": 3}, {"task": "b", "lines": "4; true"}])
+    command = ("--command", "python agent.py {task}", "--image", "repo")
+    options = {
+        "agent": (*command, "--check", "test $(wc -l < numbers) = {lines}"),
+        "env": {"OPENAI_API_KEY": KEY},
+    }
+    model.holds = lambda prompt, turn: turn == 2
+    with folder.start(**options) as process:
+        wait_until(lambda: process.poll() is not None or saved_turns(folder.out) == [2, 2])
+        process.kill()
+        assert finish(process)[0] == -signal.SIGKILL
+    model.release()
+    assert folder.run(**options)[0] == 0
+    assert [one["reward"] for one in folder.results()] == [1.0, 0.0]
+    assert {json.loads(one["result"])["output"] for one in folder.results()} == {"unused\n"}
+    assert {headers["authorization"] for _, headers, _ in model.requests} == {f"Bearer {KEY}"}
+    assert model.repeated == set()

@@ -1,0 +1,49 @@
+"""Agents and tools that are defined in the trainer's own script reach the workers."""
+
+import pytest
+
+from tests.jobs.support import finish, python
+
+SCRIPT = """
+import asyncio, httpx, quiesce
+from starlette.applications import Starlette
+from starlette.responses import JSONResponse
+from starlette.routing import Route
+
+{client}
+sessions = {{}}
+
+async def add(request):
+    key = request.headers["x-quiesce-rollout"]
+    sessions[key] = sessions.get(key, 0) + 1
+    return JSONResponse(sessions[key])
+
+app = Starlette(routes=[Route("/add", add, methods=["POST"])])
+
+async def agent(task{parameter}):
+    return sum([(await http.post("http://tool/add")).json() for _ in range(task["n"])])
+
+async def main():
+    async with quiesce.Job("run", agent=agent, model="http://localhost:9", tools={{"tool": app}}) as job:
+        print([group[0].reward for group in await job.play(1, [{{"n": 2}}, {{"n": 3}}])])
+
+{guard}asyncio.run(main())
+"""
+CLIENT, GUARD = "http = httpx.AsyncClient()", 'if __name__ == "__main__": '
+
+
+def run(folder, *, client="", parameter="", guard=""):
+    (folder / "train.py").write_text(SCRIPT.format(client=client, parameter=parameter, guard=guard))
+    with python("train.py", cwd=folder) as process:
+        return finish(process)
+
+
+@pytest.mark.parametrize("how", [{"parameter": ", http"}, {"client": CLIENT, "guard": GUARD}])
+def test_a_script_runs_its_own_agent_and_tool(tmp_path, how):
+    assert run(tmp_path, **how) == (0, "[3.0, 6.0]\n", "")
+
+
+def test_a_client_in_a_script_without_a_guard_gets_advice(tmp_path):
+    code, _, err = run(tmp_path, client=CLIENT)
+    assert code == 1
+    assert '`if __name__ == "__main__":`' in err.splitlines()[-1]
