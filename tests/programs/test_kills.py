@@ -11,6 +11,7 @@ from tests.programs import script
 from tests.programs.harnesses import MINI, NEEDS_HARNESSES, PI
 from tests.programs.job import End, ProgramJob
 from tests.programs.script import CALLS
+from tests.provenance import without_provenance
 
 pytestmark = NEEDS_HARNESSES
 
@@ -36,13 +37,15 @@ def assert_same(end: End, whole: End) -> None:
     assert end.files == whole.files
     assert end.listing == whole.listing
     assert end.messages == whole.messages
-    assert end.row == whole.row
+    assert without_provenance(end.row) == without_provenance(whole.row)
 
 
 def assert_went_on(job: ProgramJob, end: End, way: str, turn: int) -> None:
     """The model saw the saved history to the letter, with the token of the first life."""
     assert f"goes on after turn {turn} by {way}" in job.log("agent")
     assert {name: n for name, n in end.counts.items() if name.startswith("by_")} == {f"by_{way}": 1}
+    assert end.row["restored_at"][-1] == turn
+    assert end.row["handed_off_at"] == ([turn] if way == "handoff" else [])
     saved = job.outside.asked[turn - 1]
     assert job.outside.asked[-1][: len(saved)] == saved
 

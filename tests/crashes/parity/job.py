@@ -19,9 +19,8 @@ from tests.gym_world import TOKEN
 from tests.http_faults.job import CONFIG, MODEL, Job, Servers, Trainer
 from tests.http_faults.network import url_of
 from tests.http_faults.processes import Process
+from tests.provenance import without_provenance
 
-# These columns say what happened to a rollout, so a crash has to change them.
-PROVENANCE = {"incarnation", "rolled_back", *(f"{kind}_at" for kind in wire.RESUMPTIONS)}
 SERVICES: Servers = {
     "agent": "agent",
     "policy": "policy",
@@ -53,10 +52,7 @@ class Learner(Trainer):
         self._rows, self.rl.rows = self.rl.rows, self._samples
 
     async def _samples(self, step: int) -> dict[str, dict[str, Any]]:
-        return {
-            name: {column: row[column] for column in row if column not in PROVENANCE}
-            for name, row in (await self._rows(step)).items()
-        }
+        return {name: without_provenance(row) for name, row in (await self._rows(step)).items()}
 
 
 @frozen(kw_only=True)
