@@ -202,4 +202,7 @@ class _Events:
 def _words_of(failed: Any) -> str:
     """The error alone: a failed response also repeats its request, with the fields of ours."""
     inside = mapping(mapping(failed).get("response")) or mapping(failed)
-    return json.dumps(inside.get("error") or failed)
+    error = inside.get("error")
+    if isinstance(error, str):  # TGI says beside the message whether the request was at fault
+        return json.dumps({"error": error, "error_type": inside.get("error_type")})
+    return json.dumps(error or failed)

@@ -115,6 +115,7 @@ REQUEST_FAULTS = {
     "an overflow with 500": error(500, "the request exceeds the available context size"),
     "in a stream": streamed({"error": {"message": "no", "code": 400}}, DONE),
     "of Anthropic": streamed({"type": "error", "error": {"type": "invalid_request_error"}}),
+    "of TGI": streamed({"error": "Input validation error: no inputs", "error_type": "validation"}),
 }
 
 
