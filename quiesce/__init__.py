@@ -1,11 +1,12 @@
-"""quiesce: consistent snapshots of unfinished agentic rollouts, and their restore.
+"""Consistent snapshots of unfinished agentic rollouts, and their restore.
 
-The one import for people who embed the engine or write a participant:
+This module has what you need to embed the engine or to write a participant:
 
 >>> from quiesce import Config, Engine, FolderStore, Participant
 
 Parts that need an extra are in `quiesce.gym`, `quiesce.transfer_queue`, `quiesce.object_store`,
 `quiesce.controller` and `quiesce.testing`. `quiesce.local` saves rollouts that need no servers.
+Public submodules are imported on first use, so `import quiesce` is enough to reach them.
 """
 
 import importlib

@@ -43,35 +43,37 @@ class _Running:
 
 
 class BlockingPause:
-    """What `BlockingEngine.paused` yields: as `ActivePause`."""
+    """The pause that `BlockingEngine.paused` yields. It is the blocking form of `ActivePause`."""
 
     def __init__(self, active: ActivePause, engine: BlockingEngine) -> None:
         self._active, self._engine = active, engine
 
     @property
     def lost(self) -> Cause | None:
-        """As `ActivePause.lost`."""
+        """Why a participant is no longer held, or None if no loss is known."""
         return self._active.lost
 
     @property
     def outcome(self) -> Paused | None:
-        """None until the block has ended."""
+        """How the pause ended, or None until the block has ended."""
         return self._active.outcome
 
     def set_policy_version(self, version: int) -> None:
-        """As `ActivePause.set_policy_version`."""
+        """Label later model calls with this version. See `ActivePause.set_policy_version`."""
         self._engine.call(self._active.set_policy_version(version))
 
 
 class BlockingEngine:
-    """`Engine` in a thread of its own, which owns it: hooks of participants, `anchor` and
-    `kept_anchors` are called there. Meant for one trainer thread.
+    """An `Engine` for synchronous trainers. Use it from one thread, and call `close` at the end.
 
-    What `cut` reads of the trainer, the trainer changes inside `hold_off` or `exclusive` only;
-    other hooks run beside those too, and need a lock for what they share with the trainer.
-    An error of the background (a bug, too many failures) is raised in the trainer's thread by the
-    next word, by `check` and on leaving `running`: alone, or as an ExceptionGroup of several.
-    Call `close` at the end: the thread ends with it.
+    It takes the arguments of `Engine`, and runs that engine in its own thread. Participants' hooks,
+    `anchor` and `kept_anchors` are called in that thread. Change trainer state that a `cut` hook
+    reads only inside `hold_off` or `exclusive`. Other hooks can run during those blocks, so they
+    need a lock for state that they share with the trainer.
+
+    A background error, such as a bug or too many failed saves, is raised in the trainer's thread by
+    the next `save`, `hold_off`, `exclusive`, `paused` or `check`, or on leaving `running`. Several
+    errors are raised as an ExceptionGroup.
     """
 
     def __init__(
@@ -98,33 +100,36 @@ class BlockingEngine:
     # -- the same words ------------------------------------------------------------------------
 
     def save(self, then: Then = "resume") -> SaveOutcome:
-        """As `Engine.save`."""
+        """Try to take a snapshot now. See `Engine.save`."""
         self.check()
         return self.call(self._engine.save(then))
 
     def save_before(self, seconds: Duration, then: Then = "resume") -> SaveOutcome:
-        """As `Engine.save_before`. An error of the background does not keep it from trying."""
+        """Save within a deadline, even after a background error. See `Engine.save_before`."""
         self._outside("save_before")
         return self.call(self._engine.save_before(seconds, then))
 
     def hand_over(self, *servers: str, seconds: Duration = 60.0) -> SaveOutcome:
-        """As `Engine.hand_over`."""
+        """Move the rollouts of these servers to other replicas. See `Engine.hand_over`."""
         self._outside("hand_over")
         return self.call(self._engine.hand_over(*servers, seconds=seconds))
 
     def estimate(self) -> Estimate | None:
-        """As `Engine.estimate`."""
+        """Estimate how long a save would take. See `Engine.estimate`."""
         return self.call(self._engine.estimate())
 
     @contextmanager
     def until_preempted(self, *notices: Notice) -> Iterator[Preemption]:
-        """As `Engine.until_preempted`; nothing can cancel the block: leave it once `noticed`."""
+        """Save when a preemption notice arrives. See `Engine.until_preempted`.
+
+        The block cannot be cancelled, so leave it yourself once `Preemption.noticed` is true.
+        """
         watcher = Watcher(notices, self._engine.save_before)
         with watcher.catching(), self.entered(watcher.watching()):
             yield watcher.preemption
 
     def let_go(self) -> Mapping[str, frozenset[str]]:
-        """As `Engine.let_go`."""
+        """End the hold that a save or a restore has kept. See `Engine.let_go`."""
         return self.call(self._engine.let_go())
 
     @overload
@@ -164,7 +169,7 @@ class BlockingEngine:
         if_diverged: IfDiverged = "start_over",
         until: Until | None = None,
     ) -> Restored | RestoreToken:
-        """As `Engine.restore`."""
+        """Restore the newest snapshot, or go back to a chosen one. See `Engine.restore`."""
         self._outside("restore")
         # Which of its overloads this is, it says itself.
         restore: Callable[..., Coroutine[Any, Any, Restored | RestoreToken]] = self._engine.restore
@@ -183,20 +188,23 @@ class BlockingEngine:
 
     @property
     def last_trace(self) -> Trace | None:
-        """What happened in the newest attempt. As `Engine.last_trace`."""
+        """The timeline of the latest operation, even if it is still in progress."""
         return self._engine.last_trace
 
     def listen(self, listener: Callable[[Outcome], None]) -> None:
-        """As `Engine.listen`; it is called in the engine's own thread."""
+        """Call `listener` with each outcome, in the engine's thread. See `Engine.listen`."""
         self._engine.listen(listener)
 
     def status(self) -> dict[str, object]:
-        """As `Engine.status`."""
+        """Return what the engine is doing and waiting for. See `Engine.status`."""
         return self.call(_soon(self._engine.status))
 
     @contextmanager
     def hold_off(self, why: str) -> Iterator[None]:
-        """As `Engine.hold_off`; waits until a cut under way is over, at most `cut_timeout_s`."""
+        """Skip all saves while the block runs. See `Engine.hold_off`.
+
+        It first waits for a cut in progress, for at most `cut_timeout_s`.
+        """
         self.check()
         holding = self._engine.hold_off(why)
         self.call(_soon(holding.__enter__))
@@ -208,7 +216,7 @@ class BlockingEngine:
 
     @contextmanager
     def exclusive(self, what: str) -> Iterator[list[SaveOutcome]]:
-        """As `Engine.exclusive`."""
+        """Keep other saves out of the block, and save when it ends. See `Engine.exclusive`."""
         self.check()
         self._outside("exclusive")
         with self.entered(self._engine.exclusive(what)) as outcomes, self._inside("exclusive"):
@@ -218,7 +226,10 @@ class BlockingEngine:
     def paused(
         self, why: str, *, generations: Generations = "finish", timeout_s: Duration | None = None
     ) -> Iterator[BlockingPause]:
-        """As `Engine.paused`. The block may block: leases are renewed in the engine's thread."""
+        """Hold all rollouts while the block runs. See `Engine.paused`.
+
+        The block may make blocking calls, because the engine's thread renews the leases.
+        """
         self.check()
         if "paused" in self._blocks:
             raise waits_for_itself("paused", "paused")
@@ -228,7 +239,10 @@ class BlockingEngine:
 
     @contextmanager
     def running(self) -> Iterator[None]:
-        """As `Engine.running`; the body cannot be cancelled from outside, so call `check` in it."""
+        """Save periodically while the block runs. See `Engine.running`.
+
+        An error cannot cancel the block, so call `check` in it regularly.
+        """
         self._running = self.call(self._start())
         try:
             yield
@@ -239,12 +253,12 @@ class BlockingEngine:
             _raise_from(running.task)
 
     def check(self) -> None:
-        """Raise what went wrong in the background since `running` was entered."""
+        """Raise any error that has occurred in the background since `running` was entered."""
         if self._running is not None and self._running.task.done():
             _raise_from(self._running.task)
 
     def close(self) -> None:
-        """As `Engine.close`; then the thread ends. Safe to repeat."""
+        """Close the engine and end its thread. Safe to repeat. See `Engine.close`."""
         if self._loop.is_closed():
             return
         self._outside("close")
@@ -257,8 +271,11 @@ class BlockingEngine:
     # -- the trainer's own parts in that thread ------------------------------------------------
 
     def call(self, coroutine: Coroutine[Any, Any, T]) -> T:
-        """Run a coroutine in the engine's thread, and wait for its result: of a controller, a pump
-        or an actor that participants share with the trainer. A KeyboardInterrupt cancels it."""
+        """Run a coroutine in the engine's thread, and return its result.
+
+        Use it to call a controller, a pump or an actor that the trainer shares with participants. A
+        KeyboardInterrupt cancels the coroutine.
+        """
         if self._loop.is_closed():
             coroutine.close()
             raise ValueError("this engine is closed: make another one")

@@ -1,5 +1,7 @@
-"""The controller's participant and the data plane's, the protocols behind them, and one
-implementation of each: a trainer brings its own, or takes ours."""
+"""The participants for the trainer's controller and data plane.
+
+Each is built on protocols. Implement them in your trainer, or use the implementations here.
+"""
 
 from quiesce.participants.controller.controller import RlController
 from quiesce.participants.controller.loader import ListLoader, Loader

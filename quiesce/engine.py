@@ -33,11 +33,20 @@ log = logger("quiesce")
 class Engine(HurryingEngine):
     """Saves and restores the state of its participants. Use it from one event loop.
 
-    store: where snapshots go, such as a `FolderStore`. barrier: the data plane's barrier, held
-    during the cut. anchor: returns the trainer checkpoint that a snapshot taken now belongs to, or
-    None while there is none. kept_anchors: returns the steps of the checkpoints that the trainer
-    still keeps; the newest snapshot of each is kept too.
-    Raises ValueError if the arguments do not fit together.
+    Args:
+        config: When to save, the timeouts, and how many snapshots to keep.
+        store: Where snapshots go, such as a `FolderStore`.
+        participants: Everything whose state belongs in a snapshot.
+        barrier: The data plane's barrier. The engine holds it during the cut, the step of a save
+            that copies the trainer's own state.
+        anchor: Returns the trainer checkpoint that a snapshot taken now belongs to, or None while
+            there is none. Saves are skipped while it returns None.
+        kept_anchors: Returns the steps of the checkpoints that the trainer still keeps. The newest
+            snapshot of each is kept too.
+
+    Raises:
+        ValueError: An argument has the wrong type, two participants share a name, or their `calls`
+            and `called_by` name an unknown participant or form a cycle.
     """
 
     def __init__(
@@ -64,11 +73,15 @@ class Engine(HurryingEngine):
 
     @asynccontextmanager
     async def running(self) -> AsyncIterator[None]:
-        """Save every `snapshot_attempt_interval_s`, counted from the end of the previous save.
+        """Save periodically while the block runs.
 
-        A bug, or too many consecutive failures, cancels the body and raises an ExceptionGroup, as a
-        `TaskGroup` does. Leaving the block aborts a save in progress and releases all participants.
-        Raises ValueError if the engine is already running.
+        Each save starts `snapshot_attempt_interval_s` after the previous one ended. Leaving the
+        block aborts a save in progress and releases all participants.
+
+        Raises:
+            ExceptionGroup: A save hit a bug, or too many saves failed in a row. The block is
+                cancelled first, as in a `TaskGroup`.
+            ValueError: The engine is already running.
         """
         if self._timer_runs:
             raise ValueError("this engine is running already: enter running() once")
@@ -86,10 +99,17 @@ class Engine(HurryingEngine):
             self._timer_runs = False
 
     async def save_before(self, seconds: Duration, then: Then = "resume") -> SaveOutcome:
-        """A save that is over within `seconds`. It leaves out the rollouts and servers that would
-        make it late (S14, S16), and goes ahead of other saves and pauses (S15).
+        """Save within a deadline, such as before a preemption.
 
-        then: as in `save`. Raises ValueError inside of `exclusive` or `paused`.
+        The save leaves out the rollouts and servers that would make it late, and takes priority
+        over other saves and pauses (S14, S15, S16).
+
+        Args:
+            seconds: The time allowed, in seconds or as a duration such as "30s".
+            then: Whether rollouts resume afterwards, as in `save`.
+
+        Raises:
+            ValueError: It was called inside `exclusive` or `paused`.
         """
         check_choice("then", then, Then)
         budget = Budget(durations.seconds("seconds", seconds))
@@ -100,10 +120,17 @@ class Engine(HurryingEngine):
         return outcome
 
     async def hand_over(self, *servers: str, seconds: Duration = 60.0) -> SaveOutcome:
-        """Move the rollouts of these Gym servers to their other replicas, by way of a snapshot
-        that is over within `seconds` (L11). They move even if it fails, as from lost servers.
+        """Take a snapshot, then move the rollouts of some Gym servers to their other replicas.
 
-        Raises ValueError, and changes nothing, if no other replica can take them.
+        If the snapshot fails, the rollouts still move, as they would from a lost server (L11).
+
+        Args:
+            *servers: The names of the servers to vacate, such as "tools/1".
+            seconds: The time allowed for the snapshot.
+
+        Raises:
+            ValueError: The engine has no `Gym`, a name is unknown, or no other replica can take the
+                rollouts. Nothing has changed.
         """
         from quiesce.participants.gym.participant import Gym  # here: not every job has one
 
@@ -126,13 +153,21 @@ class Engine(HurryingEngine):
         return outcome
 
     async def estimate(self) -> Estimate | None:
-        """What a save would cost now; None if no save or restore of this job was measured yet."""
+        """Estimate how long a save would take, or return None if nothing was measured yet."""
         return await self._estimator.estimate()
 
     @asynccontextmanager
     async def until_preempted(self, *notices: Notice) -> AsyncIterator[Preemption]:
-        """On a notice, `save_before(..., then="stay_paused")` while the block goes on; then cancel
-        the block, and go on after it. notices: by default SIGTERM, with 30 s of grace."""
+        """Run the block until a preemption notice arrives, then save and cancel the block.
+
+        The block keeps running during the save, which is a `save_before` with `then="stay_paused"`.
+        The code after the block then runs as usual. The yielded `Preemption` says whether a notice
+        came and how the save ended.
+
+        Args:
+            *notices: Each is a `Signal`, a `ray_drain()`, or a function that returns the seconds
+                left, or None if there is no notice. The default is SIGTERM with 30 s of grace.
+        """
         watcher = Watcher(notices, self.save_before)
         with watcher.catching():
             try:
@@ -146,11 +181,11 @@ class Engine(HurryingEngine):
                     raise
 
     def listen(self, listener: Callable[[Outcome], None]) -> None:
-        """Call this with each outcome of a save or a restore, on the event loop."""
+        """Call `listener` on the event loop with the outcome of each save, pause and restore."""
         self._watch.listeners.append(listener)
 
     def status(self) -> dict[str, object]:
-        """The current step, when it began, whom it waits for, its deadline and what follows it."""
+        """Return the current step, its duration and deadline, and what it is waiting for."""
         return self._watch.status()
 
     def _warn_if_no_snapshot_will_come(self) -> None:

@@ -31,10 +31,11 @@ _PHASES = dict[str, Annotated[float, msgspec.Meta(ge=0, lt=1e9)]]
 
 @frozen
 class Estimate:
-    """The worst of the recent saves.
+    """How long a save is expected to take, based on the worst of the recent saves.
 
-    wait_s: for rollouts to reach a turn boundary; `save_before` can cut this short. write_s: to
-    write and publish; it cannot.
+    Attributes:
+        wait_s: The time for rollouts to reach a turn boundary. `save_before` can shorten it.
+        write_s: The time to write and publish the snapshot. `save_before` cannot shorten it.
     """
 
     wait_s: float
@@ -42,6 +43,7 @@ class Estimate:
 
     @property
     def total_s(self) -> float:
+        """The sum of `wait_s` and `write_s`."""
         return self.wait_s + self.write_s
 
 

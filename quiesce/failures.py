@@ -79,7 +79,7 @@ MOST_NAMED = 3
 
 
 class TooManyFailures(QuiesceError):
-    """Attempts failed `max_consecutive_failures` times in a row for reasons of our own (S9)."""
+    """`max_consecutive_failures` saves in a row failed on the trainer's side (S9)."""
 
 
 class Failures:

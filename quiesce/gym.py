@@ -1,4 +1,7 @@
-"""Gym: the participant, its NemoGym actor, and (extra `server`) what runs inside Gym servers."""
+"""The agent, policy and resource servers that run rollouts, and the participant that saves them.
+
+`Gym`, `GymServer` and `NemoGymActor` are used in the trainer. The servers need the extra `server`.
+"""
 
 from typing import TYPE_CHECKING, Any
 

@@ -1,4 +1,4 @@
-"""Rollouts that a trainer plays in its own processes: its loop and environments need no servers."""
+"""Rollouts that run in the trainer's own processes, without agent or environment servers."""
 
 from __future__ import annotations
 
@@ -22,10 +22,16 @@ log = logger("quiesce.local")
 
 
 class LocalJob(LocalRollouts):
-    """Local rollouts with an `engine` of their own, for a job that has no other participant.
+    """`LocalRollouts` with its own engine, for a job that has no other participant.
 
-    store: a store, or the path of a folder. checkpoints: returns the steps of the trainer's
-    complete checkpoints. config: by default, a snapshot every ten minutes.
+    Args:
+        store: A store, or the path of a folder for the snapshots.
+        checkpoints: Returns the steps of the trainer's complete checkpoints.
+        config: The engine's configuration. The default takes a snapshot every ten minutes.
+        catch_up_timeout_s: As for `LocalRollouts`.
+
+    Attributes:
+        engine: The job's `Engine`, for `paused` and other direct calls.
     """
 
     def __init__(
@@ -47,16 +53,23 @@ class LocalJob(LocalRollouts):
         )
 
     def anchor(self) -> Anchor:
+        """Return the anchor of the trainer's latest checkpoint."""
         return Anchor(self._saved_step, f"step {self._saved_step}")
 
     @asynccontextmanager
     async def running(self, step: int | None = None) -> AsyncIterator[int]:
-        """Restore, save on the timer and after the block, unless it raises, and close the engine.
+        """Restore the job, save periodically while the block runs, and close the engine afterwards.
 
-        step: of the checkpoint that the trainer resumes from, if it has chosen one; 0 for none.
-        Otherwise resume from the step that this yields: the newest snapshot's checkpoint, or the
-        newest checkpoint if that one is gone. Raises SnapshotRejected if every snapshot belongs to
-        a later checkpoint.
+        It yields the step that the trainer must resume from, and saves once more after the block
+        unless the block raises.
+
+        Args:
+            step: The checkpoint that the trainer resumes from, if it has already chosen one, or 0
+                for none. The default is the newest snapshot's checkpoint, or the newest checkpoint
+                if that one is gone.
+
+        Raises:
+            SnapshotRejected: Every snapshot belongs to a later checkpoint.
         """
         try:
             anchor = (await self.engine.restore(if_none="start")).anchor
@@ -77,7 +90,12 @@ class LocalJob(LocalRollouts):
             await self.engine.close()
 
     async def after_checkpoint(self, step: int, groups: Iterable[str] = ()) -> None:
-        """`saved`, and the snapshot that belongs to that checkpoint. groups: more to forget."""
+        """Report a complete trainer checkpoint with `saved`, and take its snapshot.
+
+        Args:
+            step: The checkpoint's step.
+            groups: Groups to forget, in addition to those consumed up to this step.
+        """
         async with self.engine.exclusive("trainer_save"):
             self.forget(groups)
             self.saved(step)

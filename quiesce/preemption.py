@@ -34,7 +34,12 @@ MOST_S = 3600.0
 
 
 class Signal:
-    """The notice of a signal after which the process has `grace_s` seconds to live."""
+    """A preemption notice that arrives as a signal, for `Engine.until_preempted`.
+
+    Args:
+        number: The signal to catch.
+        grace_s: How long the process has left after the signal arrives.
+    """
 
     def __init__(self, number: int = signal.SIGTERM, *, grace_s: Duration = 30.0) -> None:
         if number not in set(signal.Signals) - {signal.SIGKILL, signal.SIGSTOP}:
@@ -50,8 +55,10 @@ class Signal:
 
     @contextlib.contextmanager
     def caught(self) -> Iterator[None]:
-        """Handle the signal inside of the block. Not through the event loop: the time counts from
-        the signal's arrival, even if the loop is busy then."""
+        """Handle the signal while the block runs. Only the main thread may enter it.
+
+        The grace period starts when the signal arrives, even if the event loop is busy then.
+        """
         if threading.current_thread() is not threading.main_thread():
             raise ValueError(
                 f"only the main thread can catch {self}: enter until_preempted() there, or pass a "
@@ -70,9 +77,11 @@ class Signal:
 
 
 def ray_drain(nodes: Collection[str] | None = None, *, grace_s: Duration = 30.0) -> Notice:
-    """The notice that Ray drains one of these nodes (hex ids); by default, this process's node.
+    """Return a preemption notice that fires when Ray drains a node. Call it after `ray.init()`.
 
-    grace_s: the time assumed for a drain without a deadline. Call it after `ray.init()`.
+    Args:
+        nodes: The hex ids of the nodes to watch. The default is this process's node.
+        grace_s: The time to assume for a drain that has no deadline.
     """
     usual_s = seconds("grace_s", grace_s)
     if isinstance(nodes, str):
@@ -94,7 +103,11 @@ def ray_drain(nodes: Collection[str] | None = None, *, grace_s: Duration = 30.0)
 
 @define
 class Preemption:
-    """What `until_preempted` yields. outcome: of the last save, once that is over."""
+    """The state of a preemption, which `Engine.until_preempted` yields.
+
+    Attributes:
+        outcome: The outcome of the last save for a notice, or None until one has ended.
+    """
 
     _noticed: Callable[[], bool] = field(repr=False)
     outcome: SaveOutcome | None = None

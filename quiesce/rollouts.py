@@ -1,4 +1,4 @@
-"""Histories of rollouts: read them from a root, and fork them on running servers."""
+"""Read the histories of saved rollouts, and fork them on running servers."""
 
 from quiesce.finding.search import read
 from quiesce.participants.gym.servers.policy.formats.reply_format import ToolCall

@@ -112,8 +112,34 @@ def seconds(name: str, given: Duration) -> float:
 class EngineConfig:
     """When to save, how long each step may take, and how many snapshots to keep.
 
-    A key that ends in `_s` takes seconds, a `timedelta`, or text such as "600" or "10m". Raises
-    `BadInput`, a ValueError, that names every unknown key and invalid value.
+    A key that ends in `_s` takes seconds, a `timedelta`, or text such as "600" or "10m".
+
+    Attributes:
+        snapshot_attempt_interval_s: The time from the end of one save to the start of the next,
+            inside `Engine.running`. None turns periodic saves off.
+        prepare_timeout_s: The time for all rollouts to reach a turn boundary.
+        commit_timeout_s: The time for servers to write their parts.
+        cut_timeout_s: The time to save the data plane and the controller.
+        seal_timeout_s: The time to write the manifest and sync or upload the files. It also limits
+            pruning.
+        hold_after_seal_s: The time to wait for the rename that publishes a snapshot. After that,
+            rollouts resume and the save is `Unresolved`.
+        resume_timeout_s: The time for one attempt to release a participant.
+        resume_attempts: How many times to try to release a participant.
+        restore_timeout_s: The time to verify and load a snapshot.
+        lease_s: How long a server stays paused without a renewal. It must be at least three times
+            `renew_every_s`.
+        renew_every_s: The time between lease renewals.
+        drain: "calls" makes a save wait for the model calls in flight. "none" does not.
+        release_at: The step of a save after which rollouts resume, "publish" or the earlier "cut".
+        straggler: What to do with a rollout that does not pause in time. "start_over" leaves it out
+            of the snapshot, and "abort" aborts the save.
+        keep_latest: How many of the newest snapshots to keep.
+        max_consecutive_failures: How many saves in a row may fail on the trainer's side, such as on
+            its disk, before `Engine.running` raises.
+
+    Raises:
+        ValueError: A key is unknown or a value is invalid. The message lists every problem.
     """
 
     snapshot_attempt_interval_s: float | None = field(
@@ -154,15 +180,15 @@ class EngineConfig:
 
     @property
     def precopy_timeout_s(self) -> float:
-        """A silent server delays a save no longer than it could hold the others."""
+        """The time limit of the copy before the pause, which equals `lease_s`."""
         return self.lease_s
 
     @property
     def release_timeout_s(self) -> float:
-        """Covers every round of one rank's release, and the pauses between them."""
+        """The time limit of all attempts to release a participant, with the waits between them."""
         return self.resume_attempts * (self.resume_timeout_s + 1.0)
 
     @property
     def abort_timeout_s(self) -> float:
-        """Covers the release, then deleting the unpublished folder."""
+        """The time limit of an abort, which releases participants and deletes the draft."""
         return self.release_timeout_s + self.seal_timeout_s

@@ -17,14 +17,11 @@ from quiesce.fsm.ports.plain import plain
 
 
 class QuiesceError(Exception):
-    """Base of every error that quiesce raises on purpose.
+    """The base class of quiesce's own errors.
 
-    It can be pickled whole: an actor's refusal crosses a process border. (Plain exceptions are
-    rebuilt from their message alone, which is not what these constructors take.)
-
-    As text, which the interpreter prints when nobody catches it, it is one line without control
-    characters: servers, codecs and files have their words in it. Its attributes have them as they
-    were said.
+    These errors can be pickled with their attributes, so they cross process boundaries. Their text
+    is one line without control characters, because it may quote servers, codecs and files. The
+    attributes keep the original text.
     """
 
     def __str__(self) -> str:
@@ -43,10 +40,11 @@ def _rebuilt(
 
 
 class Refused(QuiesceError):
-    """A participant says no: it is busy, fenced, or cannot do what was asked.
+    """A participant declined a request because it is busy, fenced, or unable to do it.
 
-    `code` is a short word for machines (`sandbox_busy`), `detail` a sentence for people that
-    names the rollout, the server or the file.
+    Attributes:
+        code: A short identifier for programs, such as `sandbox_busy`.
+        detail: A sentence for people that names the rollout, the server or the file.
     """
 
     def __init__(self, code: str, detail: str = "") -> None:
@@ -55,14 +53,18 @@ class Refused(QuiesceError):
 
 
 class Unavailable(Refused):
-    """A server is away or did not answer in time; nothing is known of what it did."""
+    """A server is unreachable or did not respond in time, so what it did is unknown."""
 
     def __init__(self, detail: str) -> None:
         super().__init__("unavailable", detail)
 
 
 class NotReleased(Refused):
-    """A release did not reach everybody. `names` are those still silent."""
+    """Some servers did not confirm that they were released.
+
+    Attributes:
+        names: The servers that have not confirmed.
+    """
 
     def __init__(self, names: frozenset[str], detail: str = "") -> None:
         super().__init__("not_released", detail or ", ".join(sorted(names)))
@@ -70,8 +72,7 @@ class NotReleased(Refused):
 
 
 class InvariantError(QuiesceError):
-    """A bug in quiesce, or in the code of a participant: something that nobody raises on purpose,
-    or that the protocol rules out, happened (S9)."""
+    """A bug in quiesce or a participant caused an unexpected error or an impossible state (S9)."""
 
 
 class BadValue(QuiesceError, ValueError):
@@ -91,10 +92,14 @@ OTHER_RELEASE = "restore it with the release that wrote it, or start from the tr
 
 
 class SnapshotRejected(QuiesceError):
-    """A snapshot may not be used: names the snapshot, the file, the reason and a way out (R2).
+    """A snapshot cannot be used. The message says why, and what to do (R2).
 
-    way_out: what to do about it, for people; empty where `why` says it. reason: all but the
-    snapshot's name.
+    Attributes:
+        snapshot: The snapshot's id.
+        what: The file or part that is at fault.
+        why: What is wrong with it.
+        way_out: What to do about it. It is empty if `why` already says so.
+        reason: The message without the snapshot's id.
     """
 
     def __init__(self, snapshot: str, what: str, why: str, way_out: str = DAMAGED) -> None:
@@ -104,17 +109,25 @@ class SnapshotRejected(QuiesceError):
         self.snapshot, self.what, self.why, self.way_out = snapshot, what, why, way_out
 
     def of(self, snapshot: str) -> SnapshotRejected:
-        """The same, of a snapshot with this id: who reads a part does not know whose it is."""
+        """Return a copy that names this snapshot, for errors from code that reads only one part."""
         return SnapshotRejected(snapshot, self.what, self.why, self.way_out)
 
 
 class RestoreFailed(QuiesceError):
-    """Rolled back everywhere, or not confirmed by every server; the snapshot is untouched (R5). The
-    text names the servers to start afresh, if any, and the call that begins anew."""
+    """A restore was rolled back, or not every server confirmed it. The snapshot is unchanged.
+
+    The message names any servers that must be restarted, and the call to try next (R5).
+    """
 
 
 class PauseFailed(QuiesceError):
-    """Not everyone could be held: the block of `paused` has not run, and rollouts go on (U1)."""
+    """Not all participants could be held, so the block of `Engine.paused` has not run.
+
+    Rollouts continue (U1).
+
+    Attributes:
+        outcome: The `NotPaused` with the cause.
+    """
 
     def __init__(self, outcome: NotPaused) -> None:
         super().__init__(
@@ -125,7 +138,7 @@ class PauseFailed(QuiesceError):
 
 
 class SkipReason(enum.Enum):
-    """Why an attempt did not start. Nobody was told anything (S7)."""
+    """Why a save did not start. No rollout was paused (S7)."""
 
     ATTEMPT_IN_PROGRESS = "another attempt is in progress"
     NOTHING_CHANGED = "nothing changed since the last snapshot"
@@ -143,7 +156,7 @@ class SkipReason(enum.Enum):
 
 
 class AbortReason(enum.Enum):
-    """Why an attempt ended before publish. The previous snapshot stays authoritative."""
+    """Why a save ended before it published a snapshot. The previous snapshot remains valid."""
 
     REFUSED = "a participant refused"
     UNAVAILABLE = "a participant could not be reached"
@@ -159,7 +172,7 @@ class AbortReason(enum.Enum):
 
 
 class Skip(Exception):
-    """Raised by `preflight` to leave this attempt out before anybody is told anything."""
+    """Raise this in `Participant.preflight` to skip a save before anything is paused."""
 
     def __init__(self, reason: SkipReason, detail: str = "") -> None:
         super().__init__(f"{reason.value}: {detail}" if detail else reason.value)
@@ -168,7 +181,12 @@ class Skip(Exception):
 
 @frozen
 class Anchor:
-    """The trainer checkpoint that a snapshot belongs to: step, and a digest of the weights."""
+    """The trainer checkpoint that a snapshot belongs to.
+
+    Attributes:
+        step: The checkpoint's training step, 0 or more.
+        fingerprint: A non-empty text that identifies the weights, such as their digest.
+    """
 
     step: int
     fingerprint: str
@@ -182,7 +200,15 @@ class Anchor:
 
 @frozen
 class Cause:
-    """What ended an attempt: the step, the reason, who said so (None: the engine), in words."""
+    """Why an operation was aborted, or why a hold was lost.
+
+    Attributes:
+        step: The step that was running, such as "drain".
+        reason: The kind of failure.
+        participant: The participant that reported it, or None for the engine itself.
+        detail: A description for people.
+        code: The `Refused.code`, if a participant refused.
+    """
 
     step: str
     reason: AbortReason
@@ -197,7 +223,12 @@ class Cause:
 
 @frozen
 class Skipped:
-    """Nothing was done, nobody was told."""
+    """The outcome of a save that did not start. Nothing was paused or written.
+
+    Attributes:
+        reason: Why it was skipped.
+        detail: More about the reason, for people.
+    """
 
     reason: SkipReason
     detail: str = ""
@@ -215,14 +246,18 @@ def left_out(facts: Mapping[str, Mapping[str, Any]]) -> dict[str, str]:
 
 @frozen
 class Saved:
-    """A snapshot is published.
+    """The outcome of a save that published a snapshot.
 
-    durable: the directory entry is on disk too; pruning waits for that.
-    unreleased: per participant, the servers whose release is not confirmed (release_pending).
-    phases: seconds per step, in order; `pause_s` is how long rollouts were held, and 0 if the save
-    held none. size_bytes: of its files, those that it shares with older snapshots too. silent: the
-    servers that `save_before` left out. not_held: the participants whose rollouts kept running,
-    such as local ones.
+    Attributes:
+        snapshot: The snapshot's id.
+        durable: Whether its directory entry is on disk too. Old snapshots are pruned only then.
+        phases: The seconds that each step took, in order.
+        pause_s: How long rollouts were held, or 0 if the save held none.
+        unreleased: For each participant, the servers that have not confirmed their release.
+        facts: What each participant reported about its part.
+        size_bytes: The size of its files, including those that it shares with older snapshots.
+        silent: The servers that `save_before` left out because they did not respond.
+        not_held: The participants whose rollouts kept running, such as local rollouts.
     """
 
     snapshot: str
@@ -237,15 +272,20 @@ class Saved:
 
     @property
     def left_out(self) -> dict[str, str]:
-        """Rollouts that start over after a restore of it, and the code of the reason."""
+        """The rollouts that start over if this snapshot is restored, each with a reason code."""
         return left_out(self.facts)
 
 
 @frozen
 class Aborted:
-    """The attempt ended before publish and everyone was released (but for `unreleased`).
+    """The outcome of a save that ended before it published a snapshot.
 
-    pause_s: as in `Saved`.
+    Attributes:
+        cause: What ended it.
+        phases: The seconds that each step took, in order.
+        unreleased: For each participant, the servers that have not confirmed their release. All
+            others have resumed.
+        pause_s: How long rollouts were held.
     """
 
     cause: Cause
@@ -255,14 +295,22 @@ class Aborted:
 
     @property
     def reason(self) -> AbortReason:
+        """The same as `cause.reason`."""
         return self.cause.reason
 
 
 @frozen
 class Unresolved:
-    """The rename is still under way; rollouts were released when the hold ended (S2).
+    """The outcome of a save whose publishing rename had not finished when the hold ended.
 
-    Further attempts are skipped until `status()` says which way it went. pause_s: as in `Saved`.
+    Rollouts have been released. Further saves are skipped until it is known whether the snapshot
+    was published (S2).
+
+    Attributes:
+        snapshot: The id that the snapshot has if it is published.
+        phases: The seconds that each step took, in order.
+        unreleased: For each participant, the servers that have not confirmed their release.
+        pause_s: How long rollouts were held.
     """
 
     snapshot: str
@@ -273,11 +321,15 @@ class Unresolved:
 
 @frozen
 class Paused:
-    """The block of a pause has ended, well or not, and everyone was released (but for
-    `unreleased`).
+    """The outcome of a pause whose block ran, whether or not the block raised.
 
-    pause_s: what rollouts waited; `phases["hold"]` of it for the block. policy_version: the last
-    that the block set. lost: why somebody was not held to its end, or could not confirm that (U3).
+    Attributes:
+        why: The label that was passed to `Engine.paused`.
+        phases: The seconds that each step took. `phases["hold"]` is the block itself.
+        pause_s: How long rollouts were held.
+        policy_version: The last version that the block set, if any.
+        lost: Why a participant was not held until the end, or could not confirm that it was (U3).
+        unreleased: For each participant, the servers that have not confirmed their release.
     """
 
     why: str
@@ -290,7 +342,15 @@ class Paused:
 
 @frozen
 class NotPaused:
-    """A pause ended before its block, and everyone was released (but for `unreleased`)."""
+    """The outcome of a pause that failed before its block ran.
+
+    Attributes:
+        why: The label that was passed to `Engine.paused`.
+        cause: What ended it.
+        phases: The seconds that each step took, in order.
+        pause_s: How long rollouts were held.
+        unreleased: For each participant, the servers that have not confirmed their release.
+    """
 
     why: str
     cause: Cause
@@ -301,11 +361,13 @@ class NotPaused:
 
 @frozen
 class Restored:
-    """Everything is activated.
+    """The outcome of a successful restore. All participants are active.
 
-    snapshot: the id restored, or None for a start from nothing.
-    anchor: the trainer checkpoint whose weights must be loaded now (R6).
-    facts: what each participant said of its part.
+    Attributes:
+        snapshot: The id of the restored snapshot, or None if the job started without one.
+        anchor: The trainer checkpoint whose weights you must load now, if there is one (R6).
+        facts: What each participant reported about its part.
+        phases: The seconds that each step took, in order.
     """
 
     snapshot: str | None
@@ -315,3 +377,4 @@ class Restored:
 
 
 SaveOutcome = Saved | Skipped | Aborted | Unresolved
+"""Any outcome that a save can return."""

@@ -49,11 +49,10 @@ class Operation(Protocol):
 
 @frozen
 class Context:
-    """What a hook sees of a save or a restore alike.
+    """What a hook can see of a save or a restore.
 
-    fence: stamp it on every message to another process (H1). label: for people and logs.
-    lease_s: how long a hold may last without a renewal. facts: what earlier steps of other
-    participants returned. unreleased: who has not confirmed a release yet.
+    Attributes:
+        participant: The name of the participant whose hook is running.
     """
 
     participant: str
@@ -61,58 +60,76 @@ class Context:
 
     @property
     def fence(self) -> Fence:
+        """The operation's fencing token. Send it with every message to another process (H1)."""
         return self._operation.fence
 
     @property
     def label(self) -> str:
+        """The operation's name in logs, such as "save-1-7"."""
         return self._operation.label
 
     @property
     def lease_s(self) -> float:
+        """How long a hold may last without a renewal."""
         return self._operation.lease_s
 
     @property
     def facts(self) -> Mapping[str, Facts]:
+        """What the hooks of earlier steps returned, by participant."""
         return self._operation.facts
 
     @property
     def unreleased(self) -> Mapping[str, frozenset[str]]:
+        """For each participant, the servers that have not confirmed their release yet."""
         return self._operation.unreleased
 
     @property
     def independent(self) -> frozenset[str]:
-        """The other participants that no participant calls, and that so change by themselves."""
+        """The other participants that no participant calls, whose state changes on its own."""
         return frozenset(each.name for each in self._operation.ranks[0]) - {self.participant}
 
     def remaining_s(self) -> float:
-        """Seconds until the deadline of the running step. Never negative."""
+        """Return the seconds until the current step's deadline, or 0 if it has passed."""
         return self._operation.remaining_s()
 
     def waiting_for(self, names: Iterable[str]) -> None:
-        """Say what is waited for (servers, rollouts): `status` and the log show it."""
+        """Report the servers or rollouts that the hook is waiting for, for status and the log."""
         self._operation.waiting_for(self.participant, names)
 
     def called(
         self, server: str, operation: str, *, ago_s: float, took_s: float, problem: str = ""
     ) -> None:
-        """Say which process was called, how long ago that began and how long it took: `quiesce
-        trace` shows it. Optional, and in any order."""
+        """Record a call to another process for `quiesce trace`. It is optional, in any order.
+
+        Args:
+            server: The process that was called.
+            operation: What it was asked to do.
+            ago_s: How long ago the call began.
+            took_s: How long the call took.
+            problem: What went wrong, if anything did.
+        """
         times = {"ago_s": ago_s, "took_s": took_s, "problem": problem}
         self._operation.called(self.participant, server, operation, **times)
 
     async def in_thread(self, function: Callable[[], T]) -> T:
-        """Run what blocks. A thread cannot be stopped: when the step's deadline passes it is left
-        behind, and attempts are skipped until it has ended (S3)."""
+        """Run a blocking function in a thread, and return its result.
+
+        A thread cannot be stopped. If the step's deadline passes, the thread is left running, and
+        saves are skipped until it ends (S3).
+        """
         return await self._operation.in_thread(function)
 
 
 @frozen
 class Attempt(Context):
-    """One save, as one participant sees it.
+    """One save, as a participant's hooks see it.
 
-    drain, straggler: the configuration's choices. anchor: the trainer checkpoint that the snapshot
-    belongs to; before the cut, the one that there was at the beginning (R6). last_saved: fence of
-    the newest snapshot known to be published in this process.
+    Attributes:
+        drain: The value of `Config.drain` that applies.
+        straggler: The value of `Config.straggler` that applies.
+        anchor: The trainer checkpoint that the snapshot belongs to. Before the cut, it is the one
+            from the start of the save (R6).
+        last_saved: The fence of the newest snapshot that this process knows to be published.
     """
 
     _draft: Draft | None
@@ -123,20 +140,20 @@ class Attempt(Context):
 
     @property
     def folder(self) -> str:
-        """The unpublished folder's name below the root, for servers that write themselves."""
+        """The name of the unpublished folder in the root, for servers that write their own part."""
         return self._open_draft().name
 
     @property
     def snapshot_id(self) -> str:
-        """What the snapshot is called once it is published."""
+        """The id that the snapshot will have once it is published."""
         return self._open_draft().id
 
     def part(self) -> PartWriter:
-        """This participant's own folder in the snapshot; use it as `async with`."""
+        """Return a writer for this participant's folder in the snapshot. Use it in `async with`."""
         return self._open_draft().part(self.participant)
 
     def note(self, files: Iterable[FileEntry]) -> None:
-        """Enter files that another process wrote into this participant's folder."""
+        """Register the files that another process wrote into this participant's folder."""
         self._open_draft().note(tuple(files))
 
     def _open_draft(self) -> Draft:
@@ -147,11 +164,15 @@ class Attempt(Context):
 
 @frozen
 class Pause(Attempt):
-    """One `engine.paused`, as one participant sees it: an attempt without a folder. Its hooks are
-    pause, prepare, drain, renew, new_weights and resume.
+    """One `Engine.paused`, as a participant's hooks see it. It is an `Attempt` without a folder.
 
-    generations: what becomes of model calls under way by the end of `drain`; `drain` is "calls" for
-    "finish" and "none" for "freeze". policy_version: the last that the trainer set in this pause.
+    A pause calls the hooks `pause`, `prepare`, `drain`, `renew`, `new_weights` and `resume`.
+
+    Attributes:
+        why: The label that was passed to `Engine.paused`.
+        generations: Whether model calls in flight have finished or are frozen when `drain` returns.
+            The attribute `drain` is "calls" for "finish", and "none" for "freeze".
+        policy_version: The last version that the trainer set in this pause.
     """
 
     # Field by field: in older attrs, kw_only on the class applies to inherited fields too.
@@ -165,12 +186,14 @@ IfDiverged = Literal["start_over", "go_back"]
 
 @frozen
 class Restore(Context):
-    """One restore, as one participant sees it; its fence is not the snapshot's own (R3).
+    """One restore, as a participant's hooks see it. Its fence is not that of the snapshot (R3).
 
-    allow_foreign: servers that live for another root's job may be fenced (H1). going_back: the
-    snapshot was chosen on purpose; what lives is of a line that is left, and is put aside (R9).
-    root: the folder that holds the snapshots; None for a store that has none. if_diverged: what
-    the caller wants for rollouts whose agents no longer do what was saved.
+    Attributes:
+        allow_foreign: Servers that are working for another root's job may be fenced (H1).
+        going_back: The caller chose the snapshot. Live state belongs to the line that is being
+            abandoned, and is set aside (R9).
+        root: The folder that holds the snapshots, or None if the store has none.
+        if_diverged: What to do with rollouts whose agents no longer repeat their saved calls.
     """
 
     _snapshot: SavedSnapshot | None
@@ -181,25 +204,38 @@ class Restore(Context):
 
     @property
     def snapshot(self) -> SavedSnapshot | None:
-        """The snapshot, verified; None in a start from nothing."""
+        """The verified snapshot, or None if the job starts without one."""
         return self._snapshot
 
     def saved(self) -> SavedPart:
-        """This participant's own folder. Raises ValueError in a start from nothing."""
+        """Return this participant's folder in the snapshot.
+
+        Raises:
+            ValueError: The job starts without a snapshot.
+        """
         if self._snapshot is None:
             raise ValueError("there is no snapshot: this is a start from nothing")
         return self._snapshot.part(self.participant)
 
 
 class Participant:
-    """Something whose state belongs into the snapshot.
+    """The base class of everything whose state belongs in a snapshot.
 
-    name: its folder in the snapshot, its key in facts and outcomes. format_version: of what it
-    writes; a snapshot of another version is refused with both numbers.
-    called_by / calls: names of participants that call this one, or that it calls. Stopping goes
-    from callers to callees, opening from callees to callers (S5).
-    restore_step: the step of RESTORE in which `restore` runs. saves_hold_rollouts: set it to False
-    if its rollouts keep running during a save, so that they are not reported as held (S17).
+    Override the hooks that you need; the engine skips the others. A hook reports a failure by
+    raising `Refused`, `Unavailable`, `OSError`, `TimeoutError` or, in a restore,
+    `SnapshotRejected`. An unexpected error reaches the trainer as `InvariantError`, after all
+    participants have been released (S9).
+
+    Attributes:
+        name: The name of its folder in the snapshot, and its key in facts and outcomes.
+        format_version: The version of what it writes. A snapshot of another version is refused.
+        called_by: The names of the participants that call this one.
+        calls: The names of the participants that this one calls. Callers stop before their callees,
+            and resume after them (S5).
+        restore_step: The step in which `restore` runs: "load_data_plane", "restore_gym" or
+            "load_controller".
+        saves_hold_rollouts: Set it to False if its rollouts keep running during a save, so that
+            they are not reported as held (S17).
     """
 
     name: str
@@ -212,85 +248,120 @@ class Participant:
     # -- both ----------------------------------------------------------------------------------
 
     async def describe(self) -> Mapping[str, Any]:
-        """Facts of the topology that must be equal at restore; part of the fingerprint."""
+        """Return facts about the topology that must be the same at a restore."""
         return {}
 
     async def resume(self, attempt: Attempt | Restore) -> None:
-        """Let go. After a save or an abort: everyone continues. After a restore: activate what is
-        staged. Idempotent; tries everyone; raises `NotReleased` with the names that are silent."""
+        """Continue after a save, a pause or an abort, or activate the state that a restore staged.
+
+        It must be safe to repeat, and must try every server even if some fail.
+
+        Raises:
+            NotReleased: Some servers did not confirm.
+        """
 
     async def renew(self, attempt: Attempt | Restore) -> None:
-        """Prolong the lease. Raises `Refused` if a hold ended or anything moved under it (S4)."""
+        """Extend the lease of the hold.
+
+        Raises:
+            Refused: The hold has ended, or state changed during it (S4).
+        """
 
     # -- save ----------------------------------------------------------------------------------
 
     async def leave_out_silent(self, timeout_s: float) -> Sequence[str]:  # noqa: ARG002
-        """At the start of `save_before`, maybe beside another operation: go on without the servers
-        that do not answer within `timeout_s`, and name them. Raises `Unavailable` for one that no
-        snapshot can do without (S16)."""
+        """Continue without the servers that do not respond within `timeout_s`, and name them.
+
+        `save_before` calls this first, possibly while another operation is running (S16).
+
+        Raises:
+            Unavailable: A server that every snapshot needs did not respond.
+        """
         return ()
 
     async def preflight(self, attempt: Attempt) -> None:
-        """Before anybody is told: raise `Skip` to leave this attempt out (S7)."""
+        """Raise `Skip` to skip this save. It is called before anything is paused (S7)."""
 
     async def precopy(self, attempt: Attempt) -> None:
-        """Write ahead what can be written while everybody works on, to make the pause shorter.
-        Whatever goes wrong here, the attempt goes on."""
+        """Write what can be written while rollouts still run, to shorten the pause.
+
+        The save continues even if this fails.
+        """
 
     async def pause(self, attempt: Attempt) -> None:
-        """Send no new work."""
+        """Stop sending new work."""
 
     async def prepare(self, attempt: Attempt) -> None:
-        """Accept no new work; begin to park. Returns at once; `drain` waits."""
+        """Stop accepting new work and begin to pause. Return at once; `drain` does the waiting."""
 
     async def drain(self, attempt: Attempt) -> None:
-        """Return when nothing moves any more."""
+        """Wait until the participant's state has stopped changing."""
 
     async def commit(self, attempt: Attempt) -> Facts | None:
-        """Write the part, fsynced. Returns facts for the manifest and for later steps."""
+        """Write and fsync the part. Return any facts for the manifest and for later steps."""
 
     async def cut(self, attempt: Attempt) -> Facts | None:
-        """As commit, but under the data-plane barrier: no call to Gym in here (S3)."""
+        """Like `commit`, but under the data-plane barrier. Do not call Gym servers here (S3)."""
 
     async def after_publish(self, attempt: Attempt) -> None:
-        """The attempt is over, and its snapshot is published. A failure is only logged."""
+        """React to a published snapshot. A failure here is only logged."""
 
     # -- pause ---------------------------------------------------------------------------------
 
     async def new_weights(self, pause: Pause) -> None:
-        """The model has the weights of `pause.policy_version` now. Idempotent; may also come after
-        this participant's hold was lost (U8)."""
+        """Note that the model now has the weights of `pause.policy_version`.
+
+        It must be safe to repeat, and may be called after this participant's hold was lost (U8).
+        """
 
     # -- restore -------------------------------------------------------------------------------
 
     async def fence(self, restore: Restore) -> None:
-        """Hold what still lives, as prepare and drain do; refuse all older incarnations."""
+        """Hold live work as `prepare` and `drain` do, and refuse messages of older incarnations."""
 
     async def restore(self, restore: Restore) -> Facts | None:
-        """Read, validate and stage the saved part. Nothing is activated before `resume` (R1).
-        Not called in a start from nothing."""
+        """Read, validate and stage the saved part. Activate nothing until `resume`.
+
+        It is not called if the job starts without a snapshot (R1).
+        """
 
     async def take_over(self, restore: Restore) -> None:
-        """Another process fenced and restored; this one goes on (R8). Set what later hooks look
-        for in memory; `restore.facts` has what the first process returned."""
+        """Continue a restore that another process has fenced and staged.
+
+        Set up the in-memory state that later hooks need. `restore.facts` has what the hooks of the
+        first process returned (R8).
+        """
 
     async def reconcile(self, restore: Restore) -> None:
-        """After the controller's join: drop what no rollout names; `restore.facts` has the join."""
+        """Drop state that no restored rollout needs. See `restore.facts["controller"]`."""
 
     async def rollback(self, restore: Restore) -> None:
-        """Drop what was staged, lift the fence, let go on what lived."""
+        """Drop the staged state, lift the fence, and resume the earlier work."""
 
     # -- offline -------------------------------------------------------------------------------
 
     @classmethod
     def inspect(cls, saved: SavedPart) -> Mapping[str, Any]:  # noqa: ARG003
-        """What the part holds, for `quiesce show` and `verify`; raises `SnapshotRejected`."""
+        """Summarize a saved part for `quiesce show` and `quiesce verify`.
+
+        Raises:
+            SnapshotRejected: The part is invalid.
+        """
         return {}
 
 
 class Elsewhere(Participant):
-    """Stands for a participant that lives in another process, in an engine that only begins a
-    restore (R8): its name, its place in the order and what must be equal are known, no more."""
+    """A placeholder for a participant in another process, in an engine that only begins a restore.
+
+    An engine that has one cannot save (R8).
+
+    Args:
+        name: The real participant's name.
+        format_version: The real participant's `format_version`.
+        calls: The real participant's `calls`.
+        called_by: The real participant's `called_by`.
+        topology: What the real participant's `describe` returns.
+    """
 
     def __init__(
         self,

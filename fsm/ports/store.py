@@ -117,13 +117,20 @@ class Draft(Protocol):
 
 
 class SavedPart(Protocol):
-    """One participant's folder in a verified snapshot; reads check digests again (F2)."""
+    """One participant's folder in a verified snapshot. Reads check the digests again (F2)."""
 
     @property
-    def path(self) -> Path: ...
-    def records(self, name: str) -> Iterator[Any]: ...
-    def document(self, name: str) -> Any: ...
-    def files(self) -> tuple[FileEntry, ...]: ...
+    def path(self) -> Path:
+        """The folder's path."""
+
+    def records(self, name: str) -> Iterator[Any]:
+        """Iterate over the records that were written under this name."""
+
+    def document(self, name: str) -> Any:
+        """Return the value that was written as `<name>.json`."""
+
+    def files(self) -> tuple[FileEntry, ...]:
+        """Return the manifest's entries for the files of this part."""
 
 
 @frozen

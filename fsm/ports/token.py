@@ -14,13 +14,21 @@ from quiesce.fsm.ports.store import Fence
 
 @frozen(kw_only=True)
 class RestoreToken:
-    """A restore that stands at `gym_restored`: staged everywhere, activated nowhere.
+    """A restore that is staged but not activated, for another process to finish.
 
-    It can be pickled, and is JSON-able by `to_json`. Use it with `Engine.restore(token)`: again if
-    that process crashed before it activated anything; else it is used up, and the error says so.
-    formats: version of every participant of the first process. told, holding: who was told, and
-    who confirmed a hold. facts: what they returned, the ones for this restore alone included.
-    left_s: seconds left for all that is still to be read; counted anew by whoever takes over.
+    `Engine.restore(until="gym_restored")` returns it. Send it by pickle or `to_json`, and pass it
+    to `Engine.restore` in the other process. It can be used again only if that process crashed
+    before it activated anything (R8).
+
+    Attributes:
+        fence: The restore's fencing token.
+        label: The restore's name in logs.
+        snapshot: The snapshot's id, or None if the job starts without one.
+        formats: The format version of each participant of the first process.
+        told: The participants that were asked to hold.
+        holding: The participants that confirmed their hold.
+        facts: What their hooks returned, including facts that are only for this restore.
+        left_s: The seconds left for the remaining reads, counted from the takeover.
     """
 
     fence: Fence
@@ -34,19 +42,27 @@ class RestoreToken:
     schema_version: int = 1
 
     def to_json(self) -> str:
-        """Raises `BadValue` for facts that JSON cannot hold. Tuples become lists."""
+        """Return the token as JSON. Tuples become lists.
+
+        Raises:
+            ValueError: A fact cannot be written as JSON.
+        """
         return strict.encoded(strict.write(self), "the restore token")
 
     @classmethod
     def from_json(cls, text: str) -> Self:
-        """Raises `BadInput` (a ValueError) that names every bad key."""
+        """Parse the output of `to_json`.
+
+        Raises:
+            ValueError: The text is not a valid token. The message names every bad key.
+        """
         token = strict.read(cls, json.loads(text), "the restore token")
         if token.schema_version != 1:
             raise strict.BadInput("the restore token", [f"version {token.schema_version}, not 1"])
         return token
 
     def check(self, formats: Mapping[str, int]) -> None:
-        """Raises ValueError unless this process has the same participants as the first one."""
+        """Raise ValueError unless these participants and versions match the first process's."""
         if self.formats == formats:
             return
         raise ValueError(

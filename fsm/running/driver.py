@@ -48,7 +48,7 @@ class Driver:
         self._handed_over = False
 
     async def open(self) -> None:
-        """Take the store: one writer, a new incarnation (F6). `save` and `restore` do it too."""
+        """Become the store's only writer. `save` and `restore` do this for you (F6)."""
         if self._handed_over:
             raise ValueError(
                 "this engine handed its restore over, and the store with it: save in the process "
@@ -57,9 +57,11 @@ class Driver:
         await self._opening.open()
 
     async def close(self) -> None:
-        """Let the store go. Waits for an attempt under way, and at most 10 s for what attempts that
-        are over left in threads: what still runs then is named in a warning. Rollouts that stay
-        paused are not released: nobody renews any more, so their holds end with their leases."""
+        """Wait for the operation in progress, then release the store.
+
+        It waits at most 10 s for threads that earlier saves left running, and logs those that
+        remain. Rollouts that stay paused are not released, but resume when their leases expire.
+        """
         async with self._turn("close"):
             if self._held is not None:
                 await self._held.leave()
@@ -69,11 +71,16 @@ class Driver:
             await self._opening.close()
 
     async def let_go(self) -> Mapping[str, frozenset[str]]:
-        """End what `save(then="stay_paused")` or `restore(until=...)` keeps up.
+        """End the hold of `save(then="stay_paused")` or `restore(until=...)`. Safe to repeat.
 
-        After such a save everyone runs again; returns those that have not confirmed, as in
-        `Saved.unreleased`. After such a restore this process stops to renew, no more. Safe to
-        repeat. Raises InvariantError for a bug met since.
+        After such a save, all rollouts resume. After such a restore, this process only stops
+        renewing the leases.
+
+        Returns:
+            The servers that have not confirmed their release, as in `Saved.unreleased`.
+
+        Raises:
+            InvariantError: A bug occurred during the hold.
         """
         held = self._held
         if held is None:
@@ -89,16 +96,16 @@ class Driver:
 
     @property
     def handed_over(self) -> bool:
-        """Another process has the token of this engine's restore, and the store with it (R8)."""
+        """Whether this engine has passed its restore and the store to another process (R8)."""
         return self._handed_over
 
     @property
     def last_trace(self) -> Trace | None:
-        """What happened in the newest attempt, also while it is under way."""
+        """The timeline of the latest operation, even if it is still in progress."""
         return self._last_trace
 
     def activity(self) -> Activity | None:
-        """What is going on, or None when nothing is."""
+        """Return what the engine is doing now, or None if it is idle."""
         if self._drive is not None and not self._drive.machine.over:
             return self._drive.activity()
         if (asking := self._asking) is not None:

@@ -80,12 +80,23 @@ class SnapshotEngine(Pauser):
     # -- public --------------------------------------------------------------------------------
 
     async def save(self, then: Then = "resume") -> SaveOutcome:
-        """One attempt now; `Skipped(ATTEMPT_IN_PROGRESS)` while another one runs (S8), and
-        `Skipped(PAUSED)` during `paused` (U5).
+        """Try to take a snapshot now.
 
-        then: "stay_paused" keeps everyone paused after the snapshot is published, renewing their
-        leases, until `let_go` or the end of the process (S11). A save that raises keeps nobody
-        paused.
+        A failed save is returned, not raised. The save is skipped while another one runs, and
+        during `paused` (S8, U5).
+
+        Args:
+            then: "resume" releases the rollouts. "stay_paused" keeps them paused after the snapshot
+                is published, and renews their leases until `let_go` or the end of the process. A
+                save that raises leaves nothing paused (S11).
+
+        Returns:
+            `Saved`, `Skipped`, `Aborted` or `Unresolved`.
+
+        Raises:
+            InvariantError: quiesce or a participant has a bug.
+            ValueError: The engine is used wrongly, for example the store has a snapshot that was
+                not restored.
         """
         check_choice("then", then, Then)
         if self._holds.pauses:
@@ -97,9 +108,15 @@ class SnapshotEngine(Pauser):
 
     @asynccontextmanager
     async def exclusive(self, what: str) -> AsyncIterator[list[SaveOutcome]]:
-        """Nobody else snapshots inside; on leaving, the snapshot that belongs to what was done
-        inside is taken under the same lock (S8). Its outcome is put into the list yielded. A body
-        that raises gets no snapshot."""
+        """Keep other saves out of the block, and take a snapshot when it ends.
+
+        Write the trainer's checkpoint inside, so that the snapshot belongs to that checkpoint. The
+        snapshot's outcome is appended to the yielded list. If the block raises, no snapshot is
+        taken (S8).
+
+        Args:
+            what: A label for the log, such as "trainer_save".
+        """
         outcomes: list[SaveOutcome] = []
         self._holds.refuse_inside("exclusive")
         async with self._lock.take("exclusive"):
@@ -110,7 +127,11 @@ class SnapshotEngine(Pauser):
 
     @contextmanager
     def hold_off(self, why: str) -> Iterator[None]:
-        """No attempt starts inside; one that is under way before its cut aborts."""
+        """Skip all saves while the block runs. A save that has not reached its cut aborts.
+
+        Args:
+            why: The reason, which skipped saves report as their `detail`.
+        """
         self._setting.held_off.append(why)
         self._setting.hold_offs += 1
         try:
@@ -119,8 +140,11 @@ class SnapshotEngine(Pauser):
             self._setting.held_off.remove(why)
 
     async def cut_over(self) -> None:
-        """Wait until no cut is under way. Inside `hold_off` none follows: for trainers that change
-        what participants read from another thread."""
+        """Wait until no save is in its cut.
+
+        Inside `hold_off` no further cut starts. Call this there before another thread changes state
+        that participants read.
+        """
         async with self._setting.cutting:
             pass
 
@@ -161,21 +185,36 @@ class SnapshotEngine(Pauser):
         if_diverged: IfDiverged = "start_over",
         until: Until | None = None,
     ) -> Restored | RestoreToken:
-        """Restore the newest snapshot of the line in force, or go back on purpose (R9).
+        """Restore the newest snapshot, or go back to a chosen one.
 
-        snapshot: the one with this id or path, on the line in force or left behind. anchor: the
-        newest on it whose trainer checkpoint equals this one, or satisfies this function. A choice
-        that is not there is refused, whatever `if_none` says, and what is there is named.
-        if_none: "start" activates with nothing restored. if_bad: "raise" refuses when the newest
-        one does not verify, "older" quarantines it and takes the one before (R2).
-        if_foreign: "take_over" also fences servers with live runs of another root's job, and closes
-        those runs (H1).
-        if_diverged: what becomes of a rollout whose loop no longer does what its journal says.
-        "go_back" continues it from the last call that agrees (B2).
-        until: "gym_restored" stops where everything is staged and returns the token with which
-        another engine goes on; this one renews meanwhile (R8). token: go on with such a restore.
-        Raises SnapshotRejected; RestoreFailed when servers must be started afresh;
-        InvariantError for a bug; any other failure as RestoreFailed after a full rollback.
+        The newest snapshot is that of the current line, which excludes snapshots abandoned by going
+        back to an older one (R9).
+
+        Args:
+            token: Finish the restore that another engine began with `until`.
+            snapshot: The id or path of the snapshot to restore. It may be an abandoned one.
+            anchor: Restore the newest snapshot of the current line whose trainer checkpoint equals
+                this `Anchor`, or satisfies this function.
+            if_none: What to do if there is no snapshot. "start" starts the participants with
+                nothing restored. It does not apply if you pass `snapshot` or `anchor`.
+            if_bad: What to do if the newest snapshot fails verification. "older" quarantines it and
+                takes the one before (R2).
+            if_foreign: What to do if servers have live rollouts of another root's job. "take_over"
+                fences those servers and ends these rollouts (H1).
+            if_diverged: What to do with a rollout whose loop no longer matches its journal.
+                "go_back" continues it from the last call that matches (B2).
+            until: "gym_restored" stops once the servers have staged their state, and returns a
+                token for another engine. This engine renews the leases meanwhile (R8).
+
+        Returns:
+            `Restored`, whose `anchor` names the checkpoint to load, or a `RestoreToken` if you
+                passed `until`.
+
+        Raises:
+            SnapshotRejected: There is no usable snapshot. If the chosen one does not exist, the
+                message lists those that do.
+            RestoreFailed: The restore was rolled back, or some servers must be restarted.
+            InvariantError: quiesce or a participant has a bug.
         """
         if until not in (None, HANDED_OVER) or (token is not None and until is not None):
             raise ValueError(f"until must be {HANDED_OVER!r}, and not with a token: {until!r}")

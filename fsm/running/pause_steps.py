@@ -77,7 +77,11 @@ class Pausing(Saving, tables=[PAUSE]):
 
 
 class ActivePause:
-    """What `engine.paused` yields. outcome: None until the block has ended."""
+    """The pause that `Engine.paused` yields.
+
+    Attributes:
+        outcome: How the pause ended, or None until the block has ended.
+    """
 
     def __init__(self, pausing: Pausing) -> None:
         self._pausing = pausing
@@ -90,14 +94,18 @@ class ActivePause:
 
     @property
     def lost(self) -> Cause | None:
-        """Why a participant is no longer held, as far as is known yet. The others still are."""
+        """Why a participant is no longer held, or None if no loss is known. Others stay held."""
         return self._pausing.lost if self.outcome is None else self.outcome.lost
 
     async def set_policy_version(self, version: int) -> None:
-        """Label the model calls that begin from now on with this version of the weights (U8).
+        """Label the model calls that begin from now on with this version of the weights.
 
-        Every policy server is told, also after a lost hold. Raises `Refused` naming those that did
-        not confirm, or TimeoutError after `lease_s`. Safe to repeat.
+        Every policy server is told, even after a lost hold. It is safe to repeat (U8).
+
+        Raises:
+            Refused: Some servers did not confirm. The message names them.
+            TimeoutError: It took longer than `lease_s`.
+            ValueError: `version` is not an int of at least 0, or the pause has ended.
         """
         if type(version) is not int or not 0 <= version < 1 << 63:
             raise ValueError(f"the policy version must be an int >= 0, not {version!r:.80}")

@@ -30,14 +30,20 @@ class Pauser(Driver):
     async def paused(
         self, why: str, *, generations: Generations = "finish", timeout_s: Duration | None = None
     ) -> AsyncIterator[ActivePause]:
-        """Hold all rollouts at turn boundaries for the block, and write nothing (U1). They go on
-        when it ends in any way, or when their leases do (U2). Waits for a save under way.
+        """Hold all rollouts at turn boundaries while the block runs, as for a weight update.
 
-        why: for people, such as "weights". generations: "finish" waits for the model calls under
-        way; "freeze" pauses the model servers in place (U6). timeout_s: for rollouts to stop, in
-        the place of `prepare_timeout_s`.
-        Raises PauseFailed, and the block does not run, if not everyone could be held. A hold that
-        is lost later does not interrupt the block: see `ActivePause.lost` (U3).
+        It waits for a save in progress, and writes no snapshot. Rollouts resume when the block ends
+        in any way, or when their leases expire. A hold that is lost does not interrupt the block;
+        check `lost` on the yielded `ActivePause` (U1, U2, U3).
+
+        Args:
+            why: A label for logs and status, such as "weights".
+            generations: "finish" waits for the model calls in flight. "freeze" pauses the model
+                servers in the middle of them (U6).
+            timeout_s: How long rollouts may take to stop. The default is `prepare_timeout_s`.
+
+        Raises:
+            PauseFailed: Not all participants could be held. The block has not run.
         """
         check_why(why)
         check_choice("generations", generations, Generations)

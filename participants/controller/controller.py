@@ -38,16 +38,30 @@ POLL_S, CALM_POLLS = 0.1, 3  # between two tries of a run, a single poll may fin
 
 
 class RlController(Forking):
-    """The bookkeeping of one trainer. Dispatch is closed until the first `open_dispatch`.
+    """Tracks each rollout from drawing its prompt to training on it. It implements `RlState`.
 
-    servers: agent servers, by default all that `gym` has; siblings are spread over them in turn.
-    group_size: rollouts per prompt. max_start_overs: of one rollout, then its group is dropped as
-    `gave_up`. turns: a count that grows with every finished turn in Gym; without it a snapshot is
-    always worth taking while rollouts are in flight. route: for jobs with different agents; returns
-    the name of the agent that runs a task (`agent` for the replicas `agent/0` and `agent/1`).
-    max_masked: how many members of a group may be masked after an outage; the others start over.
-    max_outages: how many outages in a row cost a rollout none of its start-overs.
-    keep_rollouts: a folder that gets the history of every run that ends, such as ROOT/rollouts.
+    A `RolloutPump` runs its rollouts, and the trainer calls `claim`, `rows` and `commit`. Nothing
+    is sent before the first `open_dispatch`, which `Engine.restore` calls.
+
+    Args:
+        plane: The data plane for capture rows and training rows.
+        barrier: The barrier that the engine also has.
+        gym: A `NemoGymActor` that reaches the servers.
+        loader: Supplies the prompts.
+        servers: The agent servers, by default all that `gym` has. The members of a group are spread
+            over them in turn.
+        group_size: The number of rollouts for each prompt.
+        max_start_overs: How often one rollout may start over before its group is dropped as
+            `gave_up`.
+        assemble: Builds a rollout's training row from its capture rows and its `RunReply`.
+        turns: Returns a count that grows with every finished turn, so that saves can be skipped
+            when nothing changed. Without it, none is skipped for that while rollouts are in flight.
+        route: For jobs with several agents, returns the name of the agent for a task. For the
+            replicas `agent/0` and `agent/1`, the name is `agent`.
+        max_masked: How many members of a group may be masked after an outage. Others start over.
+        max_outages: How many outages in a row do not count towards `max_start_overs`.
+        keep_rollouts: A folder in which to archive the history of every run that ends, such as
+            ROOT/rollouts.
     """
 
     def __init__(
@@ -92,7 +106,7 @@ class RlController(Forking):
     # -- rollouts ------------------------------------------------------------------------------
 
     async def draw(self) -> str | None:
-        """Reserve a group for the next prompt; None when there is none."""
+        """Reserve a group for the next prompt. Return its name, or None if no prompt is left."""
         if self.loader.exhausted:
             return None
         incarnation, servers = self.incarnation, await self.agents()
@@ -108,7 +122,11 @@ class RlController(Forking):
             return f"p{number}"
 
     async def send(self, rollout_id: str) -> RunRequest | None:
-        """Wait at the gate, then enter the run as sent. None: it is not to be sent any more."""
+        """Wait until dispatch is open, then mark the run as sent and return its request.
+
+        Returns:
+            None if the rollout should no longer be sent.
+        """
         entry, incarnation = self.ledger.get(rollout_id), self.incarnation
         if entry is None:
             return None
@@ -166,18 +184,29 @@ class RlController(Forking):
         return self._request(entry) if entry is not None and entry.state == "dispatched" else None
 
     async def finish(self, request: RunRequest, reply: RunReply) -> bool:
-        """Take a result in: row put, sealed, ACK owed, capture rows cleared. False: a stale run.
+        """Store a run's training row, queue its acknowledgement, and clear its capture rows.
 
-        Raises Refused("rows_missing") when a capture row is not there, ValueError for a result
-        that makes no training row, OSError or TimeoutError of the data plane (nothing happened).
+        Returns:
+            False if the run is stale.
+
+        Raises:
+            Refused: A capture row is missing. The code is `rows_missing`.
+            ValueError: The result cannot be made into a training row.
+            OSError: The data plane failed, and nothing has changed. It may be a TimeoutError.
         """
         if reply.is_outage:
             raise ValueError(f"{reply.rollout_id} has no reward: {reply.error}")
         return await self._seal(request, reply)
 
     async def mask(self, request: RunRequest, reply: RunReply) -> bool:
-        """Finish a run that an outage ended, with a row that only holds its place (W51). False: a
-        stale run, or its group may lack no more members. Raises OSError or TimeoutError."""
+        """Finish a run that an outage ended, with a placeholder row (W51).
+
+        Returns:
+            False if the run is stale, or its group already has `max_masked` masked members.
+
+        Raises:
+            OSError: The data plane failed. It may be a TimeoutError.
+        """
         if not reply.is_outage:
             raise ValueError(f"{reply.rollout_id} met no outage: its end is {reply.end!r}")
         async with self._masking:
@@ -211,8 +240,13 @@ class RlController(Forking):
             return True
 
     async def start_over(self, request: RunRequest, reason: str, *, counted: bool = True) -> None:
-        """Throw the history away: run n+1 begins anew. counted: towards `max_start_overs`, beyond
-        which the group is dropped."""
+        """Discard the rollout's history, so that its next run starts from the beginning.
+
+        Args:
+            request: The request of the current run.
+            reason: Why it starts over.
+            counted: Whether this counts towards `max_start_overs`.
+        """
         entry = self.in_flight(request)
         if entry is None:
             return
@@ -234,11 +268,18 @@ class RlController(Forking):
                 self.costs.started_over(reason, len(lost), tokens)
 
     async def drop(self, group: str, reason: str, *, put_back: bool = False) -> None:
-        """Give a group up, on Gym too. Waits while dispatch is stopped; a restore meanwhile has the
-        group as it was saved. An unknown group is fine.
+        """Drop a group, here and on the Gym servers. An unknown group is ignored.
 
-        put_back: the prompt is drawn again, unless these are forks. Raises InvariantError for a
-        claimed group.
+        It waits while dispatch is stopped. If a restore happens meanwhile, the group stays as it
+        was saved.
+
+        Args:
+            group: The group's name.
+            reason: Why it is dropped.
+            put_back: Draw its prompt again, unless the group consists of forks.
+
+        Raises:
+            InvariantError: A step has claimed the group.
         """
         with self.giving_up(group):
             await self._drop(group, reason, put_back=put_back)
@@ -283,8 +324,15 @@ class RlController(Forking):
     # -- training ------------------------------------------------------------------------------
 
     async def claim(self, step: int, groups: int | Collection[str]) -> tuple[str, ...] | None:
-        """Complete groups for this step: the oldest, so many, or these. None: not all of them are
-        complete. A step that has claimed already gets the same ones again."""
+        """Assign complete groups to a training step. A repeated claim gets the same groups.
+
+        Args:
+            step: The training step.
+            groups: How many of the oldest complete groups to take, or the names of the groups.
+
+        Returns:
+            The groups' names, or None if they are not all complete yet.
+        """
         self.losses.step_requested(step)
         if (claimed := self.replay.of_step(step)) is not None:
             return claimed
@@ -299,8 +347,11 @@ class RlController(Forking):
             return names
 
     async def rows(self, step: int) -> dict[str, dict[str, Any]]:
-        """Training rows of a claimed step, by rollout, siblings side by side. Refused("restored"):
-        as `commit`."""
+        """Return the training rows of a claimed step by rollout id, ordered by group.
+
+        Raises:
+            Refused: A restore happened meanwhile. The code is `restored`.
+        """
         incarnation = self.incarnation
         groups = self.replay.of_step(step) or ()
         keys = [entry.row_key for group in groups for entry in self.ledger.group(group)]
@@ -311,11 +362,19 @@ class RlController(Forking):
         return {name: marked(row, self.rollbacks) for name, row in rows.items()}
 
     async def commit(self, step: int, write_anchor: Callable[[], Awaitable[object]]) -> None:
-        """Make all claimed steps up to `step` durable, as often as the trainer writes checkpoints:
-        write_anchor, then their groups are trained and their rows leave, with capture rows that no
-        history names (calls that were given up). An error of write_anchor, or OSError of the data
-        plane, is raised and leaves the steps claimed. Refused("restored"): a restore came in
-        between, and nothing was written."""
+        """Write the trainer's checkpoint, and mark all claimed steps up to `step` as trained.
+
+        Their rows are then deleted, along with the capture rows of abandoned calls. If
+        `write_anchor` or the data plane raises, the error propagates and the steps stay claimed.
+
+        Args:
+            step: The checkpoint's step.
+            write_anchor: Writes the trainer's checkpoint.
+
+        Raises:
+            Refused: A restore happened meanwhile, and nothing was written. The code is `restored`.
+            InvariantError: One of these steps has claimed no groups.
+        """
         due = range(self.step + 1, step + 1)
         unclaimed = [number for number in (*due, step) if self.replay.of_step(number) is None]
         if unclaimed:

@@ -80,7 +80,11 @@ class Forking(BookKeeper):
             await self._kept.keep(history, request.incarnation)
 
     async def history(self, rollout_id: str) -> History:
-        """Of a rollout that is under way. Raises Refused(unknown_rollout)."""
+        """Return the history so far of a rollout that is in flight.
+
+        Raises:
+            Refused: No server has this rollout. The code is `unknown_rollout`.
+        """
         entry = self.ledger.get(rollout_id)
         history = await history_of(cast("Forks", self.gym), self.plane, rollout_id)
         return evolve(history, prompt=None if entry is None else entry.prompt)
@@ -93,12 +97,19 @@ class Forking(BookKeeper):
         n: int | None = None,
         actions: Sequence[Action | None] | None = None,
     ) -> str:
-        """Add a group whose rollouts share the parent's first `turn` turns, by default all that are
-        finished. It is run, saved and claimed like any other. Returns its name.
+        """Add a group whose rollouts share the first turns of a parent, and return its name.
 
-        parent: a history, or the id of a rollout that is under way. n: how many rollouts, by
-        default `group_size` or one for each action. actions: what the model says next in each; None
-        asks the model. Raises ValueError for arguments that do not fit, and Refused(not_forkable).
+        The group is run, saved and claimed like any other.
+
+        Args:
+            parent: A history, or the id of a rollout that is in flight.
+            turn: How many of the parent's turns they share. The default is all finished turns.
+            n: How many rollouts to add. The default is one for each action, or else `group_size`.
+            actions: The model's next reply in each fork. For None, the model is called.
+
+        Raises:
+            ValueError: An argument is invalid.
+            Refused: The parent cannot be forked. The code is `not_forkable`.
         """
         actions = actions_for(self.group_size if n is None and actions is None else n, actions)
         if len(actions) <= self.max_masked:

@@ -62,12 +62,12 @@ class BookKeeper:
 
     @property
     def step(self) -> int:
-        """The last trained step that is durable."""
+        """The last training step that was committed."""
         return self.ledger.totals.trained_step
 
     @property
     def open_groups(self) -> int:
-        """Groups that are neither trained nor dropped."""
+        """The number of groups that are neither trained nor dropped."""
         totals = self.ledger.totals
         return self.loader.drawn + self.forks.made - totals.trained - sum(totals.dropped.values())
 
@@ -211,7 +211,11 @@ class BookKeeper:
                 await self._clear(slot)
 
     def conservation(self) -> dict[str, int]:
-        """Where every drawn prompt is. Raises InvariantError when one is nowhere, or twice."""
+        """Return how many drawn prompts are in each state.
+
+        Raises:
+            InvariantError: A prompt is missing or counted twice.
+        """
         return balance(self.ledger, self.replay, self.loader.drawn, self.forks.made)
 
     # -- helpers -------------------------------------------------------------------------------

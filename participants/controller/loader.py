@@ -21,28 +21,30 @@ class OtherDataSet(ValueError):
 
 
 class Loader(Protocol):
-    """Prompts by integer index, so that a snapshot holds indexes and not prompts."""
+    """Supplies prompts by integer index, so that a snapshot holds only their indexes."""
 
     @property
     def drawn(self) -> int:
-        """How many prompts were handed out, over all epochs and restores."""
+        """How many prompts have been drawn, over all epochs and restores."""
 
     @property
     def exhausted(self) -> bool:
-        """The next `draw` has nothing to give."""
+        """Whether the next `draw` would return None."""
 
     def draw(self) -> int | None:
-        """Index of the next prompt; None when there is no more."""
+        """Return the index of the next prompt, or None if there are no more."""
 
     def put_back(self, index: int) -> None:
-        """This prompt is to be drawn again, before any new one."""
+        """Have this prompt drawn again before any new one."""
 
     def task(self, index: int) -> dict[str, Any]:
-        """The prompt itself: what the agent's loop is given."""
+        """Return the prompt with this index, as the task that the agent loop gets."""
 
-    def state_dict(self) -> dict[str, Any]: ...
+    def state_dict(self) -> dict[str, Any]:
+        """Return the loader's position as JSON data."""
+
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Raises ValueError for a state that does not fit."""
+        """Restore the position from `state_dict`, or raise ValueError if it does not fit."""
 
 
 @frozen
@@ -74,12 +76,15 @@ class Place:
 
 
 class ListLoader:
-    """Hands out a list in order, `epochs` times (None: for ever).
+    """A `Loader` that draws the tasks of a list in order.
 
-    name: of the data set and its order; without one it is known by a sample of its rows.
-    if_other: what a restore does with a place in another data set. "start": this one begins at its
-    first prompt, and untrained groups of the other are dropped. "continue": the place is kept, for
-    the same prompts after an edit.
+    Args:
+        tasks: The tasks.
+        epochs: How many times to go through them, or None for no limit.
+        name: Identifies the data set and its order. Without it, a sample of the rows does.
+        if_other: What a restore does if the snapshot was taken with another data set. "raise"
+            refuses it. "start" begins at the first prompt, and drops the old data set's untrained
+            groups. "continue" keeps the position, for the same prompts after an edit.
     """
 
     _if_other: IfOther = "raise"  # of a subclass with an `__init__` of its own

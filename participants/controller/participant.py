@@ -31,13 +31,16 @@ INDEX = "index"  # {"records": {name: how many}, "counts": {...}}
 
 
 class Controller(Participant):
-    """The participant `controller` over any `RlState`.
+    """The participant that saves and restores a trainer's rollout bookkeeping.
 
-    calls: the participants that it sends work to. ack_limit_s: how long a pause may wait for
-    ACKs; what is not flushed then is saved as owed.
-    Facts of the cut: records and counts; _settled: rollouts that are finished here; _train:
-    training rows that must be in the data plane.
-    Facts of the restore: see `Loaded`.
+    A save reports the facts `records`, `counts`, `_settled` and `_train`, which come from `RlCut`.
+    The facts of a restore come from `Loaded`.
+
+    Args:
+        rl: The bookkeeping, such as an `RlController` or `StepRollouts.rl`.
+        calls: The names of the participants that it sends work to.
+        ack_limit_s: How long a pause may spend acknowledging results. The snapshot records those
+            that remain.
     """
 
     name = "controller"

@@ -42,17 +42,26 @@ MAX_BAD_TASKS = 100  # in a row: then it is the data set, and not a prompt
 
 
 class RolloutPump:
-    """Keeps up to `concurrency` rollouts in flight, and at most `max_open_groups` groups that
-    are not trained yet (so that generation cannot run away from training).
+    """Draws prompts from an `RlController`, and keeps their rollouts running on the agent servers.
 
-    What one rollout's answer says ends no other one (W30). A run whose server is lost is
-    recovered, and one whose server is away waits (specs/recover.md). A server that answers anything
-    but a result is asked again `send_attempts` times, `retry_delay_s` apart and doubling;
-    then the rollout starts over on the next one. One whose loop fails starts over too, after a
-    pause that doubles with each start-over. A repeat of a running run joins it, so asking again is
-    safe. A prompt or a result that cannot be sent costs its group at once (W39); `last_refusal`
-    says why the last group of this `run` was dropped so. Cancel `run` to stop; restore only after
-    that; `run` again goes on with what is unfinished.
+    One rollout's failure never ends another. A run whose server is lost is recovered, and one whose
+    server is unreachable waits (specs/recover.md). A rollout whose loop fails starts over, after a
+    delay that doubles each time. If a prompt or a result cannot be sent, its group is dropped at
+    once (W30, W39).
+
+    Args:
+        rl: The controller.
+        concurrency: The most rollouts in flight.
+        max_open_groups: The most groups that are not trained yet. It limits how far generation can
+            get ahead of training.
+        send_attempts: How often to send a request that gets no result, before the rollout starts
+            over on the next server. A repeated request joins the run in flight, so this is safe.
+        retry_delay_s: The delay before the first retry. It doubles with each further one.
+        sleep: Replaces `asyncio.sleep` in tests.
+
+    Attributes:
+        last_refusal: Why the current `run` last dropped a group whose prompt or result could not be
+            sent.
     """
 
     def __init__(
@@ -79,14 +88,23 @@ class RolloutPump:
 
     @property
     def troubles(self) -> dict[str, int]:
-        """By server that is in trouble: how often it was asked and gave no result."""
+        """For each failing server, how many requests returned no result."""
         return self._of_servers.counts()
 
     async def run(self, groups: Collection[str] | None = None) -> None:
-        """Until the loader is exhausted and no rollout is unfinished; with `groups`, until these
-        are over, and nothing else is drawn or sent. A bug in the bookkeeping, a data plane that
-        stays away, a wrong run_token from the start and a data set of which nothing can be sent are
-        raised as an ExceptionGroup; the other tasks are cancelled."""
+        """Run rollouts until the loader is exhausted and all of them have finished.
+
+        Cancel it to stop, and do so before a restore. Calling it again continues the unfinished
+        rollouts.
+
+        Args:
+            groups: Run only these groups to their end, and draw no others.
+
+        Raises:
+            ExceptionGroup: The controller has a bug, the data plane stays unreachable, the run
+                token was wrong from the start, or no task can be sent. The other rollouts are
+                cancelled.
+        """
         self._bad_tasks, self.last_refusal = 0, ""
         incarnation = self.rl.incarnation
         async with asyncio.TaskGroup() as tasks:

@@ -14,17 +14,20 @@ from quiesce.fsm.ports.outcome import Anchor
 
 Facts = Mapping[str, Any]
 Records = Mapping[str, Sequence[Any]]
+"""A controller's saved state, as lists of JSON records by name."""
 
 
 @frozen
 class RlCut:
-    """The bookkeeping at one instant.
+    """A copy of a controller's state at one instant, which `RlState.state` returns.
 
-    records: name to records that JSON keeps (S12); each list becomes `<name>.jsonl`. It
-    is read in a thread: it may make its records as they are read, of data that does not change.
-    counts: where every drawn prompt is, for the manifest and for people.
-    settled: rollouts that the ledger has sealed: capture rows that Gym's part still names for
-    them need not exist. train: keys of the training rows that must be in the data plane.
+    Attributes:
+        records: Lists of JSON records by name. Each becomes `<name>.jsonl`. A thread reads them
+            later, so a list may produce its records lazily from data that does not change (S12).
+        counts: How many drawn prompts are in each state, for the manifest.
+        settled: The rollouts whose results the controller has stored. Their capture rows need not
+            exist, even if Gym's part still names them.
+        train: The keys of the training rows that must be in the data plane.
     """
 
     records: Records
@@ -35,11 +38,13 @@ class RlCut:
 
 @frozen(kw_only=True)
 class Found:
-    """What a restore found beside the ledger.
+    """What a restore found besides the controller's own records, for `RlState.load`.
 
-    incarnation: of this controller (R3). anchor_step: of the trainer checkpoint that the
-    snapshot belongs to; None when there is none (R6). gym, data_plane: what those participants
-    returned from their `restore`.
+    Attributes:
+        incarnation: This controller's incarnation, which increases with each restore (R3).
+        anchor_step: The step of the snapshot's trainer checkpoint, or None if it has none (R6).
+        gym: What the `Gym` participant's `restore` returned.
+        data_plane: What the data plane participant's `restore` returned.
     """
 
     incarnation: int
@@ -50,14 +55,20 @@ class Found:
 
 @frozen(kw_only=True)
 class Loaded:
-    """The join's outcome (design: "Controller, and the join").
+    """What `RlState.load` decided about each rollout and row.
 
-    discard: rollouts that every Gym server drops. keep_capture, keep_train: keys of the rows that
-    stay in the data plane. continued: rollouts that go on as run n+1; answered: those whose
-    result Gym has. started_over: rollout to reason. kept: finished before the snapshot.
-    not_started: had not begun at the snapshot, so they lose nothing. dropped: rollout to the reason
-    why this restore drops it. discarded_steps: the training rows of each uncommitted step that the
-    anchor contains. decisions: a sentence for people about each rollout.
+    Attributes:
+        discard: The rollouts that every Gym server must drop.
+        keep_capture: The keys of the capture rows that stay in the data plane.
+        keep_train: The keys of the training rows that stay in the data plane.
+        continued: The rollouts that continue as their next run.
+        answered: The rollouts whose result Gym already has.
+        started_over: The rollouts that start over, each with the reason.
+        kept: The rollouts that had finished before the snapshot.
+        not_started: The rollouts that had not begun at the snapshot, and so lose nothing.
+        dropped: The rollouts that this restore drops, each with the reason.
+        discarded_steps: The training rows of each uncommitted step that the anchor includes.
+        decisions: A sentence for people about each rollout.
     """
 
     discard: tuple[str, ...] = ()
@@ -74,38 +85,56 @@ class Loaded:
 
 
 class RlState(Protocol):
-    """Five calls. Dispatch is closed until the first `open_dispatch`."""
+    """What `Controller` needs from a trainer's rollout bookkeeping. `RlController` implements it.
+
+    No rollout may be sent before the first `open_dispatch`.
+    """
 
     def stop_dispatch(self) -> None:
-        """Send no new rollout; group drops and ACKs stand still too, until `open_dispatch`."""
+        """Stop sending rollouts, group drops and acknowledgements until `open_dispatch`."""
 
     def open_dispatch(self, unavailable: frozenset[str]) -> None:
-        """Send again, but nothing to the servers in `unavailable`. Safe to repeat."""
+        """Resume sending, except to the servers in `unavailable`. Safe to repeat."""
 
     async def flush_acks(self, limit_s: float) -> int:
-        """Acknowledge finished results, for at most `limit_s` seconds. Never raises for Gym.
-        Returns how many stay owed; they are saved as owed."""
+        """Acknowledge finished results for at most `limit_s` seconds. Gym's errors are not raised.
+
+        Returns:
+            How many results remain unacknowledged. The snapshot records them.
+        """
 
     def state(self) -> RlCut:
-        """One synchronous copy, under the data-plane barrier. Raises InvariantError."""
+        """Return a copy of the state. It is called under the data-plane barrier.
+
+        Raises:
+            InvariantError: The state is inconsistent.
+        """
 
     async def load(self, state: Records | None, found: Found | None) -> Loaded:
-        """Replace the bookkeeping by `state` joined with what was `found`; give every unfinished
-        rollout run n+1. state None: start from nothing. found None: put an earlier copy of this
-        process back as it was. Raises ValueError for records that cannot be used, and then
-        changes nothing. Sends nothing: dispatch is opened later (R1)."""
+        """Replace the state with a saved one, and give each unfinished rollout its next run number.
+
+        It must send nothing, because dispatch is opened later (R1).
+
+        Args:
+            state: The saved records, or None to start without a snapshot.
+            found: What the other participants restored. None means a rollback, in which `state` is
+                an earlier copy from this process and must be put back unchanged.
+
+        Raises:
+            ValueError: The records cannot be used. Nothing has changed.
+        """
 
 
 @runtime_checkable
 class Watched(Protocol):
-    """Optional: lets preflight leave an attempt out (S7)."""
+    """An optional extension of `RlState` that lets the engine skip needless saves (S7)."""
 
     @property
     def committing(self) -> bool:
-        """An optimizer step is being committed."""
+        """Whether an optimizer step is being committed."""
 
     def changes(self) -> object:
-        """Equal values: nothing worth saving happened in between. None: not known."""
+        """Return a value that changes when there is something new to save, or None if unknown."""
 
 
 @runtime_checkable

@@ -126,12 +126,25 @@ class _OfSteps(RlController):
 
 
 class StepRollouts:
-    """The rollouts of one step at a time, each prompt's siblings side by side.
+    """Runs the rollouts of one training step at a time, for synchronous trainers.
 
-    What a snapshot has of a step is not done again: finished rollouts are there at once, others
-    continue after their last finished turn. Rollouts of a later step wait until the trainer comes
-    to it, so that each turn is sampled from the weights that it was to be sampled from.
-    `rl` is the bookkeeping, for the participant `Controller`. Other options are `RlController`'s.
+    After a restore, finished rollouts are available at once, and the others continue from their
+    last saved turn. Rollouts of a later step wait until the trainer reaches that step, so that each
+    turn is sampled from the intended weights.
+
+    Args:
+        plane: The data plane for capture rows and training rows.
+        barrier: The barrier that the engine also has.
+        gym: A `NemoGymActor` that reaches the servers.
+        group_size: The number of rollouts for each task.
+        concurrency: The most rollouts in flight.
+        max_start_overs: As for `RlController`.
+        max_masked: As for `RlController`.
+        max_outages: As for `RlController`.
+        keep_rollouts: As for `RlController`.
+
+    Attributes:
+        rl: The underlying `RlController`. Pass it to the `Controller` participant.
     """
 
     def __init__(
@@ -162,17 +175,26 @@ class StepRollouts:
         self._pump = RolloutPump(self.rl, concurrency=concurrency, max_open_groups=1)
 
     async def play(self, step: int, tasks: Sequence[Task]) -> list[dict[str, Any]]:
-        """Training rows of this step: for each task `group_size` of them, in the tasks' order.
-        With `max_masked`, a row with the column `masked` stands for a member that its group lacks.
+        """Run a step's rollouts, and return their training rows.
 
-        step: of the trainer, counted without gaps. The first one follows the anchor's, so it is 1
-        after `Anchor(0, ...)`. Rollouts of other tasks that a snapshot has of this step are
-        dropped, with a warning. Raises ValueError for a second batch of a step and for a task that
-        is not JSON, before anything is changed;
-        Refused("gave_up") when a rollout started over too often or its result cannot be sent.
+        After a cancellation, a timeout or a refusal, call it again with the same tasks. It keeps
+        the progress so far, and restarts the groups that were dropped.
 
-        To be called again with the same tasks after it was cancelled, after a time-out and after a
-        refusal: it goes on with what there is, and begins anew what was given up.
+        Args:
+            step: The trainer's step, counted without gaps. The first one follows the anchor's step,
+                so it is 1 after `Anchor(0, ...)`.
+            tasks: The step's tasks. If a snapshot has rollouts of other tasks for this step, they
+                are dropped with a warning.
+
+        Returns:
+            `group_size` rows for each task, in the order of the tasks. With `max_masked`, a row
+                with the column `masked` is a placeholder for a missing member.
+
+        Raises:
+            ValueError: The step already has another batch, or a task is not JSON. Nothing has
+                changed.
+            Refused: A rollout started over too often, or its result cannot be sent. The code is
+                `gave_up`.
         """
         if enclosing_pause() is not None:
             _log.warning(
@@ -230,7 +252,10 @@ class StepRollouts:
                 await self.rl.drop(group, OTHER_PROMPTS)
 
     async def saved(self, step: int) -> None:
-        """The trainer's checkpoint of this step is on the disk: rows up to it may go. To be called
-        inside `exclusive`, with the anchor set to the same step before it is left."""
+        """Report that the trainer's checkpoint of this step is on disk, and drop the rows up to it.
+
+        Call it inside `Engine.exclusive`, and set the anchor to the same step before that block
+        ends.
+        """
         await self.rl.commit(step, partial(asyncio.sleep, 0))  # it is written already
         self._loader.forget(step)

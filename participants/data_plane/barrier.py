@@ -31,12 +31,14 @@ class CutTimes:
 
 
 class AsyncBarrier:
-    """`data_plane.Barrier` on asyncio.
+    """A `Barrier` for asyncio, which admits either many mutations or one cut.
 
-    A cut waits for running mutations, and from its call on new ones wait for it, so neither side
-    starves: mutations that waited for a cut all enter before the next cut does. A mutation inside
-    a mutation of the same task joins it (waiting would be a deadlock) and is not counted again.
-    Raises `InvariantError` for a second cut, a cut inside a mutation, a mutation inside a cut.
+    A cut waits for running mutations, and new mutations wait for the cut. All mutations that waited
+    enter before the next cut, so neither side starves. A nested mutation in the same task joins the
+    outer one and is not counted again.
+
+    Args:
+        clock: The time source for measuring cuts.
     """
 
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
@@ -50,17 +52,24 @@ class AsyncBarrier:
 
     @property
     def mutations(self) -> int:
-        """How many mutations began since the start; those that failed count too."""
+        """How many mutations have begun, including those that failed."""
         return self._mutations
 
     @property
     def running(self) -> tuple[str, ...]:
-        """Kinds of the mutations that run now: what a cut waits for."""
+        """The kinds of the running mutations, which a cut would wait for."""
         return tuple(sorted(self._kinds.values()))
 
     @asynccontextmanager
     async def mutation(self, kind: str) -> AsyncIterator[None]:
-        """One change, whole. kind: for people (`seal`, `claim`), shown by `running`."""
+        """Make the block one change, which a snapshot contains completely or not at all.
+
+        Args:
+            kind: A label that `running` shows, such as "seal" or "claim".
+
+        Raises:
+            InvariantError: This task is inside a cut.
+        """
         task = _this_task()
         if task in self._kinds:
             yield
@@ -78,7 +87,11 @@ class AsyncBarrier:
 
     @asynccontextmanager
     async def cut(self) -> AsyncIterator[None]:
-        """Nothing moves inside. Give it a deadline of your own: a mutation may hang."""
+        """Keep mutations out of the block. Add your own timeout, because a mutation may hang.
+
+        Raises:
+            InvariantError: Another cut is waiting or running, or this task is inside a mutation.
+        """
         task = _this_task()
         if self._cut is not None:
             raise InvariantError("cuts do not nest: another cut waits or runs")

@@ -24,7 +24,7 @@ class _Stored:
 
 
 class MemoryDataPlane:
-    """`data_plane.DataPlane` in a dictionary. Rows are copied on the way in and out."""
+    """A `DataPlane` in this process's memory. Rows are copied when they are stored and read."""
 
     def __init__(self) -> None:
         self._partitions: dict[str, dict[str, _Stored]] = {}
@@ -37,11 +37,11 @@ class MemoryDataPlane:
     # -- faults --------------------------------------------------------------------------------
 
     def lose_next_tag(self) -> None:
-        """The next put writes its rows without the commit mark and raises OSError."""
+        """For tests, make the next put store its rows without a tag and raise OSError."""
         self._lose_tag = True
 
     def fail(self, nth: int = 1, error: Exception | None = None) -> None:
-        """The nth call from now (1: the next) raises `error`, by default an OSError."""
+        """For tests, make the nth call from now raise `error`, by default an OSError."""
         self._fail_at = self.calls + nth
         self._error = error or OSError("the data plane failed")
 

@@ -30,7 +30,10 @@ from quiesce.participants.data_plane.records import (
     records_of,
 )
 
-TRAIN, CAPTURE = "train", "capture"
+TRAIN = "train"
+"""The partition of training rows, one for each finished rollout."""
+CAPTURE = "capture"
+"""The partition of token-capture rows, one for each model call."""
 TRAINING_ROW, CAPTURE_ROW = "training row", "capture row"  # in references between parts
 ROW_MISSING = "row_missing"
 BATCH_ROWS = 512  # rows per call: bounds memory, and a dead line's damage
@@ -41,6 +44,7 @@ INSPECTED = "(the one inspected)"  # a part does not know its snapshot's id
 # A row: column name to a list of numbers, a number, or a text. Plain data, so that a policy
 # server needs no tensor library to capture a call.
 Row = Mapping[str, Any]
+"""A row maps each column's name to a number, a list of numbers, or a text."""
 Tag = Mapping[str, Any]
 T = TypeVar("T")
 
@@ -52,42 +56,63 @@ _MOVED = (
 
 
 class CaptureSink(Protocol):
-    """Where a policy server puts token-capture rows. The row is there when `put` returns."""
+    """Where a policy server puts its token-capture rows."""
 
-    async def put(self, key: str, row: Row) -> None: ...
+    async def put(self, key: str, row: Row) -> None:
+        """Store a capture row. It must be readable by the time this returns."""
 
 
 class Barrier(Protocol):
-    """Many mutations, or one cut. Cuts do not nest."""
+    """Admits either many changes to the data plane or one cut. `AsyncBarrier` implements it."""
 
-    def mutation(self, kind: str) -> AbstractAsyncContextManager[None]: ...
-    def cut(self) -> AbstractAsyncContextManager[None]: ...
+    def mutation(self, kind: str) -> AbstractAsyncContextManager[None]:
+        """Return a context for one change, which no cut may overlap. `kind` is its label."""
+
+    def cut(self) -> AbstractAsyncContextManager[None]:
+        """Return a context in which no mutation runs. Cuts do not nest."""
+
     @property
     def mutations(self) -> int:
-        """How many mutations began since the start: has anything changed?"""
+        """How many mutations have begun, which shows whether anything has changed."""
 
 
 class DataPlane(CaptureSink, Protocol):
-    """Rows by partition and key. A row is there only with its tag: the tag is the commit mark.
+    """Stores rows by partition and key. A row counts as committed only once it has its tag.
 
-    Raises KeyError for a missing key (naming partition and key), ValueError for a row that is
-    not one (naming key and column), OSError or TimeoutError for I/O. Clearing a key that is not
-    there is no error.
+    Every method raises OSError or TimeoutError if I/O fails.
     """
 
-    async def put_rows(self, partition: str, rows: Mapping[str, Row], tag: Tag) -> None: ...
-    async def get_rows(self, partition: str, keys: Iterable[str]) -> dict[str, dict[str, Any]]: ...
+    async def put_rows(self, partition: str, rows: Mapping[str, Row], tag: Tag) -> None:
+        """Store rows by key, and commit each with this tag.
+
+        Raises:
+            ValueError: A row is invalid. The message names its key and column.
+        """
+
+    async def get_rows(self, partition: str, keys: Iterable[str]) -> dict[str, dict[str, Any]]:
+        """Return these rows by key.
+
+        Raises:
+            KeyError: A row is missing. The message names its partition and key.
+        """
+
     async def keys(self, partition: str) -> dict[str, dict[str, Any]]:
-        """Committed keys and their tags."""
+        """Return the committed keys, each with its tag."""
 
     async def half_born(self, partition: str) -> list[str]:
-        """Keys without the commit mark: a writer died in between."""
+        """Return the keys that have no tag because their writer died before committing them."""
 
-    async def clear(self, partition: str, keys: Iterable[str]) -> None: ...
+    async def clear(self, partition: str, keys: Iterable[str]) -> None:
+        """Delete these rows. A missing key is not an error."""
 
 
 def check_row(key: str, row: Row) -> None:
-    """Refuse what is not a row, before anything of it is written. Raises ValueError."""
+    """Validate a row before any of it is written.
+
+    Raises:
+        ValueError: The key is not a non-empty text, the row has no columns, or a value is not a
+            number, a list of numbers or a text.
+    """
     if not isinstance(key, str) or not key:
         raise ValueError(f"a row's key must be a text that is not empty, not {key!r}")
     if not row:
@@ -145,12 +170,16 @@ class Listing:
 
 
 class DataPlanePart(Participant):
-    """The participant `data_plane`: writes the rows of any DataPlane as JSONL, puts them back.
+    """The participant that saves the rows of any `DataPlane` as JSONL, and restores them.
 
-    A subclass that has a better way to keep rows overrides `_write`, `_load` and `_list`.
-    Facts of the cut: train_rows, capture_rows, half_born (at most 100 `partition/key`), restarts
-    (rollouts without all of their capture rows).
-    Facts of the restore: train_rows, capture_rows, _train ({key: tag}), _capture ([key]).
+    A subclass with a better way to store rows overrides `_write`, `_load` and `_list`.
+
+    A save reports the facts `train_rows`, `capture_rows`, `half_born` (at most 100 uncommitted
+    rows, as `partition/key`) and `restarts` (rollouts that lack capture rows). A restore reports
+    `train_rows`, `capture_rows`, `_train` (tags by key) and `_capture` (keys).
+
+    Args:
+        plane: The data plane to save.
     """
 
     name = "data_plane"

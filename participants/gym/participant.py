@@ -36,10 +36,14 @@ FENCED = frozenset({hold.FENCING, hold.FENCED, hold.STAGED})
 
 
 class Gym(Participant):
-    """All Gym servers, by way of their NemoGym actors (in process, or Ray handles).
+    """The participant that saves and restores all agent, policy and resource servers.
 
-    Each actor has services of its own, with all their replicas; names are unique over all of them.
-    A snapshot may be restored onto another number of replicas (R10).
+    A snapshot can be restored onto a different number of replicas (R10).
+
+    Args:
+        actors: `NemoGymActor`s or their Ray handles. All replicas of a service must belong to one
+            actor, and server names must be unique across actors.
+        discover_timeout_s: How long the servers may take to report their capabilities.
     """
 
     name = "gym"

@@ -97,7 +97,11 @@ def _body(entry: Entry) -> bytes:
 
 
 def conversation(history: History) -> Conversation:
-    """What cannot be understood is shown as its text, and `notes` say what cannot be read."""
+    """Return a history as a dict of readable turns, with the task, result and token counts.
+
+    A request or reply in an unknown format appears as its text. The key `notes` lists anything that
+    could not be read.
+    """
     journal, reader = history.journal, _Reader(history.journal)
     reader.read()
     return Conversation(

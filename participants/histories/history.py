@@ -20,12 +20,20 @@ NO_JOURNAL = Record(Beginning("", 0, 0))
 
 @frozen(kw_only=True)
 class History:
-    """What one rollout asked and heard.
+    """The recorded calls and responses of one rollout. `conversation` makes it readable.
 
-    run: its attempt index. finished: its loop has ended, with `result` or `error`. prompt: its
-    number in the controller's loader, and agent: the service that ran it, if they are known. rows:
-    token-capture rows by key, and sessions: by service, what a resource server saves of it (a line
-    of `sessions.jsonl`), as far as they are at hand.
+    Attributes:
+        rollout_id: The rollout's id, such as "p7_g2".
+        run: The index of the rollout's run, from 0.
+        journal: Its recorded calls.
+        finished: Whether its loop has ended, with `result` or `error`.
+        result: What its loop returned.
+        error: Why it ended without a result, if it did.
+        prompt: The prompt's index in the controller's loader, if known.
+        agent: The name of the agent that ran it, if known.
+        rows: Its token-capture rows by key, as far as they were loaded.
+        sessions: Its saved session on each resource service, as a line of `sessions.jsonl`, as far
+            as they were loaded.
     """
 
     rollout_id: str
@@ -41,7 +49,11 @@ class History:
 
     @classmethod
     def of_reply(cls, reply: RunReply, **known: Any) -> History:
-        """Raises ValueError for a journal that cannot be read."""
+        """Build the history of a finished run from its reply.
+
+        Raises:
+            ValueError: The reply's journal cannot be read.
+        """
         journal = NO_JOURNAL if reply.journal is None else journal_of(reply.journal)
         return cls(
             rollout_id=reply.rollout_id, run=reply.attempt_index, journal=journal,
@@ -50,21 +62,22 @@ class History:
 
     @property
     def task(self) -> dict[str, Any] | None:
-        """None if its agent server did not record it."""
+        """The rollout's task, or None if its agent server did not record it."""
         return json.loads(self.journal.task) if self.journal.task else None
 
     @property
     def turns(self) -> int:
-        """Finished model calls, and actions that forks were given."""
+        """The number of finished model calls, including actions that were given to forks."""
         return len(turns_of(self.journal))
 
     @property
     def end(self) -> End | Literal["unfinished"]:
+        """How the rollout ended, as in `RunReply.end`, or "unfinished"."""
         return end_of(self.error) if self.finished else "unfinished"
 
     @property
     def parent(self) -> str | None:
-        """The rollout that it was forked from."""
+        """The id of the rollout that it was forked from, or None if it is not a fork."""
         return self.journal.forks[-1].parent if self.journal.forks else None
 
 

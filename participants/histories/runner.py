@@ -28,13 +28,18 @@ _OF_A_FORK = re.compile(r"\.f[0-9a-f]{10}$")
 
 
 class Runner:
-    """Plays rollouts to their end on running servers, and hands out their histories. The servers
-    and the data plane keep nothing of them, and a restore does not continue them. Rollouts that
-    are started inside the block of `engine.paused` play while all others are held.
+    """Runs and forks rollouts outside of training, for evaluation, search and debugging.
 
-    gym: a `NemoGymActor` or its Ray handle. plane: where the policy servers put token-capture rows.
-    agent: which one plays them, if the job has several. incarnation: `rl.incarnation`, on the
-    servers of a job that has restored. keep_rollouts: a folder in which every history is kept.
+    The servers and the data plane keep nothing of these rollouts, and a restore does not continue
+    them. Rollouts that you start inside `Engine.paused` run while all others are held.
+
+    Args:
+        gym: A `NemoGymActor` or its Ray handle.
+        plane: The data plane where the policy servers put token-capture rows.
+        agent: The agent that runs the rollouts, if the job has several.
+        incarnation: Pass `RlController.incarnation` if the servers belong to a job that has
+            restored.
+        keep_rollouts: A folder in which to archive every history.
     """
 
     def __init__(
@@ -51,11 +56,19 @@ class Runner:
         self._kept = None if keep_rollouts is None else KeptRollouts(keep_rollouts)
 
     async def run(self, task: Mapping[str, Any]) -> History:
-        """One rollout from its beginning. Raises Refused if it has no end, not even an error."""
+        """Run one rollout of this task to its end, and return its history.
+
+        Raises:
+            Refused: The run ended with neither a result nor an error of its own.
+        """
         return await self._play(self._request(f"r{secrets.token_hex(5)}", task, None), {})
 
     async def history(self, rollout_id: str) -> History:
-        """Of a rollout that is under way. Raises Refused(unknown_rollout)."""
+        """Return the history so far of a rollout that is in flight.
+
+        Raises:
+            Refused: No server has this rollout. The code is `unknown_rollout`.
+        """
         return await history_of(self._gym, self._plane, rollout_id)
 
     async def fork(
@@ -66,11 +79,17 @@ class Runner:
         n: int | None = None,
         actions: Sequence[Action | None] | None = None,
     ) -> list[History]:
-        """Play new rollouts that share the parent's first `turn` turns, by default all of them.
+        """Run new rollouts that share the first turns of a parent, and return their histories.
 
-        parent: a history, or the id of a rollout that is under way. n: how many, by default one
-        for each action. actions: what the model says next in each; None asks the model. Raises
-        ValueError for a turn or an action that does not fit, and Refused(not_forkable).
+        Args:
+            parent: A history, or the id of a rollout that is in flight.
+            turn: How many of the parent's turns they share. The default is all of them.
+            n: How many forks to run. The default is one for each action.
+            actions: The model's next reply in each fork. For None, the model is called.
+
+        Raises:
+            ValueError: `turn`, `n` or an action is invalid.
+            Refused: The parent cannot be forked. The code is `not_forkable`.
         """
         actions = actions_for(n, actions)
         history = await self.history(parent) if isinstance(parent, str) else parent

@@ -116,8 +116,11 @@ class Keeper:
     # -- the trainer ---------------------------------------------------------------------------
 
     def consumed(self, step: int, groups: Iterable[str]) -> None:
-        """This step has trained on these groups or discarded them, and the model serves its
-        weights. A group keeps the first step that named it, so a running total will do."""
+        """Report that a step has trained on or discarded these groups.
+
+        Call it once the model serves that step's weights. A group keeps the first step that named
+        it, so you may pass a running total.
+        """
         self._reach(step)
         names = _checked(groups)
         self.accounts.consumed(step, names)
@@ -128,8 +131,11 @@ class Keeper:
         self._policy.note_step(step)
 
     def saved(self, step: int) -> None:
-        """The trainer's checkpoint of this step is whole, so the groups consumed up to it may go
-        (E8). Call it inside `exclusive`, and set the anchor there."""
+        """Report that the trainer's checkpoint of this step is complete.
+
+        The groups consumed up to this step are dropped. Call it inside `Engine.exclusive`, and set
+        the anchor there too (E8).
+        """
         last_step = self._step
         self._reach(step)
         if step > last_step and not self._played:
@@ -157,7 +163,7 @@ class Keeper:
             self._drop(set(self._unclaimed))
 
     def forget(self, groups: Iterable[str]) -> None:
-        """The trainer will not play these groups again."""
+        """Drop these groups, which the trainer will not play again."""
         gone = _checked(groups)
         self._consumed = {g: step for g, step in self._consumed.items() if g not in gone}
         self._failed -= gone

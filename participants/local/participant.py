@@ -20,10 +20,12 @@ HISTORIES, SCHEDULE = "histories", "schedule"
 
 
 class LocalRollouts(Keeper, Participant):
-    """Saves the rollouts that go through `play`.
+    """The participant that saves the rollouts that run through `play`.
 
-    catch_up_timeout_s: after a restore, how long rollouts wait for a trainer that repeats nothing
-    of the snapshot. It must exceed one step with its checkpoint and evaluation.
+    Args:
+        catch_up_timeout_s: After a restore, unfinished rollouts wait while the trainer repeats the
+            steps since its checkpoint. This is how long they wait if it makes no progress. It must
+            exceed the time of one step with its checkpoint and evaluation.
     """
 
     name = "local_rollouts"

@@ -134,13 +134,23 @@ def _call(keeper: Any, method: str, *arguments: Any) -> Awaitable[Any]:
 async def play(
     rollouts: Any, group: str, member: int, loop: Callable[[], Awaitable[T]], *, task: Any = None
 ) -> T:
-    """Run `loop()` as one rollout. After a restore it goes on from its last saved call.
+    """Run `loop()` as one rollout, which continues from its last saved call after a restore.
 
-    rollouts: a `LocalRollouts` of this event loop, or the handle of a Ray actor that is one.
-    group, member: the prompt's name, which is the same after a restart and used once in a job, and
-    the number of this sibling. task: JSON; what was saved for another task is dropped.
-    `loop` is called a second time if it does not fit its history. Raises ValueError for a name that
-    was played already, and if that second run would get an environment with state from the first.
+    If the loop does not match its saved history, it is called a second time to start over.
+
+    Args:
+        rollouts: A `LocalRollouts` of this event loop, or the handle of a Ray actor that is one.
+        group: The name of the prompt. It must be unique in the job and the same after a restart.
+        member: The number of this rollout in its group.
+        loop: The agent loop. Its `recorded` calls and `checkpointed` environments are saved.
+        task: JSON that identifies the task. A history that was saved for another task is dropped.
+
+    Returns:
+        What `loop()` returns.
+
+    Raises:
+        ValueError: This member of the group was already played, or starting over would reuse an
+            environment that has state from the first run.
     """
     if not isinstance(group, str) or type(member) is not int:
         raise ValueError(f"group must be a str and member an int, not {group!r} and {member!r}")

@@ -27,17 +27,24 @@ T = TypeVar("T")
 
 
 class StepFailed(Exception):
-    """The work of a step raised. The same in each life: the journal keeps the text of the error,
-    not the error."""
+    """The function of a `step` raised, or returned a result that is not JSON.
+
+    The journal keeps only the error's text, so the first run and a replay both raise this.
+    """
 
 
 def step(work: Callable[P, T]) -> Callable[P, T]:
-    """A function that does `work` once per call and run: `@step`, or `step(work)(arguments)`.
+    """Record a function's result, so that a replay returns it without calling the function again.
 
-    Its result goes into the journal as JSON and is what JSON makes of it (a tuple or an array is a
-    list). A coroutine function stays one; what is not holds up the event loop, or its thread.
-    Outside a run the work is just done. Raises StepFailed for what the work raised, and for a
-    result that is not JSON. The work sees the real clock and real randomness.
+    Use it as `@step` or as `step(work)(arguments)`, for I/O and other work in an agent loop that a
+    replay cannot repeat. Outside a rollout, the function is simply called.
+
+    The result is stored as JSON and returned as JSON reads it, so a tuple or an array becomes a
+    list. If the function raises, or its result is not JSON, the call raises `StepFailed`.
+
+    Args:
+        work: The function, which sees the real clock and real randomness. A coroutine function
+            stays one. Any other function blocks the event loop or thread that calls it.
     """
     name = f"{work.__module__}.{getattr(work, '__qualname__', type(work).__name__)}"
 

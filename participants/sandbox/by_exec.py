@@ -35,18 +35,22 @@ NOTE = "container"  # a file on the host with the id, for whoever cleans up
 
 
 class Provider(Protocol):
-    """Makes containers, and runs commands in them."""
+    """Creates containers for `ExecSandbox`, and runs commands in them."""
 
     async def create(self, name: str, task: Mapping[str, Any]) -> str:
-        """A new container from the task's image. Returns its id, which may be `name`."""
+        """Create a container from the task's image. Return its id, which may be `name`."""
 
     async def exec(self, container: str, command: Sequence[str], stdin: bytes) -> bytes:
-        """Returns the command's stdout, however long it runs. Raises if its exit code is not 0.
-        Calls overlap: one lasts as long as the program."""
+        """Run a command without a time limit, and return its stdout. Raise if it exits non-zero.
+
+        Calls overlap, because one of them lasts as long as the program.
+        """
 
     async def remove(self, container: str) -> None:
-        """It may be gone already, or be a dead server's. If `create` never returned, this gets the
-        name."""
+        """Remove a container, which may be gone already or belong to a server that died.
+
+        If `create` never returned, `container` is the name that it was given.
+        """
 
 
 class _Installed(Struct):
@@ -59,16 +63,23 @@ class _Installed(Struct):
 
 
 class ExecSandbox(ToolSandbox):
-    """Runs each program in a container of `provider`, which needs Python 3.8 or newer (`python`).
-    Each save looks at every file, and reads those that changed.
+    """Runs each program in a container that a `Provider` creates.
 
-    workspace: where the program starts. Changes to it, to the home folder, to /tmp and to the
-    container's own file system are saved, up to max_bytes. folders: volumes to save too. A change
-    in any other volume makes the state incomplete. ignore_paths: neither saved nor watched, such
-    as a shared cache. record_commands: replace the container's sh and bash, which needs root there;
-    without that, a restored program cannot be replayed. scratch: where this host notes its
-    containers, so that the next server removes those of a dead one. stateless_processes: as for
-    `OverlaySandbox`.
+    It saves changes to the workspace, the home folder, /tmp and the container's own file system.
+    Each save checks every file, and reads those that changed.
+
+    Args:
+        provider: Creates the containers.
+        workspace: The folder in which the program starts.
+        folders: Volumes to save as well. A change in any other volume makes the state incomplete.
+        python: The container's Python, version 3.8 or newer.
+        record_commands: Replace the container's sh and bash to record shell commands, which needs
+            root there. Without it, a restored program cannot be replayed.
+        scratch: The host folder that lists the containers, so that the next server can remove those
+            of a server that died.
+        max_bytes: The most bytes of changes to save.
+        ignore_paths: Paths that are neither saved nor watched, such as a shared cache.
+        stateless_processes: As for `OverlaySandbox`.
     """
 
     def __init__(

@@ -16,8 +16,14 @@ SLACK_BYTES = 1 << 24  # of unused bytes that are not worth a copy
 
 
 class Contents:
-    """Append-only, in a file without a name: nothing is left of it, whatever ends the process.
-    Any thread may use it. folder: where that file is; the default is the temporary folder."""
+    """The bytes of one rollout's saved files, by SHA-256 digest.
+
+    They are appended to an unnamed temporary file, which disappears however the process ends. Any
+    thread may use it.
+
+    Args:
+        folder: Where to create that file. The default is the temporary folder.
+    """
 
     def __init__(self, folder: Path | None = None) -> None:
         self._folder, self._fd, self._size_bytes = folder, -1, 0
@@ -25,7 +31,10 @@ class Contents:
         self._lock = threading.Lock()
 
     def add(self, data: bytes) -> str:
-        """Returns the digest. Keep `data` to a few MiB: it becomes one record of a snapshot."""
+        """Store bytes and return their digest.
+
+        Keep them to a few MiB, because they become one record of a snapshot.
+        """
         digest = hashlib.sha256(data).hexdigest()
         with self._lock:
             if digest not in self._at:
@@ -37,7 +46,7 @@ class Contents:
         return digest
 
     def get(self, digest: str) -> bytes:
-        """Raises KeyError."""
+        """Return the bytes with this digest, or raise KeyError."""
         length, offset = self._at[digest]
         return os.pread(self._fd, length, offset)
 
@@ -45,7 +54,7 @@ class Contents:
         return digest in self._at
 
     def compacted(self, needed: Collection[str]) -> Contents:
-        """A copy with only these digests, once more than half is unused; until then, itself."""
+        """Return a copy with only the needed digests, or itself if that would free little space."""
         needed_bytes = sum(self._at[digest][0] for digest in needed)
         if self._size_bytes <= 2 * needed_bytes + SLACK_BYTES:
             return self

@@ -33,13 +33,15 @@ else cat {at}.code 2>/dev/null || echo killed; tail -c 500 {at}.err; fi
 
 
 class NemoGymProvider:
-    """A `Provider` over one of NeMo Gym's, such as `create_provider({"docker": {}})`.
+    """Adapts one of NeMo Gym's sandbox providers to `Provider`.
 
-    spec: the `SandboxSpec` of each sandbox, or a function of the task that gives it.
+    NeMo Gym's `exec` has a time limit, runs few commands at once and carries only text. So each
+    command runs in the background, with files for its input and output, and is polled.
 
-    Their `exec` has a time limit, runs few commands at once and carries only text. So a command
-    runs in the background, with files for its input and output, and is polled. The sandboxes of a
-    dead server are removed only if the provider has `serialize_handle` and `connect`.
+    Args:
+        provider: NeMo Gym's provider, such as `create_provider({"docker": {}})`. The sandboxes of a
+            server that died are removed only if it has `serialize_handle` and `connect`.
+        spec: The `SandboxSpec` of each sandbox, or a function that returns it for a task.
     """
 
     def __init__(self, provider: Any, spec: Any | Callable[[Mapping[str, Any]], Any]) -> None:

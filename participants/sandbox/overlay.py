@@ -28,21 +28,29 @@ ANSWER_BYTES = 1 << 29  # of the tool: the list of some two million files
 
 
 class OverlaySandbox(ToolSandbox):
-    """Runs each program in namespaces of its own, as the server's user, which need not be root.
-    The program sees the host's /usr read-only, and no network but the door.
+    """Runs each program in its own Linux namespaces, as the server's user, who need not be root.
 
-    image: the folder that the program starts with, or a function of the task that gives it. It
-    appears at `workspace` and is never written. layers: more such folders by their place, such as
-    {"/home/agent": "dotfiles/"}. Changes to these, to the home folder and to /tmp are saved, up to
-    max_bytes. read_only: host paths that appear at the same place, such as the program's
-    installation. ports: of the host's loopback that the program may reach too, such as a package
-    proxy. scratch: where the program's files are kept while it runs. copy_image: give each program
-    a copy of the image. False mounts an overlay, which starts faster and takes no room, but cannot
-    rename the image's folders. stateless_processes: patterns for the names or command lines of
-    helpers, such as MCP servers, whose memory a restore need not bring back.
+    The program sees the host's /usr read-only, and has no network except the server's gateway.
+    Changes to the workspace, the layers, the home folder and /tmp are saved.
 
-    Raises SandboxError on a host where it cannot work, and ValueError for a folder that is not
-    there.
+    Args:
+        image: The folder that the program starts with, or a function that returns it for a task.
+            The folder itself is never modified.
+        workspace: The path at which the image appears.
+        layers: More such folders by their path, such as `{"/home/agent": "dotfiles/"}`.
+        read_only: Host paths that appear at the same place, such as the program's installation.
+        ports: Ports on the host's loopback that the program may also reach, such as a package
+            proxy.
+        scratch: Where the program's files are kept while it runs.
+        max_bytes: The most bytes of changes to save.
+        copy_image: Give each program a copy of the image. False mounts an overlay, which starts
+            faster and takes no space, but cannot rename the image's folders.
+        stateless_processes: Patterns for the names or command lines of background processes, such
+            as MCP servers, whose memory a restore does not need.
+
+    Raises:
+        SandboxError: This host cannot run the sandbox.
+        ValueError: A folder does not exist.
     """
 
     def __init__(

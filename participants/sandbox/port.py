@@ -11,21 +11,28 @@ from quiesce.participants.sandbox.contents import Contents
 
 
 class SandboxError(Exception):
-    """A sandbox cannot do what it was asked. The message says why."""
+    """A sandbox operation failed. The message says why."""
 
 
 class IncompleteState(SandboxError):
-    """Raised by `Sandbox.save` while the sandbox has state that a restore would lose, such as a
-    running process. The message names that state. The rollout continues and keeps its previous save
-    point, and the next model call tries again."""
+    """`Sandbox.save` raises this while the sandbox has state that a restore would lose.
+
+    The message names that state, such as a running process. The rollout continues and keeps its
+    previous save point, and the next model call tries to save again.
+    """
 
 
 @frozen(kw_only=True)
 class Launch:
-    """One start of a program.
+    """What a sandbox needs to start a program.
 
-    name: unique to this start; the other methods of `Sandbox` get it too. files: text to write
-    before the start, by path below the home folder. door: the URL that the program must reach.
+    Attributes:
+        name: A name that is unique to this start. The other `Sandbox` methods get it too.
+        task: The rollout's task.
+        command: The program and its arguments.
+        env: The program's environment variables.
+        files: Text to write before the start, by path relative to the home folder.
+        door: The URL of the server's gateway, which the program must be able to reach.
     """
 
     name: str
@@ -40,9 +47,10 @@ class Launch:
 class State:
     """A sandbox's files at one instant.
 
-    value: any JSON, such as the id of a service's snapshot. contents: the digests in `Contents`
-    that it needs; snapshots store those bytes. external: it occupies storage elsewhere, so
-    `Sandbox.forget` is called for it.
+    Attributes:
+        value: Any JSON, such as the id of a snapshot in a sandbox service.
+        contents: The digests in `Contents` that the state needs. Snapshots store those bytes.
+        external: Whether it occupies storage elsewhere, so that `Sandbox.forget` is called for it.
     """
 
     value: Any
@@ -52,45 +60,63 @@ class State:
 
 @frozen
 class Exit:
-    """How a command ended. code: negative for a signal. output: the end of stdout and stderr."""
+    """How a command ended.
+
+    Attributes:
+        code: The exit code. It is negative if a signal ended the command.
+        output: The end of its stdout and stderr.
+    """
 
     code: int
     output: str
 
 
 class Program(Protocol):
-    """A started program. records_commands: its shell commands go through the door, so that a
-    replay can answer them from the record."""
+    """A program that a sandbox has started."""
 
     @property
-    def records_commands(self) -> bool: ...
+    def records_commands(self) -> bool:
+        """Whether its shell commands go through the gateway, so that a replay can answer them."""
 
     async def wait(self) -> Exit:
-        """Raises SandboxError if the sandbox died first."""
+        """Wait until the program exits.
+
+        Raises:
+            SandboxError: The sandbox died first.
+        """
 
     async def run(self, command: Sequence[str]) -> Exit:
-        """Run another command in its workspace, for the reward."""
+        """Run another command in the program's workspace, to compute the reward."""
 
 
 class Sandbox(Protocol):
-    """Runs programs, one sandbox for each. `save` and `put` are called only while the program waits
-    for the model, and never at the same time.
+    """Runs each program in its own sandbox, and saves and restores its files.
 
-    contents: bytes by digest. It has those of the state that was last given or returned.
+    `save` and `put` are called only while the program waits for the model, and never at the same
+    time. The `contents` argument holds the bytes of the state that was last passed in or returned.
     """
 
     async def start(self, launch: Launch, state: State | None, contents: Contents) -> Program:
-        """Start the program on the saved files; without a state, on the task's image."""
+        """Start the program on the files of `state`, or on the task's image if that is None."""
 
     async def save(self, name: str, contents: Contents) -> State:
-        """The files as they are now. Raises IncompleteState if a restore needs more than that."""
+        """Return the current state of the sandbox's files.
+
+        Raises:
+            IncompleteState: A restore would need more than the files.
+        """
 
     async def put(self, name: str, state: State, contents: Contents) -> None:
-        """Undo what the program changed since it started from this state. Raises SandboxError
-        if that fails. A sandbox that records no commands may do nothing."""
+        """Undo the changes that the program has made since it started from this state.
+
+        A sandbox that records no commands may do nothing.
+
+        Raises:
+            SandboxError: The files could not be reset.
+        """
 
     async def stop(self, name: str) -> None:
-        """End every process and remove the sandbox. Also called after a `start` that failed."""
+        """End every process and remove the sandbox. It is also called after a failed `start`."""
 
     async def forget(self, states: Sequence[State]) -> None:
-        """No snapshot needs these external states any more. A state may be named again."""
+        """Delete external states that no snapshot needs. A state may be passed more than once."""

@@ -26,12 +26,7 @@ from quiesce.fsm.tables import hold
 
 @frozen
 class Fault:
-    """What goes wrong with one call of a hook.
-
-    refuse: says no. fail: raises OSError. bug: raises an error nobody expects. hang: never
-    answers. late: answers after `delay_s`. lost: does its work, and the answer is lost.
-    before_s: how long the call takes before it does anything.
-    """
+    """A failure to inject into one hook call, with `MemoryParticipant.fault`."""
 
     kind: Literal["refuse", "fail", "bug", "hang", "late", "lost"]
     code: str = "refused"
@@ -39,33 +34,43 @@ class Fault:
 
     @classmethod
     def refuse(cls, code: str = "refused") -> Fault:
+        """Make the hook raise `Refused` with this code."""
         return cls("refuse", code)
 
     @classmethod
     def fail(cls) -> Fault:
+        """Make the hook raise OSError."""
         return cls("fail")
 
     @classmethod
     def bug(cls) -> Fault:
+        """Make the hook raise an unexpected error."""
         return cls("bug")
 
     @classmethod
     def hang(cls) -> Fault:
+        """Make the hook never return."""
         return cls("hang")
 
     @classmethod
     def late(cls, delay_s: float) -> Fault:
+        """Make the hook return after `delay_s` seconds."""
         return cls("late", delay_s=delay_s)
 
     @classmethod
     def lost(cls) -> Fault:
+        """Let the hook do its work, but lose its response."""
         return cls("lost")
 
 
 class MemoryParticipant(Participant):
-    """Holds a list of items; a snapshot has to give back exactly those.
+    """A participant for tests and examples, whose state is a list of strings.
 
-    It is a whole server in small: HOLD machine, fence memory, lease, staged state (H1 to H4).
+    It behaves like a server, with holds, fencing, a lease and staged state. Its arguments set the
+    `Participant` attributes of the same names (H1 to H4).
+
+    Attributes:
+        items: The state that a snapshot saves and a restore brings back.
     """
 
     def __init__(
@@ -93,23 +98,23 @@ class MemoryParticipant(Participant):
     # -- what tests do -------------------------------------------------------------------------
 
     def fault(self, hook: str, *faults: Fault | None) -> None:
-        """The next calls of `hook` meet these, one each; None: that call goes well."""
+        """Inject these faults into the next calls of `hook`, one each. None injects nothing."""
         self._faults.setdefault(hook, []).extend(faults)
 
     def work(self, item: str) -> bool:
-        """A rollout changes something. False: refused, it is held."""
+        """Append an item as a rollout would. Return False, and change nothing, if it is held."""
         if self.phase not in (hold.OPEN, hold.CLOSING):
             return False
         self.items.append(item)
         return True
 
     def move(self, item: str) -> None:
-        """Something changes although it is held: the snapshot under way must not be published."""
+        """Append an item despite the hold, so that the save in progress must abort."""
         self.items.append(item)
         self._moved = True
 
     def crash(self) -> None:
-        """The process dies and a new one takes its place: no hold, no fence, nothing staged."""
+        """Simulate a restart of the process, which loses the hold, the fence and staged state."""
         self._cancel_lease()
         self.__init__(  # type: ignore[misc]
             self.name,

@@ -35,7 +35,12 @@ BY_HANDOFF = "by handoff"
 
 @frozen
 class ProgramReport:
-    """Its first line is the verdict; a line follows for each cut that did not go on."""
+    """The result of `check_program`. It prints as a verdict and a line for each inexact restore.
+
+    Attributes:
+        program: The program's name.
+        cuts: The `turn`, `verdict` and `why` of each save and restore.
+    """
 
     program: str
     cuts: tuple[Cut, ...]
@@ -62,18 +67,25 @@ def check_program(
     limit_s: float = 300.0,
     **options: Any,
 ) -> ProgramReport:
-    """Can this program be saved and restored? One line of a test.
+    """Test that a command-line agent continues after a restore as if nothing had happened.
 
-    command, sandbox, options: as for `ProgramServer` (env, files, reward and so on). task: as
-    that server gets it. model: its answers, as for `check_loop`. limit_s: for each run.
+    The program runs once, and is saved at every model call. Each snapshot is restored into a new
+    sandbox and run to its end. The later requests, the workspace's files and the reward must equal
+    those of the first run. Files and new lines of requests that differ between two uninterrupted
+    runs are not compared.
 
-    The program runs once, and is saved at every model call. Each of those snapshots is restored
-    into a new sandbox and run to its end. Every request after the restore, the files in the
-    workspace and the reward must be the same as without it. Files and new lines of requests that
-    differ between two uninterrupted runs are not compared.
+    Args:
+        command: The command, as `ProgramServer` takes it.
+        task: The task to give it.
+        sandbox: The sandbox to run it in.
+        model: The model's replies, as for `check_loop`.
+        may_start_over: Accept restores that make the program start over.
+        limit_s: The time limit of each run.
+        **options: Further arguments of `ProgramServer`, such as `env`, `files` and `reward`.
 
-    Raises AssertionError with the report if a cut is wrong, if one makes the program start over and
-    may_start_over is not set, or if the program fails by itself.
+    Raises:
+        AssertionError: A restored run is wrong or starts over, or the program fails by itself. The
+            message has the report.
     """
     with tempfile.TemporaryDirectory(prefix="quiesce-program-") as folder:
         check = _Check(command, task or {}, {**options, "sandbox": sandbox}, model, Path(folder))

@@ -172,13 +172,21 @@ def read(
     forkable: bool = False,
     rollout_id: str | None = None,
 ) -> Iterator[History]:
-    """The newest history of each rollout, one at a time. Safe beside a running job.
+    """Iterate over the newest history of each saved rollout. It is safe while the job runs.
 
-    root: a root or its URL (the snapshot that `restore()` takes, and the rollouts kept in
-    `ROOT/rollouts`), a snapshot's folder, or a kept folder or file. snapshot: only the rollouts of
-    this one. key: of a signed root, as for `FolderStore`. forkable: also fill in `rows` and
-    `sessions`. rollout_id: only this one, if it is there. Raises ValueError if there is nothing to
-    read, SnapshotRejected, OSError.
+    Args:
+        root: A snapshot root or its URL, a snapshot's folder, or a folder or file of archived
+            rollouts. For a root, it reads the snapshot that `restore()` would choose and the
+            rollouts archived in `ROOT/rollouts`.
+        snapshot: Read only the rollouts of this snapshot.
+        key: The key of a signed root, as for `FolderStore`.
+        forkable: Also load `History.rows` and `History.sessions`, which forks need.
+        rollout_id: Read only this rollout, if it exists.
+
+    Raises:
+        ValueError: There is nothing to read.
+        SnapshotRejected: The snapshot cannot be used.
+        OSError: Reading failed.
     """
     try:
         search = Search(root, snapshot, key_of(key), log.warning, forkable=forkable)

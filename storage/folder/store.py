@@ -35,19 +35,25 @@ CLOSE_WAIT_S = 10.0
 
 
 class FolderStore(BaseStore[FolderDraft]):
-    """The `Store` of fsm/ports/store.py on a file system.
+    """Keeps snapshots in a folder of a local or shared file system.
 
-    root: the folder that holds the snapshots; made if missing, its parent must exist. `~` is
-    expanded and a relative path is made absolute now. A path that cannot be meant, such as a
-    snapshot or a URL, raises ValueError (F5.5, F5.6).
-    keep_latest: how many durable snapshots stay, at least 1; engines say it to `prune` themselves.
-    access: for whom everything is that is made in the root, whatever the umask is: its owner
-    ("private"), or also the group of the root, to read ("group") or to write too ("group_write",
-    for Gym servers and trainers of several users); setgid is kept (F7).
-    key: signs every manifest (HMAC-SHA256); without its signature nothing is loaded (F3.2). Bytes,
-    or the path of a file with mode 0600; None: QUIESCE_KEY, or else QUIESCE_KEY_FILE, if set.
+    Its operations raise `OSError` with the step and path, or `SnapshotRejected` with the file and
+    reason.
 
-    Errors are OSError naming step and path, and `SnapshotRejected` naming file and reason.
+    Args:
+        root: The folder for the snapshots. It is created if it is missing, but its parent must
+            exist. `~` and relative paths are resolved at once.
+        keep_latest: How many durable snapshots to keep, at least 1. An engine uses
+            `Config.keep_latest` instead.
+        access: Who may use the files in the root, regardless of the umask. "private" is the owner
+            alone. "group" lets the root's group read. "group_write" also lets it write, for servers
+            and trainers that run as different users. The setgid bit is kept (F7).
+        key: The key that signs each manifest with HMAC-SHA256, as bytes or as the path of a file
+            with mode 0600. With a key, only snapshots that it signed are loaded. The default is
+            QUIESCE_KEY, or else QUIESCE_KEY_FILE, if either is set (F3.2).
+
+    Raises:
+        ValueError: `root` cannot be a root, for example it is a snapshot or a URL (F5.5, F5.6).
     """
 
     _drafts = FolderDraft
@@ -80,11 +86,11 @@ class FolderStore(BaseStore[FolderDraft]):
         return await self._executor.run(function, *arguments)
 
     async def close(self) -> None:
-        """Let the root go, after every thread has ended, or 10 s. Safe to repeat.
+        """Wait up to 10 s for the store's threads, then release the root. Safe to repeat.
 
-        A publish whose outcome is still unknown is cancelled; the next start decides it. A part
-        that is being written is given up: the thread that writes it ends with an OSError at its
-        next record. What still runs after 10 s is named in a warning; it can publish nothing (F6).
+        A publish whose outcome is unknown is cancelled, and the next start resolves it. A thread
+        that is writing a part gets an OSError at its next record. Threads that still run after 10 s
+        are logged, and can publish nothing (F6).
         """
         for task in self._publishing:
             task.cancel()

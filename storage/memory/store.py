@@ -119,7 +119,15 @@ class MemoryRoot(BaseRoot):
 
 
 class MemoryStore(BaseStore[MemoryDraft]):
-    """The engine's `Store` in memory. `faults` makes it fail (faults.py)."""
+    """Keeps snapshots in memory, for tests.
+
+    Args:
+        disk: The `disk` of an earlier store, to simulate a restart. The default is an empty one.
+        keep_latest: As for `FolderStore`.
+
+    Attributes:
+        faults: Injects failures into the store's operations.
+    """
 
     _drafts = MemoryDraft
 
@@ -140,7 +148,7 @@ class MemoryStore(BaseStore[MemoryDraft]):
         self.crash()
 
     def crash(self) -> None:
-        """As if the process had died: the lock is free, unpublished folders stay."""
+        """Simulate the death of the process: free the lock, and leave unpublished folders."""
         self._root.release()
 
     def _new_draft(self, fence: Fence) -> MemoryDraft:

@@ -42,13 +42,20 @@ LET_GO = frozenset({wire.STALE_FENCE, wire.LEASE_EXPIRED, wire.FOREIGN_ROOT})
 
 
 class NemoGymActor(RolloutCalls, WeightUpdates):
-    """Fans operations out to the Gym servers it was given.
+    """The trainer's client for a set of Gym servers. It needs neither NeMo Gym nor Ray.
 
-    token: of their control routes; None where they have none. run_token: of POST /run, as the
-    agent servers have it. lost_after_s: a replica that is silent for so long is given up, and the
-    others take its rollouts.
-    Every method raises `Refused` (a server says no) or `Unavailable` (one is away), naming the
-    server. A message's `timeout_s` is the time for all servers together.
+    Pass it to `Gym` and to the controller. Its methods raise `Refused` if a server declines and
+    `Unavailable` if one is unreachable, and name that server. A message's `timeout_s` covers all
+    servers together.
+
+    Args:
+        servers: The servers' addresses.
+        token: The bearer token of their control routes, or None if they have none.
+        run_token: The bearer token of POST /run on the agent servers.
+        transport: A transport in place of the network.
+        retry_pauses_s: The delays between retries of a control request.
+        lost_after_s: How long a replica may be unreachable before it is declared lost, and the
+            other replicas take its rollouts.
     """
 
     def __init__(
@@ -104,8 +111,12 @@ class NemoGymActor(RolloutCalls, WeightUpdates):
         return found
 
     async def until_up(self, timeout_s: float) -> None:
-        """Wait until every server answers: they often start beside the trainer. Raises
-        Unavailable naming one that is still away, and at once what `discover...` refuses."""
+        """Wait until every server responds, for servers that start together with the trainer.
+
+        Raises:
+            Unavailable: A server is still unreachable after `timeout_s`.
+            Refused: A server cannot take part in snapshots. This is raised at once.
+        """
         left_s = countdown(timeout_s)
         while True:
             try:
@@ -356,10 +367,17 @@ def start_actor(
     run_token: str | None = None,
     lost_after_s: float = LOST_AFTER_S,
 ) -> Any:
-    """A `NemoGymActor` as a Ray actor; returns its handle.
+    """Start a `NemoGymActor` as a Ray actor, and return its handle.
 
-    options: of `ray.remote`, above these: no restarts (a fresh actor does not know whom it told;
-    its owner decides), and room for as many calls at once as a rollout pump sends.
+    By default Ray does not restart it, because a new actor would not know which servers are held.
+    It accepts 10,000 concurrent calls and reserves no CPU.
+
+    Args:
+        servers: As for `NemoGymActor`.
+        token: As for `NemoGymActor`.
+        options: Ray actor options that override these defaults.
+        run_token: As for `NemoGymActor`.
+        lost_after_s: As for `NemoGymActor`.
     """
     import ray
 

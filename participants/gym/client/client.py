@@ -38,8 +38,17 @@ REPLY_SLACK_S = 5.0  # of a drain: how long its answer may be on its way
 
 @frozen
 class GymServer:
-    """The address of one Gym server. `name` is unique among all servers. socket: the path of a Unix
-    socket to connect to; `url` then only names it. Raises ValueError for a wrong kind or URL."""
+    """The address of an agent, policy or resource server.
+
+    Attributes:
+        kind: "agent", "policy" or "resource".
+        name: A name that is unique among all servers, such as "tools" or the replica "tools/1".
+        url: The server's base URL.
+        socket: The path of a Unix socket to connect to. `url` then only names the server.
+
+    Raises:
+        ValueError: The kind or the URL is invalid.
+    """
 
     kind: wire.Kind
     name: str

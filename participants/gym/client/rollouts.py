@@ -54,13 +54,17 @@ class RolloutCalls(ForkCalls):
             raise refusal
 
     async def agents(self) -> tuple[str, ...]:
-        """Names of the agent servers. Refused("unknown_server") where there is none."""
+        """Return the names of the agent servers.
+
+        Raises:
+            Refused: There is none. The code is `unknown_server`.
+        """
         if not (agents := self._client.of("agent")):
             raise Refused("unknown_server", "there is no agent server: list one")
         return tuple(agent.name for agent in agents)
 
     async def run_rollout(self, server_name: str, request: wire.RunRequest) -> wire.RunReply:
-        """One rollout on one agent server, however long it takes."""
+        """Run one rollout on an agent server, without a time limit, and return its reply."""
         server = self._client.servers.get(server_name)
         if server is None or server.kind != "agent":
             known = ", ".join(agent.name for agent in self._client.of("agent"))
@@ -83,6 +87,7 @@ class RolloutCalls(ForkCalls):
         return self._client.timings.unanswered()
 
     async def close(self) -> None:
+        """Stop the background work, and close the connections to the servers."""
         await self._recalling.aclose()
         await self._retiring.aclose()
         await self._client.aclose()

@@ -26,8 +26,12 @@ HEADER = "x-quiesce-outage"  # in a tool's reply: a cause
 
 
 class Outage(QuiesceError):
-    """Raise it in a loop, a step or a reward: the rollout cannot go on, through no fault of the
-    agent. detail: what happened, for the trainer's log."""
+    """Raise this in a loop, a step or a reward if the infrastructure failed, and not the agent.
+
+    Args:
+        cause: What failed: "sandbox", "tool_server" or "model_server".
+        detail: What happened, for the trainer's log.
+    """
 
     def __init__(self, cause: Cause, detail: str = "") -> None:
         check_choice("cause", cause, Cause)

@@ -321,14 +321,25 @@ def _task(given: Mapping[str, Any]) -> dict[str, Any]:
 
 @frozen(kw_only=True)
 class RunRequest:
-    """POST /run. expect: what the sender believes the agent server has of this rollout (R7);
-    `recovery`: whatever it can find (L6). expect_call: with `continuation`, the last finished model
-    call. lineage: attempt_index of the run in which this history began (equal to attempt_index for
-    `fresh`). task: the loop's input.
+    """The body of POST /run, which asks an agent server to run a rollout.
 
-    These are sent only if they are set. with_journal: the reply is to have the run's journal. past:
-    with `fresh`, the journal of a fork. go_back: a replay that diverges goes on from the last call
-    that agrees. during_pause: the pause that lets this run play while it holds the others (U12)."""
+    The last four fields are sent only if they are set.
+
+    Attributes:
+        rollout_id: The rollout's id.
+        attempt_index: The number of this run of the rollout, from 0.
+        incarnation: The incarnation of the controller that sends it.
+        lineage: The `attempt_index` of the run in which this history began. For `fresh`, the two
+            are equal.
+        expect: What the sender believes that the server has of this rollout. `recovery` accepts
+            whatever it can find (R7, L6).
+        expect_call: For `continuation`, the last finished model call.
+        task: The loop's input.
+        with_journal: Whether the reply should include the run's journal.
+        past: For `fresh`, the journal that a fork starts from.
+        go_back: Whether a replay that diverges continues from the last call that matches.
+        during_pause: The pause during which this run may proceed while others are held (U12).
+    """
 
     rollout_id: str
     attempt_index: int
@@ -349,10 +360,22 @@ class RunRequest:
 
 @frozen(kw_only=True)
 class RunReply:
-    """Answer to /run. rows: keys of the token-capture rows of this history, in order of the
-    calls. turns: model calls in it; replayed: how many of them came from the journal. journal:
-    sent only if it was asked for. resumptions: for each of RESUMPTIONS that happened to this
-    history, how many turns it had at those times; sent only if there are any."""
+    """The response to POST /run, which says how a run ended.
+
+    Attributes:
+        rollout_id: The rollout's id.
+        attempt_index: The number of this run of the rollout, from 0.
+        result: What the loop returned.
+        result_digest: A digest that identifies the result.
+        rows: The keys of the history's token-capture rows, in the order of the calls.
+        turns: The number of model calls in the history.
+        replayed: How many of those calls were answered from the journal.
+        error: Why the run has no result, if it has none.
+        journal: The run's journal. It is sent only on request.
+        resumptions: For each way in which the history was resumed (`restored`, `recovered`,
+            `went_back`, `handed_off`, `forked`), how many turns it had each time. It is sent only
+            if there are any.
+    """
 
     rollout_id: str
     attempt_index: int
@@ -367,12 +390,15 @@ class RunReply:
 
     @property
     def end(self) -> End:
-        """What kind of end it was (W50). Only `result` may be trained on."""
+        """How the run ended: "result", "agent_error", or an outage's cause.
+
+        Only a run that ended with "result" may be trained on (W50).
+        """
         return end_of(self.error)
 
     @property
     def is_outage(self) -> bool:
-        """A sandbox or a server failed, not the agent."""
+        """Whether a sandbox or a server failed, and not the agent."""
         return self.end in OUTAGES
 
 

@@ -25,16 +25,23 @@ SHUTDOWN_S = 2  # runs last for hours: the end of the process does not wait for 
 
 
 def serve(app: Any, host: str, port: int = 0, *, names: Iterable[str] = ()) -> None:
-    """Serve an ASGI app until the process is told to stop. One worker: state is per process.
+    """Serve an ASGI app with one worker, until the process is told to stop.
 
-    host: an interface of the cluster's private network; never all of them. Or `unix:PATH`, a socket
-    in a folder that only its owner may enter. An app that has to be `loopback_only` listens on
-    127.0.0.1 instead, and says why on stderr. What cannot be listened on ends the process with one
-    line on stderr and exit code 2. While it serves, os.environ lacks QUIESCE_TOKEN,
-    QUIESCE_RUN_TOKEN and QUIESCE_KEY, so that no child of the process has them.
+    While it serves, QUIESCE_TOKEN, QUIESCE_RUN_TOKEN and QUIESCE_KEY are removed from `os.environ`,
+    so that child processes do not inherit them.
 
-    names: of a proxy in front or of a page of yours, such as `tools.example` or `localhost:3000`.
-    Web pages from there may use the server, and on a loopback address it may be called so (W27).
+    Args:
+        app: The app, such as `AgentServer.app`.
+        host: One interface on the cluster's private network, never all interfaces. It may also be
+            `unix:PATH`, a socket in a folder that only its owner can enter. An app that is
+            `loopback_only` listens on 127.0.0.1 instead, and says why on stderr.
+        port: The port to listen on. 0 picks a free one.
+        names: The host names of a proxy in front of it or of your own web pages, such as
+            `tools.example` or `localhost:3000`. Pages from there may use the server, and on a
+            loopback address it accepts requests for these names (W27).
+
+    Raises:
+        SystemExit: It cannot listen on that address. The exit code is 2.
     """
     import uvicorn
 

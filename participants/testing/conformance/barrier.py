@@ -15,9 +15,10 @@ ROUNDS = 20  # of the loop: who can go on has gone on
 
 
 class BarrierConformance:
-    """Override `make`: many mutations at once, or one cut (S3)."""
+    """A pytest suite that checks a `Barrier`. Subclass it and implement `make` (S3)."""
 
     def make(self) -> Barrier:
+        """Return a new barrier."""
         raise NotImplementedError
 
     def run(self, main: Callable[[Barrier], Awaitable[None]]) -> None:

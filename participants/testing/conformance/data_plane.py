@@ -29,13 +29,14 @@ LIMIT_S = 60.0
 
 
 class CaptureSinkConformance:
-    """Override `make` (a sink into an empty place) and `read` (the rows that are there)."""
+    """A pytest suite that checks a `CaptureSink`. Subclass it and implement `make` and `read`."""
 
     async def make(self) -> CaptureSink:
+        """Return a sink that writes to an empty destination."""
         raise NotImplementedError
 
     async def read(self, sink: Any) -> dict[str, Row]:
-        """Every row that another process would see now, by key."""
+        """Return every row that another process would see now, by key."""
         raise NotImplementedError
 
     def run(self, main: Callable[[Any], Awaitable[None]]) -> None:
@@ -72,9 +73,10 @@ class CaptureSinkConformance:
 
 
 class DataPlaneConformance:
-    """Override `run`: it calls `main(plane)` with an empty plane, on an event loop."""
+    """A pytest suite that checks a `DataPlane`. Subclass it and implement `run`."""
 
     def run(self, main: Callable[[Any], Awaitable[None]]) -> None:
+        """Run `main(plane)` on an event loop, with an empty data plane."""
         raise NotImplementedError
 
     @in_loop

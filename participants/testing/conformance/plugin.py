@@ -17,6 +17,7 @@ from quiesce.participants.testing.memory import MemoryParticipant
 
 # For participants that no message reaches over a network: a call that was cancelled has ended.
 IN_PROCESS = "it lives in the trainer's process: nothing arrives late, and it dies with the engine"
+"""The reason for `no_lease` and `no_fence` of a participant in the trainer's own process."""
 
 
 class Plugin:
@@ -60,43 +61,48 @@ class Plugin:
     # -- the author's --------------------------------------------------------------------------
 
     async def make(self) -> Any:
-        """A fresh participant that nobody has worked with."""
+        """Return a new, unused participant."""
         raise NotImplementedError
 
     async def work(self, one: Any, number: int) -> None:
-        """Change its state as rollouts do; each number leaves something else behind. While it is
-        held, wait for the release, or raise Refused, or return without a change."""
+        """Change the participant's state as a rollout would, differently for each number.
+
+        While it is held, wait for the release, raise `Refused`, or return without a change.
+        """
         raise NotImplementedError
 
     async def observe(self, one: Any) -> Any:
-        """All that a snapshot must give back, as a value to compare. Also while it is held."""
+        """Return everything that a restore must bring back, as a value to compare, even if held."""
         raise NotImplementedError
 
     async def is_held(self, one: Any) -> bool:  # noqa: ARG002
-        """Does it keep anybody from working? Not needed with `no_hold`."""
+        """Return whether the participant is blocking work. It is not needed with `no_hold`."""
         if self.no_hold:
             return False
         raise NotImplementedError
 
     async def crash_and_replace(self, one: Any) -> Any:
-        """All its processes die and fresh ones take their place: only a snapshot is left."""
+        """Kill all of the participant's processes, and return a new participant in its place."""
         await self.close(one)
         return await self.make()
 
     async def in_another_process(self, one: Any) -> Any:
-        """The instance that another process has of it: it reaches the same servers, and knows
-        nothing that `one` keeps in memory. `one` itself where it is the server."""
+        """Return the instance that another process would have of this participant.
+
+        It reaches the same servers, but shares no memory with `one`. Return `one` if that is itself
+        the server.
+        """
         raise NotImplementedError("say how another process reaches it, or why not: no_hand_over")
 
     async def close(self, one: Any) -> None:
-        """End what `make` began. Called once for each; nothing to do where it is all in memory."""
+        """Clean up what `make` started. It is called once for each participant."""
 
     def others(self, one: Any) -> Iterable[Participant]:
-        """Participants that this one needs beside it; by default a stand-in for each name."""
+        """Return the participants that this one needs. By default, each gets a stand-in."""
         return [MemoryParticipant(name) for name in sorted(one.called_by | one.calls)]
 
     def barrier(self, one: Any) -> Callable[[], AbstractAsyncContextManager[None]] | None:  # noqa: ARG002
-        """What the engine holds during the cut: `barrier.cut` of a data plane."""
+        """Return what the engine holds during the cut, such as a data plane's `barrier.cut`."""
         return None
 
     # -- the suite's ---------------------------------------------------------------------------

@@ -17,26 +17,30 @@ FOUND = Found(incarnation=2)
 
 
 class RlStateConformance:
-    """Override `make`, `work`, `observe` and `is_open`; `found` when a restore needs more."""
+    """A pytest suite that checks an `RlState`.
+
+    Subclass it and implement `make`, `work`, `observe` and `is_open`. Override `found` if a restore
+    needs facts from other participants.
+    """
 
     async def make(self) -> RlState:
-        """A fresh one, as after a start of the trainer."""
+        """Return a new instance, as after the trainer starts."""
         raise NotImplementedError
 
     async def work(self, rl: Any, number: int) -> None:
-        """Change the bookkeeping as training does; each number leaves something else behind."""
+        """Change the state as training would, differently for each number."""
         raise NotImplementedError
 
     def observe(self, rl: Any) -> object:
-        """What has to come back, comparable by `==`."""
+        """Return everything that a restore must bring back, as a value to compare with `==`."""
         raise NotImplementedError
 
     def is_open(self, rl: Any) -> bool:
-        """Would it send a rollout now?"""
+        """Return whether it would send a rollout now."""
         raise NotImplementedError
 
     def found(self, rl: Any) -> Found:  # noqa: ARG002
-        """What a restore finds beside what `rl` saved."""
+        """Return what a restore finds besides the records that `rl` saved."""
         return FOUND
 
     def run(self, main: Callable[[Any], Awaitable[None]]) -> None:

@@ -88,10 +88,16 @@ PATHS = Rule(
 
 
 class ServerConformance:
-    """Subclass it in a test file, say `kind` and `name`, and fill in `serve`.
+    """A pytest suite that checks a Gym server in any language against the wire protocol.
 
-    kind, name: as the server has them in its capabilities. every_message: ask in every state for
-    all of `hold.MESSAGES`, and not only for those that a server had to know in the first release.
+    Subclass it in a test file, set `kind` and `name`, and implement `serve`.
+
+    Attributes:
+        kind: The kind that the server reports in its capabilities.
+        name: The name that the server reports in its capabilities.
+        every_message: Test every control message in every state, not only those that the first
+            release required.
+        token: The bearer token that the server must be started with.
     """
 
     kind: wire.Kind
@@ -100,11 +106,11 @@ class ServerConformance:
     token = "the-token-of-the-conformance-suite"
 
     def serve(self, root: Path) -> AbstractContextManager[str]:
-        """Start a fresh server with this snapshot root and `token`; gives its URL, ends it."""
+        """Return a context manager that runs a new server with this root, and yields its URL."""
         raise NotImplementedError("start your server, and yield its URL")
 
     def work(self, http: httpx.Client) -> None:
-        """Leave something in it that a snapshot holds, if it keeps anything."""
+        """Give the server some state for a snapshot to hold, if it keeps any."""
 
     def _messages(self, *in_first_release: str) -> dict[str, hold.Message]:
         names = hold.MESSAGES if self.every_message else in_first_release

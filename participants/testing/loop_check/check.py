@@ -50,20 +50,28 @@ def check_loop(
     depends_on_time: bool = False,
     limit_s: float = 60.0,
 ) -> LoopReport:
-    """Is an agent's loop saved and restored as it is? One line of a test.
+    """Test that an agent loop continues after a restore as if nothing had happened.
 
-    loop, task: as the agent server gets them. model: its answers, in order (a text, a `ToolCall`
-    or several, a whole reply as a dict, an `httpx.Response`), or a function of the request and the
-    number of the call, from 1. servers: resource servers that the loop calls, each as a function
-    of snapshot root and token that makes a new one.
+    The loop runs to its end once. Then, for each model call, it is saved at that call, restored
+    into new servers and finished. The result, the calls and the tools' effects must equal those of
+    the first run.
 
-    The loop runs whole, and once more for every model call: there it is saved, ended, restored
-    into other servers and finished. Result, calls and tool effects have to be those of the whole
-    run. depends_on_time: the loop does other things when a reply takes longer; then only what it
-    did until it was saved is compared. limit_s: for each run.
+    Args:
+        loop: The loop, as `AgentServer` takes it.
+        task: The task to give it.
+        model: The model's replies in order, each a text, one or more `ToolCall`s, a complete reply
+            as a dict, or an `httpx.Response`. It may also be a function of the request and the
+            call's number, which starts at 1.
+        servers: For each resource server that the loop calls, a function that creates it from a
+            snapshot root and a token.
+        may_start_over: Accept restores that make the rollout start over.
+        depends_on_time: Set it if the loop behaves differently when a reply takes longer. Then only
+            what it did before the save is compared.
+        limit_s: The time limit of each run.
 
-    Raises AssertionError with the report if a cut is wrong, if one makes the loop start over and
-    may_start_over is not set, if there is no cut, or if the loop fails by itself.
+    Raises:
+        AssertionError: A restored run is wrong or starts over, the loop never calls the model, or
+            it fails by itself. The message has the report.
     """
     made = [steady(make) for make in servers]
     check = LoopCheck(loop, task or {}, model, made, depends_on_time, limit_s)

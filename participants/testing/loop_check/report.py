@@ -30,14 +30,21 @@ class Cut:
 
 @frozen
 class LoopReport:
-    """loop: its name. rows_without_tokens: token-capture rows of the whole run that nobody can
-    train on."""
+    """The result of `check_loop` or `check_local_loop`. Print it to see a line for each restore.
+
+    Attributes:
+        loop: The loop's name.
+        cuts: The `turn`, `verdict` and `why` of each save and restore.
+        rows_without_tokens: How many token-capture rows of the uninterrupted run cannot be trained
+            on.
+    """
 
     loop: str
     cuts: tuple[Cut, ...]
     rows_without_tokens: int
 
     def count(self, verdict: Verdict) -> int:
+        """Return how many cuts were "exact", "started over" or "wrong"."""
         return sum(cut.verdict == verdict for cut in self.cuts)
 
     def __str__(self) -> str:

@@ -37,13 +37,21 @@ INTO_A_STEP = (
 async def replay(
     history: History, loop: Loop | AgentServer, *, limit_s: float = LIMIT_S
 ) -> Verdict:
-    """Would this rollout go on with today's code? `assert await replay(history, loop)`.
+    """Check whether a saved rollout would continue with the current code.
 
-    The loop hears the journal as it does after a restore, and is stopped at its end: no call is
-    sent, and no step's work is done. A finished rollout has to end as it did. loop: or the
-    AgentServer whose loop and options are meant. limit_s: for a loop that hangs or spins.
+    The loop gets the recorded responses as it would after a restore, and is stopped when they run
+    out. No call is sent and no `step` runs. A finished rollout must end as it did before.
 
-    Raises TypeError for what is no loop.
+    Args:
+        history: The saved rollout, as `quiesce.rollouts.read` returns it.
+        loop: The agent loop, or an `AgentServer` whose loop and options to use.
+        limit_s: The time limit for a loop that hangs or spins.
+
+    Returns:
+        A verdict that is true on success, so you can write `assert await replay(history, loop)`.
+
+    Raises:
+        TypeError: `loop` is neither a loop nor an `AgentServer`.
     """
     loop = loop_or_server(loop)
     if why := _why_not(history):

@@ -33,12 +33,22 @@ class Act:
 
 @frozen(kw_only=True)
 class Verdict:
-    """True if an unfinished rollout would go on after a restore, or a finished one ends as it did.
+    """The result of `replay`. It is true if the rollout would continue, or ends as it did before.
 
-    cause: the same for all rollouts that one change affects. detail: of this rollout. hint: what to
-    do. where: the line of the loop. call: the number of the first call that does not agree; turn:
-    the one that it belongs to, 0 before the first. turns: of the history. kept_turns: by
-    `restore(if_diverged="go_back")`; None where a restore would not go back.
+    Attributes:
+        rollout_id: The rollout's id.
+        outcome: What happened. "goes_on" and "same_result" are the successes.
+        turns: The number of turns in the history.
+        cause: What went wrong, worded the same for all rollouts that one change affects.
+        detail: What went wrong in this rollout.
+        hint: What to do about it.
+        where: The line of the loop at which it happened.
+        call: The number of the first call that does not match.
+        turn: The turn of that call, or 0 if it comes before the first turn.
+        kept_turns: How many turns `restore(if_diverged="go_back")` would keep, or None if a restore
+            would not go back.
+        then: What the saved rollout did at that point.
+        now: What the current code does there.
     """
 
     rollout_id: str
@@ -59,7 +69,7 @@ class Verdict:
 
     @property
     def point(self) -> str:
-        """In the history, for people; "" if it has none."""
+        """Where in the history the replay differed, in words, or "" if there is no such call."""
         if self.call is None:
             return ""
         turn = f"at turn {self.turn}" if self.turn else "before its first turn"

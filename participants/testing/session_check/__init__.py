@@ -18,16 +18,22 @@ ANEW = 1_000_000  # lineage of the rollout that starts over: later than all runs
 
 
 def check_sessions(make: Make, play: Play, *, limit_s: float = 60.0) -> None:
-    """Raises AssertionError if a session is not the same after a crash, saying where and in what.
+    """Test that an environment's session is the same after a crash and a restore.
 
-    make: `make(root, token)` gives the ResourceServer as it is served; a function of a module, so
-    that a new process finds it. play: what a rollout asks of it, `await http.post("/step", json=
-    {...})`, the same each time; what it never asks for is not compared. limit_s: for one answer.
+    `play` runs three times: in one process; with the session restored into a new process for each
+    request; and in the first process again, as a rollout that starts over. All responses must be
+    equal. Clocks and random numbers are the same each time, so responses may contain them, and
+    random state is compared like any other.
 
-    `play` goes to its end in one process; then again, with a new process for each request, into
-    which the session is restored; then again in the first one, as a rollout that starts over. All
-    answers have to be equal. Clocks and random numbers are the same each time, so they may be in
-    answers, and state that is drawn at random is compared like any other.
+    Args:
+        make: `make(root, token)` returns the `ResourceServer` as you serve it. It must be a
+            module-level function, so that a new process can import it.
+        play: Sends one rollout's requests, such as `await http.post("/step", json={...})`, the same
+            ones each time. State that it never requests is not compared.
+        limit_s: The time limit of each response.
+
+    Raises:
+        AssertionError: A response differs. The message says which one, and how.
     """
     __tracebackhide__ = True  # pytest shows the author's line
     with tempfile.TemporaryDirectory() as folder:

@@ -49,20 +49,34 @@ Loop = Callable[[dict[str, Any], httpx.AsyncClient], Awaitable[Any]]
 
 
 class AgentServer(Rollouts):
-    """Serves POST /run and the control routes; `app` is the ASGI app.
+    """Runs an agent loop for each rollout, and records its calls so that a restore can replay them.
 
-    loop: `async def loop(task, http) -> result`, unchanged code of others; its only way to the
-    world is `http`. servers: name to base URL, of each replica where there are several (`tools/0`,
-    `tools/1`: a loop calls `http://tools`); `policy` names the service of the model. root: the
-    snapshot root. token: of the control routes. run_token: of POST /run; without one only
-    processes of this host may start rollouts. mode: "restart_only" for loops that do I/O past
-    `http`. sources: loops see a clock and randomness that a replay gives them again; False: the
-    real ones. inner: a transport for all servers, or one by name, in place of the network.
-    app: of an agent that is a server itself. Requests without our headers go to it, and so do the
-    loop's own to the server `name`, as part of its run. write_ahead: keep journals below the root,
-    at most one turn behind, so that a replica can go on from there when this server is lost.
-    record_requests: journals have the task and the bodies of requests, so that people can read,
-    replay and fork them; a restore needs only their digests.
+    Its attribute `app` is the ASGI app to pass to `serve`. It serves POST /run and the control
+    routes.
+
+    Args:
+        name: The server's name in the trainer's list, such as "agent" or "agent/0".
+        loop: `async def loop(task, http)`, which returns the rollout's result. It calls the model
+            and the tools through the httpx client `http`.
+        servers: The base URL of each server that the loop calls, by name. List replicas as
+            `tools/0` and `tools/1`; the loop calls them as `http://tools`.
+        root: The snapshot root.
+        token: The bearer token of the control routes.
+        run_token: The bearer token of POST /run. Without one, only processes on this host may start
+            rollouts.
+        policy: The name of the model's service in `servers`.
+        mode: Pass "restart_only" if the loop does I/O that cannot be recorded. Its rollouts then
+            start over after a restore.
+        isolation: Pass "shared" if rollouts influence each other, as for `ResourceServer`.
+        sources: Give loops a clock and random numbers that a replay repeats. If False, they get the
+            real ones.
+        inner: A transport for all servers, or one for each name, in place of the network.
+        app: The ASGI app of an agent that is itself a server. It gets requests without quiesce's
+            headers, and the loop's requests to the server `name`, which are part of the run.
+        write_ahead: Keep journals in the root, at most one turn behind, so that a replica can
+            continue from them if this server is lost.
+        record_requests: Record the task and request bodies, so that rollouts can be read, replayed
+            and forked. A restore needs only their digests.
     """
 
     def __init__(

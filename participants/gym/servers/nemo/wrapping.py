@@ -67,17 +67,28 @@ def checkpointed(
     names: Iterable[str] = (),
     record_requests: bool = True,
 ) -> type[S]:
-    """A class like `stock`, whose servers take part in snapshots. Its name is the same, since that
-    is in the session cookies.
+    """Return a subclass of a NeMo Gym server class whose servers take part in snapshots.
 
-    sessions: of a resources server: how they are saved. "replay": as the requests that made them,
-    for a server that is a function of these; "dictionaries": all dictionaries by session id that
-    are found in it; or the names of those to save; () if nothing is kept between calls. None: as
-    known for the package's own (known.py), else "restart_only". codec: in place of that;
-    `codec(server)` is a `SessionCodec` that is given session ids instead of rollouts. sink: of a
-    model server: where token-capture rows go, if not where the environment says. names: as `serve`
-    has them. record_requests: of an agent, as `AgentServer` has it. Where snapshots are, and the
-    tokens, is in the environment, too (settings.py).
+    The subclass keeps the name of `stock`, because session cookies contain it. The snapshot root
+    and the tokens come from environment variables. For an environment in the trainer's own process,
+    use `quiesce.local.checkpointed` instead.
+
+    Args:
+        stock: The NeMo Gym server class.
+        sessions: How a resources server's sessions are saved. "replay" saves their requests, for a
+            server whose responses depend only on those. "dictionaries" saves all of its
+            dictionaries that are keyed by session id. A tuple names the dictionaries to save, and
+            `()` declares that it keeps nothing between calls. The default is the known setting for
+            NeMo Gym's own servers, and "restart_only" for others.
+        codec: Replaces `sessions`. `codec(server)` returns a `SessionCodec`, which is given session
+            ids instead of rollout ids.
+        sink: Where a model server puts token-capture rows, instead of the address in the
+            environment.
+        names: As for `serve`.
+        record_requests: For an agent, as for `AgentServer`.
+
+    Raises:
+        TypeError: `stock` is not a class.
     """
     saves = sessions_of(stock) if sessions is None else _checked(sessions)
     made = functools.partial(_front, saves=saves, codec=codec, sink=sink, records=record_requests)

@@ -36,7 +36,7 @@ class PauseRoutes:
 
     All routes are paths with their queries, and must be safe to repeat.
 
-    Args:
+    Attributes:
         pause: The POST route that pauses it.
         resume: The POST route that resumes it. Its body is `{}`.
         pause_body: The JSON body for `pause`.

@@ -39,9 +39,13 @@ class _Captured:
 
 
 class HttpSink:
-    """`data_plane.CaptureSink`. The row is in the trainer's plane when `put` returns.
+    """A `CaptureSink` that sends a policy server's rows to the trainer over HTTP.
 
-    timeout_s: of each put. Raises TimeoutError, or OSError with what the trainer said.
+    Args:
+        url: The URL that `receiving` yields in the trainer.
+        token: The token that was passed to `receiving`.
+        timeout_s: The time limit of each `put`.
+        inner: A transport in place of the network.
     """
 
     def __init__(
@@ -61,6 +65,12 @@ class HttpSink:
         )
 
     async def put(self, key: str, row: Row) -> None:
+        """Send a row, and return once it is in the trainer's data plane.
+
+        Raises:
+            TimeoutError: The trainer did not respond in time.
+            OSError: The trainer is unreachable, or refused the row.
+        """
         try:
             reply = await self._http.post(PATH, json={"key": key, "row": dict(row)})
         except httpx.TimeoutException as error:
@@ -71,6 +81,7 @@ class HttpSink:
             raise OSError(f"capture row {key} was refused: {reply.status_code} {reply.text}")
 
     async def close(self) -> None:
+        """Close the connections to the trainer."""
         await self._http.aclose()
 
 
@@ -95,5 +106,16 @@ def receiver(plane: CaptureSink, token: str) -> Starlette:
 
 
 def receiving(plane: CaptureSink, token: str, port: int) -> AbstractAsyncContextManager[str]:
-    """`receiver` on 127.0.0.1, in this event loop; yields its URL. OSError: the port is taken."""
+    """Return a context manager that receives rows from `HttpSink`s, and yields the URL for them.
+
+    It listens on 127.0.0.1, in the current event loop.
+
+    Args:
+        plane: Where to put the rows.
+        token: The bearer token that senders must present.
+        port: The port to listen on. 0 picks a free one.
+
+    Raises:
+        OSError: The port is in use.
+    """
     return serving(receiver(plane, token), port)

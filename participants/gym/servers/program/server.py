@@ -58,8 +58,14 @@ class _NoTurn(Exception):
 
 @frozen
 class Finished:
-    """A program that has ended, in a sandbox that still stands. output: its last MiB. limit:
-    the server's limit that ended it, such as "max_turns"."""
+    """A program that has ended, as the reward function gets it. Its sandbox still exists.
+
+    Attributes:
+        task: The rollout's task.
+        code: The program's exit code.
+        output: The last MiB of its output.
+        limit: The server's limit that ended it, such as "max_turns", or None.
+    """
 
     task: Mapping[str, Any]
     code: int
@@ -68,28 +74,47 @@ class Finished:
     limit: Limit | None = None
 
     async def run(self, command: Command) -> Exit:
-        """Run a command in the workspace, such as the tests. A text goes to `sh -c`."""
+        """Run a command in the workspace, such as the tests. A string is run with `sh -c`."""
         words = ["sh", "-c", command] if isinstance(command, str) else arguments_of(command)
         return await self._program.run(words)
 
 
 class ProgramServer(RunServer[ProgramRun]):
-    """Serves POST /run and the control routes; `app` is the ASGI app. To the trainer it is an agent
-    server (docs/programs.md).
+    """An agent server that runs a command-line agent in a sandbox (docs/programs.md).
 
-    command, env, files: what the program is started with. `{name}` in them is that field of the
-    task, and `{url}` is where the program finds its model; OPENAI_BASE_URL and ANTHROPIC_BASE_URL
-    are set already. files: text by path below the home folder. reward: a function of `Finished`,
-    async or not, that gives a number, or the whole result as a dict. resume: the ways by which a
-    restored program may go on, in order; when none is left, it starts over. door_host, door_port:
-    where sandboxes reach this server. scratch: for saved files that no snapshot has taken yet.
+    Its attribute `app` is the ASGI app to pass to `serve`. In `command`, `env` and `files`,
+    `{name}` stands for that field of the task, and `{url}` for the URL at which the program reaches
+    its model.
 
-    max_turns, max_tokens, max_active_s: end a rollout after so many model calls, generated tokens
-    or seconds, and compute its reward. They count across restores, and the time stops during
-    pauses. random_names, helper_commands: regular expressions, for the parts of the program's shell
-    commands that differ at each start, and for its own commands that a replay must run again.
+    The limits `max_turns`, `max_tokens` and `max_active_s` count across restores. A rollout that
+    reaches one is ended and gets its reward.
 
-    The others are those of `AgentServer`.
+    Args:
+        name: The server's name in the trainer's list.
+        command: The program and its arguments.
+        servers: As for `AgentServer`.
+        root: The snapshot root.
+        token: The bearer token of the control routes.
+        sandbox: Where the program runs.
+        reward: A function of `Finished`, async or not, that returns a number or the complete result
+            as a dict.
+        env: Environment variables. OPENAI_BASE_URL and ANTHROPIC_BASE_URL are already set.
+        files: Text to write before the start, by path relative to the home folder.
+        resume: The methods by which a restored program may continue, in order of preference. If
+            none works, it starts over.
+        max_turns: The most model calls of a rollout.
+        max_tokens: The most generated tokens of a rollout.
+        max_active_s: The most seconds of a rollout, not counting pauses.
+        random_names: Regular expressions for the parts of the program's shell commands that differ
+            at each start.
+        helper_commands: Regular expressions for the program's own commands that a replay must run
+            again.
+        run_token: As for `AgentServer`.
+        policy: As for `AgentServer`.
+        door_host: The host of the gateway through which sandboxes reach this server.
+        door_port: The gateway's port. 0 picks a free one.
+        scratch: A folder for saved files that are not in a snapshot yet.
+        inner: As for `AgentServer`.
     """
 
     def __init__(

@@ -50,16 +50,30 @@ log = logger("quiesce.gym.resource")
 
 
 class ResourceServer(HeldSessions):
-    """Wraps `app`; `.app` is what to serve.
+    """Wraps the ASGI app of a tool or an environment, so that its sessions are saved.
 
-    codec: how sessions are saved; without one the mode is "restart_only" (fail closed).
-    format_version: of what it writes; a snapshot of another one is refused. mode="replay": a
-    session is saved as the requests that made it, for apps that are a function of what they are
-    asked and have no effects elsewhere. mode="stateless": nothing is kept between calls, so there
-    is nothing to save. isolation: "shared" if sessions influence each other: then none can be left
-    out of a snapshot, nor moved to another replica. reads: paths that change nothing. root: the
-    snapshot root. forkable: the app finds a session by the header `x-quiesce-rollout` alone, and
-    not by an id or a cookie in the request, so that forks of a rollout may call it.
+    Its attribute `app` is the ASGI app to pass to `serve`.
+
+    Args:
+        name: The server's name in the trainer's list, such as "tools" or "tools/0".
+        app: The ASGI app to wrap.
+        codec: Exports and imports the app's sessions.
+        root: The snapshot root.
+        token: The bearer token of the control routes.
+        mode: How sessions are saved. "export" uses the codec, and is the default with one. "replay"
+            saves a session's requests, for apps whose responses depend only on those and that have
+            no effects elsewhere. "stateless" is for apps that keep nothing between calls.
+            "restart_only", the default without a codec, makes rollouts that used the server start
+            over after a restore.
+        isolation: Pass "shared" if sessions influence each other. Then no session can be left out
+            of a snapshot or moved to another replica.
+        format_version: The version of the saved sessions. A snapshot of another one is refused.
+        reads: The paths whose requests change nothing.
+        forkable: Declares that the app finds a session by the header `x-quiesce-rollout` alone, not
+            by an id or a cookie in the request. Forks can call only such servers.
+
+    Raises:
+        ValueError: `mode` does not fit `codec` or `isolation`.
     """
 
     def __init__(

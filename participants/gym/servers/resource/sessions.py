@@ -40,21 +40,24 @@ Mode = Literal["export", "replay", "stateless", "restart_only"]
 
 
 class SessionCodec(Protocol):
-    """How an environment's sessions are saved. Called between requests of their rollout.
+    """Exports and imports an environment's sessions for a `ResourceServer`.
 
-    A call finds its session by the header `x-quiesce-rollout`. Sessions change by calls: one that
-    nobody has called since it was exported is not exported again.
+    Its methods are called between the requests of a rollout. The app finds a request's session by
+    the header `x-quiesce-rollout`. A session must change only through requests, because one that
+    has had none since its last export is not exported again.
     """
 
     def export_session(self, rollout_id: str) -> Any:
-        """The session as JSON-able data; None if there is nothing to save."""
+        """Return the session as JSON data, or None if there is nothing to save."""
 
     def import_session(self, rollout_id: str, state: Any) -> None:
-        """Put a session in place, over whatever is there."""
+        """Install an exported session, replacing any that this rollout has."""
 
     def drop_session(self, rollout_id: str) -> None:
-        """Forget the session; fine if there is none. Called before one begins, too: a file may have
-        what is in no snapshot."""
+        """Delete the session, if there is one.
+
+        It is also called before a session begins, because files may hold leftover state.
+        """
 
 
 @frozen

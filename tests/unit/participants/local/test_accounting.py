@@ -52,7 +52,7 @@ async def test_a_save_counts_as_held_only_the_rollouts_that_it_holds(store, capl
     playing = asyncio.create_task(talk(rollouts, "g"))
     saved = await engine.save()
     assert (saved.pause_s, described(saved)["not_held"]) == (held_s, ["local_rollouts"])
-    assert "were held for" not in caplog.text
+    assert "rollouts were held for" not in caplog.text
     assert registry.get_sample_value("quiesce_pause_seconds_sum") == held_s
     assert registry.get_sample_value("quiesce_snapshot_rollouts", {"state": "continues"}) == 1
     slow.fails = True

@@ -41,7 +41,12 @@ class Output:
 
 @define(init=False)
 class ToolCall:
-    """The model calls a tool: `ToolCall("add", n=1)`."""
+    """A tool call to use as a model's reply, such as `ToolCall("add", n=1)`.
+
+    Args:
+        name: The tool's name.
+        **arguments: The tool's arguments.
+    """
 
     name: str
     arguments: dict[str, Any]

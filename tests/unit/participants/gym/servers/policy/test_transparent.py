@@ -223,7 +223,7 @@ async def test_a_lost_call_is_sent_again_on_a_new_connection(tmp_path, caplog, l
     [heard] = await job.hears(STREAMED)
     assert (heard.content, job.column()) == (stripped("hi") + DONE, [[7]])
     assert [sent.extensions[NEW_CONNECTION] for sent in job.requests] == [False, True, True]
-    assert caplog.text.count("was lost: sent again") == 1
+    assert caplog.text.count("Lost a connection to") == 1
 
 
 async def test_after_the_last_try_the_loop_hears_the_cause(tmp_path):

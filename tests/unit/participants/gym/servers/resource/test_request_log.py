@@ -143,7 +143,7 @@ async def test_an_app_that_answers_otherwise_starts_over_by_name(
     await new.restore(fence(1, 2), *saved)
     refused = await new.ask("/count", 1, "2.1")
     assert code(refused) == (409, wire.REVISION_MISMATCH)
-    assert "POST /count, request 1 of 1, is answered with 200, and not as before" in caplog.text
+    assert "POST /count, request 1 of 1, returned a different response (HTTP 200)" in caplog.text
     over = await new.ask("/count", 0, "2.2")
     assert (over.json(), over.headers[wire.REVISION]) == (3, "1")
 
