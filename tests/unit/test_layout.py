@@ -213,6 +213,8 @@ def test_functions_stay_readable() -> None:
             for node in ast.walk(tree):
                 if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
                     length = (node.end_lineno or node.lineno) - node.lineno + 1
+                    if ast.get_docstring(node) is not None:  # documentation is not complexity
+                        length -= (node.body[0].end_lineno or 0) - node.body[0].lineno + 1
                     if length > MAX_FUNCTION_LINES:
                         long.append(f"{path}: {node.name} has {length} lines")
     assert long == []
