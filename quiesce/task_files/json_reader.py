@@ -1,0 +1,236 @@
+"""Read tasks from JSONL, JSON arrays, and objects that wrap an array."""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Iterator
+from functools import partial
+from typing import Any, TextIO
+
+import msgspec
+from attrs import define
+
+from quiesce.task_files.json_scanner import Scanner, parse_json
+from quiesce.task_files.task import ReadError, Task, excerpt
+
+# Longer lines go to the scanner, because one line may hold the whole file.
+_MAX_LINE_LENGTH = 1 << 20
+# After this many elements, a list is taken for the tasks without waiting for the keys after it.
+_LONG_LIST = 1000
+_LIST_KEYS = frozenset(
+    [
+        "data",
+        "tasks",
+        "rows",
+        "items",
+        "records",
+        "examples",
+        "instances",
+        "samples",
+        "questions",
+        "problems",
+        "prompts",
+    ]
+)
+_METADATA_KEYS = frozenset(
+    ["version", "meta", "metadata", "schema", "$schema", "info", "count", "total", "license"]
+)
+# These hold lists of objects, but belong to one task.
+_CHAT_KEYS = frozenset(["messages", "conversations", "prompt", "input", "tools"])
+
+
+def read_json(
+    text: TextIO, *, forced_format: str | None, named_jsonl: bool, tasks_key: str | None
+) -> Iterator[Task]:
+    """Return the file's tasks. The first value alone decides how the file is laid out.
+
+    Args:
+        text: The file, with its line ends translated to "\\n".
+        forced_format: The value of --format.
+        named_jsonl: Whether the file's extension says JSONL.
+        tasks_key: The value of --tasks-key.
+    """
+    scanner = Scanner(text)
+    first = scanner.peek()
+    key = tasks_key
+    if first == "{" and key is None and forced_format != "jsonl":
+        key = _find_wrapper_key(scanner, named_jsonl and forced_format is None)
+    text.seek(0)
+    reader = _Reader(forced_format, key, key_is_guessed=tasks_key is None)
+    if key is not None or first == "[":
+        return reader.read_values(Scanner(text), at_start=True)
+    return reader.read_lines(text)
+
+
+@define
+class _Reader:
+    forced_format: str | None
+    key: str | None
+    key_is_guessed: bool
+    _last_line: int = 0
+    _tasks_on_line: int = 0
+
+    def read_lines(self, text: TextIO) -> Iterator[Task]:
+        """Read one task from each line, and switch to the scanner at any other kind of line."""
+        decode, encode = msgspec.json.Decoder(dict).decode, msgspec.json.Encoder().encode
+        for number, line in enumerate(iter(partial(text.readline, _MAX_LINE_LENGTH), ""), 1):
+            try:
+                value = decode(line)
+                # msgspec drops duplicate keys silently. Each dropped key takes a colon with it.
+                colons = line.count(":")
+                if colons != len(value) and (
+                    colons != encode(value).count(b":") or "\\u003" in line
+                ):
+                    value = parse_json(line)
+            except (ValueError, RecursionError):
+                if line.isspace() and line.endswith("\n"):
+                    continue
+                value = _parse_unusual_line(line)
+            if value is None or line[-1] != "\n":
+                yield from self.read_values(Scanner(text, already_read=line, line=number))
+                return
+            yield Task(f"line {number}", value)
+
+    def read_values(self, scanner: Scanner, *, at_start: bool = False) -> Iterator[Task]:
+        """Read top-level values until the file ends."""
+        while first := scanner.peek():
+            if first == "{" and self.key is not None and (at_start or not self.key_is_guessed):
+                yield from self._read_wrapper(scanner, self.key)
+            elif first == "[":
+                self._check_array_is_allowed(scanner, at_start)
+                for _ in scanner.elements():
+                    yield self._read_task(scanner)
+            else:
+                task = self._read_task(scanner)
+                if self.key is not None and isinstance(task.fields.get(self.key), list):
+                    raise _ambiguous_object(self.key, task.where)
+                yield task
+            at_start = False
+            scanner.accept(",")
+
+    def _check_array_is_allowed(self, scanner: Scanner, at_start: bool) -> None:
+        if self.forced_format != "json" and (self.forced_format == "jsonl" or not at_start):
+            raise ReadError(
+                "This array could be one task or a list of tasks. If its elements are tasks, pass "
+                '--format json. Otherwise make each task an object, such as {"messages": [...]}.',
+                scanner.line,
+            )
+
+    def _read_wrapper(self, scanner: Scanner, key: str) -> Iterator[Task]:
+        start, found = scanner.line, False
+        for name in scanner.members():
+            if name == key and found:
+                raise ReadError(f"The key {key!r} appears twice. Remove one.", scanner.line)
+            if name == key and scanner.peek() == "[":
+                found = True
+                for _ in scanner.elements():
+                    yield self._read_task(scanner)
+            elif self.key_is_guessed and name not in _METADATA_KEYS:
+                raise _ambiguous_object(key, start)
+            else:
+                _skip(scanner)
+        if not found:
+            raise ReadError(f"This object has no list named {key!r}. Correct --tasks-key.", start)
+
+    def _read_task(self, scanner: Scanner) -> Task:
+        line = scanner.line
+        self._tasks_on_line = self._tasks_on_line + 1 if line == self._last_line else 1
+        self._last_line = line
+        where = f"line {line}"
+        if self._tasks_on_line > 1:
+            where += f", task {self._tasks_on_line}"
+        value = scanner.value()
+        if isinstance(value, str):
+            return Task(where, {"task": value})
+        if not isinstance(value, dict):
+            found = excerpt(msgspec.json.encode(value).decode())
+            raise ReadError(
+                f"A task must be an object or a string, but this is {found}. Remove it, or "
+                'write it as {"task": ...}. From pandas, use to_json(orient="records").',
+                where,
+            )
+        return Task(where, value)
+
+
+def _parse_unusual_line(line: str) -> Any:
+    """Return the fields of a line with NaN or a bare string, or None if it needs the scanner."""
+    try:
+        value = parse_json(line)
+    except (ValueError, RecursionError):
+        return None
+    if isinstance(value, str):
+        return {"task": value}
+    return value if isinstance(value, dict) else None
+
+
+def _find_wrapper_key(scanner: Scanner, named_jsonl: bool) -> str | None:
+    """Return the key under which the first object lists the tasks, or None if it is a task."""
+    start = scanner.line
+    list_key = objects_key = None
+    only_metadata = only_containers = True
+    is_empty, may_nest_tasks = True, False
+    for key in scanner.members():
+        first = scanner.peek()
+        # pandas writes a series as {"0": ..., "1": ...}.
+        only_containers &= first in ("[", "{") or key.isdigit()
+        is_empty = False
+        if first == "[" and key in _LIST_KEYS and list_key is None:
+            list_key = key
+            for count, _ in enumerate(scanner.elements()):
+                if count == 0 and scanner.peek() not in ("{", '"'):
+                    only_metadata = False
+                if count == _LONG_LIST and only_metadata:
+                    return _confirm_wrapper(key, start, named_jsonl and scanner.line == start)
+                scanner.value()
+            continue
+        only_metadata &= key in _METADATA_KEYS
+        has_objects = _skip(scanner)
+        if first == "{":
+            may_nest_tasks |= has_objects or key in _LIST_KEYS
+        elif has_objects and key in _CHAT_KEYS:
+            only_containers = False
+        elif has_objects:
+            objects_key = objects_key or key
+    is_jsonl = named_jsonl and scanner.line == start
+    if list_key and only_metadata:
+        return _confirm_wrapper(list_key, start, is_jsonl)
+    if scanner.peek() or is_empty:
+        return None
+    # The object is alone in the file, so it could be a whole data set in an unknown layout.
+    if list_key or only_containers or ((objects_key or may_nest_tasks) and not is_jsonl):
+        raise _ambiguous_object(list_key or objects_key, start)
+    return None
+
+
+def _confirm_wrapper(key: str, line: int, is_jsonl: bool) -> str:
+    # In JSONL, a second line would show that the first one was a task after all.
+    if is_jsonl:
+        raise _ambiguous_object(key, line)
+    return key
+
+
+def _skip(scanner: Scanner, depth: int = 0) -> bool:
+    """Consume a value piece by piece, and return whether it contains a list of objects."""
+    first, has_objects = scanner.peek(), False
+    if first == "[":
+        for _ in scanner.elements():
+            has_objects |= isinstance(scanner.value(), dict)
+    elif first == "{" and depth < 3:
+        for key in scanner.members():
+            has_objects |= _skip(scanner, depth + 1) and key not in _CHAT_KEYS
+    else:
+        scanner.value()
+    return has_objects
+
+
+def _ambiguous_object(key: str | None, where: int | str) -> ReadError:
+    otherwise = (
+        f"If the tasks are the list under {key!r}, pass --tasks-key {shlex.quote(key)}."
+        if key
+        else 'Otherwise write the tasks as a list. From pandas, use to_json(orient="records").'
+    )
+    return ReadError(
+        "This object could be one task or a collection of tasks. "
+        f"If it is one task, pass --format jsonl. {otherwise}",
+        where,
+    )
