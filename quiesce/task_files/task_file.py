@@ -1,0 +1,204 @@
+"""A task file: its options, and the choice of a reader."""
+
+from __future__ import annotations
+
+import gzip
+import re
+import zlib
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import ExitStack
+from pathlib import Path
+from typing import TextIO
+
+from attrs import field, frozen
+
+from quiesce.fsm.ports.extras import install_command
+from quiesce.task_files.column_types import COLUMN_TYPES, apply_column_types
+from quiesce.task_files.csv_header import TableOptions
+from quiesce.task_files.csv_reader import read_csv
+from quiesce.task_files.json_reader import read_json
+from quiesce.task_files.task import ReadError, Task, TaskFileError, excerpt
+from quiesce.task_files.text import (
+    PARQUET_MAGIC,
+    check_decoded,
+    open_binary,
+    open_text,
+    peek,
+    reject_mixed_encodings,
+)
+
+FORMATS = ("jsonl", "json", "csv", "tsv", "parquet")
+_EXTENSIONS = {
+    **{f".{name}": name for name in FORMATS},
+    ".ndjson": "jsonl",
+    ".jsonlines": "jsonl",
+    ".tab": "tsv",
+}
+_NO_TASKS = "The file has no tasks. Check that it was saved completely."
+_JSON_START = re.compile(r"""\{\s*(["'}]|$)|\[\s*([{"'\[\]]|$)""")
+_TABLE_START = re.compile(
+    r"""(?ix) "?sep=.
+    | ,? ("[^"]*"|[\w.-]+) ([,;] [ ]? "[^"]*" | [,;][\w.-]+)+ [,;]* $
+    | [^\t]+ \t+ \S
+    """
+)
+
+
+@frozen
+class TaskFile:
+    """The tasks of a JSONL, JSON, CSV, TSV or Parquet file, as a stream.
+
+    Each iteration opens the file again, so iterators are independent and may run in different
+    threads. An error is raised when its line is reached: iterate once to validate a whole file.
+
+    Attributes:
+        path: The file. Text formats may be compressed with gzip.
+        format: "jsonl", "json", "csv", "tsv" or "parquet". By default it is detected.
+        delimiter: The character between the cells of a table. By default the header decides.
+        encoding: The encoding of a file without a byte order mark. The default is UTF-8.
+        column_types: "text", "int", "float", "bool" or "json" for each column to convert.
+        header_line: The line with the column names, counted from 1. Lines above it are skipped.
+        columns: The column names of a table without a header. With `header_line`, they replace
+            the names on that line.
+        quotes: Whether double quotes enclose the cells of a table. If not, they are plain text.
+        decimal: The decimal mark, "." or ",", of text that is converted to a number.
+        tasks_key: The key of the top-level JSON object under which the tasks are listed.
+
+    Raises:
+        TaskFileError: An option is invalid or, while iterating, the file is missing, empty,
+            malformed or ambiguous.
+    """
+
+    path: Path = field(converter=Path)
+    format: str | None = None
+    delimiter: str | None = None
+    encoding: str | None = None
+    column_types: Mapping[str, str] = field(factory=dict, hash=False)
+    header_line: int | None = field(default=None, kw_only=True)
+    columns: Sequence[str] | None = field(default=None, kw_only=True, hash=False)
+    quotes: bool = field(default=True, kw_only=True)
+    decimal: str | None = field(default=None, kw_only=True)
+    tasks_key: str | None = field(default=None, kw_only=True)
+
+    def __attrs_post_init__(self) -> None:
+        if problem := self._invalid_option():
+            raise self._error(problem)
+
+    def __iter__(self) -> Iterator[Task]:
+        task = None
+        try:
+            with ExitStack() as stack:
+                tasks = self._open(stack)
+                if self.column_types:
+                    tasks = apply_column_types(tasks, self.column_types, self.decimal)
+                for task in tasks:
+                    yield task
+        except ReadError as error:
+            raise self._error(str(error), error.where) from error.__cause__
+        except (EOFError, zlib.error, gzip.BadGzipFile) as error:
+            raise self._error(
+                f"The gzip data is damaged or incomplete ({error}). Copy or compress it again.",
+                f"after {task.where}" if task else None,
+            ) from error
+        except OSError as error:
+            raise self._error(
+                f"Cannot read the file ({error.strerror}). Check its path and permissions."
+            ) from error
+        if task is None:
+            raise self._error(_NO_TASKS)
+
+    def _error(self, message: str, where: str | None = None) -> TaskFileError:
+        return TaskFileError(f"{self.path}{f', {where}' if where else ''}: {message}")
+
+    def _invalid_option(self) -> str | None:
+        if self.format not in (None, *FORMATS):
+            return f"Unknown --format {self.format!r}. Use one of {', '.join(FORMATS)}."
+        if self.delimiter is not None and (len(self.delimiter) != 1 or self.delimiter in '"\r\n'):
+            return f"Cannot split cells at {self.delimiter!r}. Give --delimiter one character."
+        if self.decimal not in (None, ".", ","):
+            return f"Unknown --decimal {self.decimal!r}. Use a point or a comma."
+        if self.header_line is not None and self.header_line < 1:
+            return "--header-line counts from 1. For a file without a header, pass --columns."
+        if self.columns is not None and (
+            isinstance(self.columns, str)
+            or not 0 < len({*self.columns} - {""}) == len(self.columns)
+        ):
+            return "Give --columns a list of names that are not empty and differ from each other."
+        for name, type_name in self.column_types.items():
+            if type_name not in COLUMN_TYPES:
+                known = ", ".join(COLUMN_TYPES)
+                return f"Unknown --column-type {type_name!r} for {name!r}. Use one of {known}."
+        try:
+            "".encode("utf-8" if self.encoding is None else self.encoding)
+        except LookupError:
+            return f"Unknown --encoding {self.encoding!r}. Use a name such as utf-8 or cp1252."
+        return None
+
+    def _open(self, stack: ExitStack) -> Iterator[Task]:
+        file = stack.enter_context(open_binary(self.path))
+        if self.format == "parquet" or PARQUET_MAGIC.match(peek(file)):
+            if isinstance(file, gzip.GzipFile):
+                raise ReadError("Parquet cannot be read through gzip. Decompress the file.")
+            return self._read_parquet()
+        text = stack.enter_context(open_text(file, self.encoding))
+        named = _EXTENSIONS.get(Path(self.path.name.lower().removesuffix(".gz")).suffix)
+        if self._is_json(text, named):
+            text.reconfigure(newline=None)
+            tasks = read_json(
+                text,
+                forced_format=self.format,
+                named_jsonl=named == "jsonl",
+                tasks_key=self.tasks_key,
+            )
+        else:
+            delimiter = self.delimiter or ("\t" if self.format == "tsv" else None)
+            options = TableOptions(
+                delimiter, self.header_line, self.columns, self.quotes, named_tsv=named == "tsv"
+            )
+            tasks = read_csv(text, options, self.column_types)
+        return reject_mixed_encodings(tasks, text.encoding)
+
+    def _read_parquet(self) -> Iterator[Task]:
+        if self.format not in (None, "parquet"):
+            raise ReadError(f"The file is Parquet. Remove --format {self.format}.")
+        try:
+            from quiesce.task_files.parquet_reader import read_parquet
+        except ModuleNotFoundError as error:
+            raise ReadError(
+                f"Reading Parquet needs pyarrow. Install it with: {install_command('parquet')}"
+            ) from error
+        return read_parquet(self.path, self.column_types)
+
+    def _is_json(self, text: TextIO, named: str | None) -> bool:
+        """Tell JSON from a table by the first line that is not blank, and by the extension."""
+        number, line = _first_line(text)
+        if self.format is not None:
+            return self.format in ("json", "jsonl")
+        if line.startswith("```"):
+            raise ReadError("This is a Markdown code fence. Remove both fences.", number)
+        if _JSON_START.match(line):
+            return True
+        if named in ("csv", "tsv") or self.delimiter or self.columns or self.header_line:
+            return False
+        if _TABLE_START.match(line):
+            return False
+        if named in ("json", "jsonl") and line.startswith(("{", "[", '"', "//", "/*", "#")):
+            return True
+        check_decoded(line, number, text.encoding)
+        raise ReadError(
+            f"Cannot tell the format from {excerpt(line)}. If this is the header of a table, pass "
+            "--format csv. If each line is the text of a task, pass --columns task. "
+            "If each line is a JSON string, pass --format jsonl.",
+            number,
+        )
+
+
+def _first_line(text: TextIO) -> tuple[int, str]:
+    """Return the number and the start of the first line that is not blank, and rewind."""
+    number = 1
+    while line := text.readline(4096):
+        if stripped := line.lstrip("\ufeff").strip():
+            text.seek(0)
+            return number, stripped
+        number += line.endswith(("\r", "\n"))
+    raise ReadError(_NO_TASKS)
