@@ -1,0 +1,105 @@
+from __future__ import annotations
+
+import io
+import sys
+import uuid
+from datetime import date, time
+from decimal import Decimal
+
+import pyarrow as pa
+import pyarrow.parquet as pq
+import pytest
+
+from quiesce.task_files import TaskFile
+
+NANOSECONDS = 1_704_164_645_000_000_001
+
+
+def parquet(table: pa.Table, **options) -> bytes:
+    content = io.BytesIO()
+    pq.write_table(table, content, **options)
+    return content.getvalue()
+
+
+@pytest.mark.parametrize(
+    ("kind", "stored", "value"),
+    [
+        (pa.uint64(), 2**64 - 1, 2**64 - 1),
+        (pa.large_string(), "é", "é"),
+        (pa.null(), None, None),
+        (pa.float64(), float("nan"), None),
+        (pa.float32(), float("-inf"), "-Infinity"),
+        (pa.date32(), date(2024, 1, 2), "2024-01-02"),
+        (pa.time32("ms"), time(3, 4, 5, 500_000), "03:04:05.5"),
+        (pa.timestamp("ms"), -500, "1969-12-31T23:59:59.5"),
+        (pa.timestamp("ns", "Asia/Tokyo"), NANOSECONDS, "2024-01-02T03:04:05.000000001Z"),
+        (pa.duration("ms"), -90_500, "-PT90.5S"),
+        (pa.decimal128(20, 9), Decimal("0.000000010"), "0.000000010"),
+        (pa.binary(), b"\xff\x00", "/wA="),
+        (pa.uuid(), uuid.UUID(int=1).bytes, "00000000-0000-0000-0000-000000000001"),
+        (pa.dictionary(pa.int32(), pa.string()), "a", "a"),
+        (pa.list_(pa.float64()), [1.5, float("nan"), None], [1.5, None, None]),
+        (pa.map_(pa.int32(), pa.date32()), [(1, date(2024, 1, 2))], {"1": "2024-01-02"}),
+        (
+            pa.large_list(pa.struct({"b": pa.binary(), "m": pa.map_(pa.string(), pa.int8())})),
+            [{"b": b"a", "m": [("k", 1)]}, None, {"b": None, "m": []}],
+            [{"b": "YQ==", "m": {"k": 1}}, None, {"b": None, "m": {}}],
+        ),
+    ],
+    ids=str,
+)
+def test_each_type_has_a_json_form(files, kind, stored, value) -> None:
+    table = pa.table({"v": pa.array([stored, None, stored] * 300, kind)})
+    assert (
+        files.read("t.parquet", parquet(table)) == [{"v": value}, {"v": None}, {"v": value}] * 300
+    )
+
+
+def test_lists_of_a_fixed_size_are_lists(files) -> None:
+    table = pa.table({"v": pa.array([[1, 2], [3, 4]], pa.list_(pa.int8(), 2))})
+    assert files.read("t.parquet", parquet(table)) == [{"v": [1, 2]}, {"v": [3, 4]}]
+
+
+def test_rows_are_counted_across_row_groups_under_any_name(files) -> None:
+    content = parquet(pa.table({"id": range(1200)}), row_group_size=700)
+    tasks = [(task.where, task.fields["id"]) for task in files.write("t.csv", content)]
+    assert tasks == [(f"row {number + 1}", number) for number in range(1200)]
+
+
+@pytest.mark.parametrize(
+    "column",
+    [
+        pa.array([[("a", 1)], [("a", 1), ("a", 2)]], pa.map_(pa.string(), pa.int8())),
+        pa.array([0, 2**62], pa.timestamp("us")),
+    ],
+)
+def test_a_value_without_a_json_form_is_reported_with_its_row(files, column) -> None:
+    assert files.error("t.parquet", parquet(pa.table({"v": column}))).startswith(
+        "row 2: Column 'v'"
+    )
+
+
+def test_duplicate_columns_are_an_error(files) -> None:
+    assert "twice" in files.error("t.parquet", parquet(pa.table([[1], [2]], names=["a", "a"])))
+
+
+def test_a_truncated_file_is_an_error(files) -> None:
+    assert "not valid Parquet" in files.error("t.parquet", parquet(pa.table({"a": [1]}))[:-9])
+
+
+def test_the_missing_extra_is_named(files, monkeypatch) -> None:
+    content = parquet(pa.table({"a": [1]}))
+    monkeypatch.delitem(sys.modules, "quiesce.task_files.parquet_reader", raising=False)
+    monkeypatch.setitem(sys.modules, "pyarrow", None)
+    message = files.error("t.parquet", content)
+    assert "needs pyarrow" in message
+    assert "pip install" in message
+
+
+def test_a_large_row_group_is_not_loaded_at_once(tmp_path) -> None:
+    path = tmp_path / "t.parquet"
+    texts = [f"{number:01000}" for number in range(40_000)]
+    pq.write_table(pa.table({"task": texts}), path, compression="none")
+    before = pa.total_allocated_bytes()
+    peak = max(pa.total_allocated_bytes() for _ in TaskFile(path))
+    assert peak - before < path.stat().st_size / 4
