@@ -19,13 +19,15 @@ from quiesce.jobs.runtime import Runtime
 from quiesce.participants.controller import training_rows
 from quiesce.participants.controller.pumps import RolloutPump
 from quiesce.participants.data_plane.participant import TRAIN, Row
+from quiesce.participants.gym.protocol.reply import Reply
 from quiesce.participants.gym.protocol.wire import RunReply, RunRequest, explained
+from quiesce.participants.gym.servers.runs.outages import model_outage
 from quiesce.participants.histories import kept
 from quiesce.participants.histories.conversation import tokens
 from quiesce.participants.histories.history import History
 
 ALREADY_FINISHED = "already_finished"  # why a restored group is dropped
-MAX_EARLY_OUTAGES = 8  # before any model call has worked; then the set-up is wrong
+MAX_FALSE_STARTS = 8
 
 
 class Collector(JobController):
@@ -41,7 +43,7 @@ class Collector(JobController):
         )  # fmt: skip
         self._tasks = tasks
         self._last_errors: dict[str, str] = {}  # of unfinished rollouts
-        self._early_outages: int | None = 0  # None once the model has answered
+        self._has_worked, self._false_starts = False, 0
 
     async def collect(self, results: ResultsFile, concurrency: int) -> None:
         """Play all tasks that have no results. Call it after the restore."""
@@ -67,12 +69,7 @@ class Collector(JobController):
         await super().keep(request, reply)
         if reply.is_outage:
             self._last_errors[reply.rollout_id] = str(reply.error)
-        if reply.turns or not reply.is_outage:
-            self._early_outages = None
-        elif self._early_outages is not None:
-            self._early_outages += 1
-            if self._early_outages >= MAX_EARLY_OUTAGES:
-                raise JobError(f"No rollout can play: {reply.error}{_answer_in(reply)}")
+        self._check_set_up(reply)
 
     async def drop(self, group: str, reason: str, *, put_back: bool = False) -> None:
         """A task that is given up has failed, apart from its rollouts that have finished."""
@@ -85,6 +82,22 @@ class Collector(JobController):
                 rows.append(sealed.get(entry.rollout_id, {"error": f"Given up: {why}"}))
             self._write(group, rows)
         await super().drop(group, reason, put_back=put_back)
+
+    def _check_set_up(self, reply: RunReply) -> None:
+        """Raise JobError if a wrong URL, key or model name would fail one task after another."""
+        journal = None if reply.error is None else History.of_reply(reply).journal
+        problem = reply.error if reply.is_outage else journal and model_outage(journal)
+        if not journal or not problem or reply.turns:
+            self._has_worked, self._false_starts = True, 0
+            return
+        if reply.is_outage and self._has_worked:
+            return  # it is waited out
+        self._false_starts += 1
+        answers = (entry.outcome for entry in reversed(journal.entries) if entry.call)
+        last = next((answer for answer in answers if isinstance(answer, Reply)), None)
+        if self._false_starts >= MAX_FALSE_STARTS or (last and last.status == 401):
+            said = f" It answered: {last.body.decode(errors='replace'):.300}" if last else ""
+            raise JobError(f"No rollout can start, because {problem}.{said}")
 
     def _group_name(self, number: int, prompt: int) -> str:  # noqa: ARG002
         return f"p{prompt}"
@@ -137,10 +150,3 @@ def _result_row(_: Sequence[Row], reply: RunReply) -> dict[str, Any]:
         except ValueError:
             row["error"] = f"The reward is not a number: {reply.result['reward']!r:.80}"
     return row | {"error": str(row["error"]).encode(errors="replace").decode()}
-
-
-def _answer_in(reply: RunReply) -> str:
-    """Return what the model server answered last, which usually says what is wrong."""
-    calls = [entry for entry in History.of_reply(reply).journal.entries if entry.call]
-    body = getattr(calls[-1].outcome, "body", b"") if calls else b""
-    return f". It answered: {body.decode(errors='replace'):.300}" if body else ""

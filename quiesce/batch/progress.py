@@ -16,10 +16,10 @@ from tqdm import tqdm
 from tqdm.contrib.logging import logging_redirect_tqdm
 
 from quiesce.batch.summary import Summary
+from quiesce.batch.task_files import TaskFile
 from quiesce.batch.task_log import line_of
 from quiesce.fsm.ports.daemons import to_daemon
 from quiesce.fsm.ports.logs import logger
-from quiesce.task_files import TaskFile
 
 log = logger("quiesce.run")
 

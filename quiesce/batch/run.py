@@ -14,6 +14,7 @@ from quiesce.batch.progress import Scan, show_progress
 from quiesce.batch.results_file import ResultsFile
 from quiesce.batch.settings import Settings
 from quiesce.batch.summary import Summary
+from quiesce.batch.task_files import TaskFile
 from quiesce.batch.task_log import TaskLog
 from quiesce.engine import Engine
 from quiesce.fsm.ports.daemons import to_daemon
@@ -21,7 +22,6 @@ from quiesce.fsm.ports.logs import logger
 from quiesce.jobs.errors import JobError
 from quiesce.jobs.runtime import Runtime, config_of, default_notices, saving
 from quiesce.storage.folder.store import FolderStore
-from quiesce.task_files import TaskFile
 
 log = logger("quiesce.run")
 

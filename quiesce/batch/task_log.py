@@ -12,9 +12,9 @@ from pathlib import Path
 from typing import Any
 
 from quiesce.batch.line_file import LineFile
+from quiesce.batch.task_files import Task, TaskFile, TaskFileError
 from quiesce.jobs.errors import JobError
 from quiesce.participants.gym.protocol.merge import some
-from quiesce.task_files import Task, TaskFile, TaskFileError
 
 FILE = "started.jsonl"
 

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 
 from attrs import evolve, fields_dict
 
-from quiesce import task_files
+from quiesce.batch import task_files
 from quiesce.cli.command import (
     INTERRUPTED,
     OK,

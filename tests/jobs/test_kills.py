@@ -84,7 +84,7 @@ def test_ctrl_c_saves_a_blocking_job(model, tmp_path):
 @pytest.mark.parametrize("kind", ["play", "stream"])
 @pytest.mark.parametrize(("dies_at", "next_step"), [("save 2", 3), ("train 4", 3)])
 def test_each_group_is_trained_once(model, tmp_path, kind, dies_at, next_step):
-    """At `save 2` the trainer's checkpoint is written, and the snapshot that belongs to it is not."""
+    """At `save 2` the checkpoint is written, and the snapshot that belongs to it is not."""
     with trainer(model, tmp_path, kind, dies_at) as process:
         assert finish(process)[0] == -signal.SIGKILL
     assert_finishes(model, tmp_path, kind, next_step)

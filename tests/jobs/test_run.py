@@ -24,13 +24,13 @@ KEY = "sk-test-0123456789abcdef"
 
 class Folder:
     def __init__(self, path, model):
-        self.path, self.out, self._model = path, path / "out", model
+        self.path, self.out, self.model = path, path / "out", model
 
     def write(self, tasks):
         (self.path / "tasks.jsonl").write_text("".join(json.dumps(task) + "\n" for task in tasks))
 
     def start(self, *more, agent=AGENT, **options):
-        line = ("run", "tasks.jsonl", "--model", self._model.url, "--out", "out", *agent, *more)
+        line = ("run", "tasks.jsonl", "--model", self.model.url, "--out", "out", *agent, *more)
         return python("-m", "quiesce", *line, cwd=self.path, **options)
 
     def run(self, *more, **options):
@@ -213,11 +213,11 @@ def test_a_wrong_key_stops_the_run_and_fails_no_task(folder, model):
         ("{}", (*AGENT, "--out", "."), 1, "is not empty"),
     ],
 )
-def test_a_mistake_gets_one_line(folder, model, tasks, line, status, problem):
+def test_a_mistake_gets_one_line(folder, tasks, line, status, problem):
     (folder.path / "tasks.jsonl").write_text(tasks)
     code, out, err = folder.run(agent=line)
     assert (code, out, len(err.splitlines()), problem in err) == (status, "", 1, True), err
-    assert (model.requests, KEY in err) == ([], False)
+    assert (folder.model.requests, KEY in err) == ([], False)
 
 
 PROGRAM = """

@@ -24,7 +24,8 @@ async def agent(task{parameter}):
     return sum([(await http.post("http://tool/add")).json() for _ in range(task["n"])])
 
 async def main():
-    async with quiesce.Job("run", agent=agent, model="http://localhost:9", tools={{"tool": app}}) as job:
+    tools = {{"tool": app}}
+    async with quiesce.Job("run", agent=agent, model="http://localhost:9", tools=tools) as job:
         print([group[0].reward for group in await job.play(1, [{{"n": 2}}, {{"n": 3}}])])
 
 {guard}asyncio.run(main())

@@ -12,13 +12,12 @@ from typing import TextIO
 
 from attrs import field, frozen
 
-from quiesce.fsm.ports.extras import install_command
-from quiesce.task_files.column_types import COLUMN_TYPES, apply_column_types
-from quiesce.task_files.csv_header import TableOptions
-from quiesce.task_files.csv_reader import read_csv
-from quiesce.task_files.json_reader import read_json
-from quiesce.task_files.task import ReadError, Task, TaskFileError, excerpt
-from quiesce.task_files.text import (
+from quiesce.batch.task_files.column_types import COLUMN_TYPES, apply_column_types
+from quiesce.batch.task_files.csv_header import TableOptions
+from quiesce.batch.task_files.csv_reader import read_csv
+from quiesce.batch.task_files.json_reader import read_json
+from quiesce.batch.task_files.task import ReadError, Task, TaskFileError, excerpt
+from quiesce.batch.task_files.text import (
     PARQUET_MAGIC,
     check_decoded,
     open_binary,
@@ -26,6 +25,7 @@ from quiesce.task_files.text import (
     peek,
     reject_mixed_encodings,
 )
+from quiesce.fsm.ports.extras import install_command
 
 FORMATS = ("jsonl", "json", "csv", "tsv", "parquet")
 _EXTENSIONS = {
@@ -162,7 +162,7 @@ class TaskFile:
         if self.format not in (None, "parquet"):
             raise ReadError(f"The file is Parquet. Remove --format {self.format}.")
         try:
-            from quiesce.task_files.parquet_reader import read_parquet
+            from quiesce.batch.task_files.parquet_reader import read_parquet
         except ModuleNotFoundError as error:
             raise ReadError(
                 f"Reading Parquet needs pyarrow. Install it with: {install_command('parquet')}"

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from quiesce.task_files import json_scanner
+from quiesce.batch.task_files import json_scanner
 
 A, B = {"id": 1, "task": "a: b"}, {"id": 2, "task": "é", "meta": {"tags": [{"x": None}]}}
 LINES = f"{json.dumps(A)}\n{json.dumps(B)}\n"

@@ -11,8 +11,8 @@ from typing import Any, TextIO
 
 import msgspec
 
-from quiesce.task_files.task import ReadError, excerpt
-from quiesce.task_files.text import check_decoded
+from quiesce.batch.task_files.task import ReadError, excerpt
+from quiesce.batch.task_files.text import check_decoded
 
 _BLOCK_SIZE = 1 << 16
 # A number, literal or escape that ends this close to the end of the buffer may be incomplete.

@@ -10,8 +10,8 @@ from typing import Any, TextIO
 import msgspec
 from attrs import define
 
-from quiesce.task_files.json_scanner import Scanner, parse_json
-from quiesce.task_files.task import ReadError, Task, excerpt
+from quiesce.batch.task_files.json_scanner import Scanner, parse_json
+from quiesce.batch.task_files.task import ReadError, Task, excerpt
 
 # Longer lines go to the scanner, because one line may hold the whole file.
 _MAX_LINE_LENGTH = 1 << 20

@@ -14,7 +14,7 @@ from typing import BinaryIO, TextIO, cast
 
 import msgspec
 
-from quiesce.task_files.task import ReadError, Task, excerpt
+from quiesce.batch.task_files.task import ReadError, Task, excerpt
 
 PARQUET_MAGIC = re.compile(rb"PAR1[\x00-\x08\x0e-\x1f]|PARE[^ -~\t\r\n]")
 _GZIP_MAGIC = b"\x1f\x8b"

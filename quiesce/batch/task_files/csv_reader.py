@@ -7,8 +7,8 @@ import re
 from collections.abc import Collection, Iterator
 from typing import TextIO
 
-from quiesce.task_files.column_types import check_columns_exist
-from quiesce.task_files.csv_header import (
+from quiesce.batch.task_files.column_types import check_columns_exist
+from quiesce.batch.task_files.csv_header import (
     DELIMITERS,
     MAX_TITLE_LINES,
     NO_DELIMITER,
@@ -18,8 +18,8 @@ from quiesce.task_files.csv_header import (
     looks_like_names,
     read_header,
 )
-from quiesce.task_files.task import ReadError, Task, excerpt
-from quiesce.task_files.text import checked_lines
+from quiesce.batch.task_files.task import ReadError, Task, excerpt
+from quiesce.batch.task_files.text import checked_lines
 
 # This also bounds the memory that an unclosed quote can take.
 MAX_CELL_LENGTH = 1 << 26

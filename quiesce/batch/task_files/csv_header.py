@@ -14,7 +14,7 @@ from typing import Any
 
 from attrs import frozen
 
-from quiesce.task_files.task import ReadError, excerpt
+from quiesce.batch.task_files.task import ReadError, excerpt
 
 DELIMITERS = "\t,;"
 # Decoded text never contains this surrogate, so with it as the delimiter a line is one cell.

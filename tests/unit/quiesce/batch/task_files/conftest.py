@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from quiesce.task_files import TaskFile, TaskFileError, add_arguments, from_arguments
+from quiesce.batch.task_files import TaskFile, TaskFileError, add_arguments, from_arguments
 
 
 class Files:

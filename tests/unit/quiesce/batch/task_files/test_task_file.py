@@ -11,7 +11,7 @@ from contextlib import suppress
 
 import pytest
 
-from quiesce.task_files import TaskFile, TaskFileError
+from quiesce.batch.task_files import TaskFile, TaskFileError
 
 TASKS = [{"id": "1", "task": "tea"}, {"id": "2", "task": "Café €5"}]
 SAMPLES = {
@@ -169,5 +169,5 @@ def test_iterators_are_independent_across_threads(files, layout) -> None:
 
 
 def test_importing_does_not_load_pyarrow() -> None:
-    code = "import sys, quiesce.task_files; sys.exit('pyarrow' in sys.modules)"
+    code = "import sys, quiesce.batch.task_files; sys.exit('pyarrow' in sys.modules)"
     subprocess.run([sys.executable, "-c", code], check=True)

@@ -16,8 +16,8 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 from pyarrow import types
 
-from quiesce.task_files.column_types import check_columns_exist
-from quiesce.task_files.task import ReadError, Task
+from quiesce.batch.task_files.column_types import check_columns_exist
+from quiesce.batch.task_files.task import ReadError, Task
 
 _BATCH_ROWS = 512
 _EPOCH = datetime(1970, 1, 1)

@@ -10,7 +10,7 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
-from quiesce.task_files import TaskFile
+from quiesce.batch.task_files import TaskFile
 
 NANOSECONDS = 1_704_164_645_000_000_001
 
@@ -89,7 +89,7 @@ def test_a_truncated_file_is_an_error(files) -> None:
 
 def test_the_missing_extra_is_named(files, monkeypatch) -> None:
     content = parquet(pa.table({"a": [1]}))
-    monkeypatch.delitem(sys.modules, "quiesce.task_files.parquet_reader", raising=False)
+    monkeypatch.delitem(sys.modules, "quiesce.batch.task_files.parquet_reader", raising=False)
     monkeypatch.setitem(sys.modules, "pyarrow", None)
     message = files.error("t.parquet", content)
     assert "needs pyarrow" in message

@@ -6,8 +6,8 @@ import argparse
 from pathlib import Path
 from typing import Any
 
-from quiesce.task_files.column_types import COLUMN_TYPES
-from quiesce.task_files.task_file import FORMATS, TaskFile
+from quiesce.batch.task_files.column_types import COLUMN_TYPES
+from quiesce.batch.task_files.task_file import FORMATS, TaskFile
 
 _CHARACTERS = {"tab": "\t", "\\t": "\t", "comma": ",", "semicolon": ";", "pipe": "|", "point": "."}
 

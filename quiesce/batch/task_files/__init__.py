@@ -1,0 +1,7 @@
+"""Stream tasks from JSONL, JSON, CSV, TSV and Parquet files."""
+
+from quiesce.batch.task_files.arguments import add_arguments, from_arguments
+from quiesce.batch.task_files.task import Task, TaskFileError
+from quiesce.batch.task_files.task_file import TaskFile
+
+__all__ = ["Task", "TaskFile", "TaskFileError", "add_arguments", "from_arguments"]

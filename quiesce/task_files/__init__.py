@@ -1,7 +1,0 @@
-"""Stream tasks from JSONL, JSON, CSV, TSV and Parquet files."""
-
-from quiesce.task_files.arguments import add_arguments, from_arguments
-from quiesce.task_files.task import Task, TaskFileError
-from quiesce.task_files.task_file import TaskFile
-
-__all__ = ["Task", "TaskFile", "TaskFileError", "add_arguments", "from_arguments"]
