@@ -10,7 +10,7 @@ Kinds and their fields, all plain data:
 | snapshot | a line of the engine's history: outcome, snapshot, pause_s, phases, reason, detail |
 | process | process, did: started, killed or exited; took_s; processes: how many were killed |
 | process, of one lost server | process, did: killed; kind; replicas: the others of its service |
-| restored | snapshot, took_s, continued, answered, started_over: how many rollouts |
+| restored | snapshot, took_s, continued, answered, started_over, not_started: how many rollouts |
 | resumed | rollout, life; calls, commands: how many the snapshot holds of this program |
 | step | step, rows: how many |
 | note | text |

@@ -123,6 +123,7 @@ class Trainer:
                 took_s=time.monotonic() - begun,
                 continued=len(facts["continued"]),
                 started_over=len(facts["started_over"]),
+                not_started=len(facts["not_started"]),
                 answered=len(facts["answered"]) + len(facts["kept"]),
             )
             onto = ", ".join(restored.facts["gym"]["servers"])

@@ -41,6 +41,8 @@ class Between(Supervisor):
         """What has become of the rollouts, by number."""
         events = map(json.loads, self.places.events.read_text().splitlines())
         found = next(one for one in events if one["event"] == "restored")
+        # The releases counted both kinds as started over.
+        found["started_over"] += found.get("not_started", 0)
         return {name: found[name] for name in FOUND}
 
     def finished(self) -> Ended:
