@@ -1,5 +1,5 @@
 # A new checkout needs nothing else: `make look` shows what this is, `make test` checks it.
-# docs/testing.md has the suites, and what each of them costs.
+# docs/contributing/testing.md has the suites, and what each of them costs.
 PYTHON ?= python3
 BIN := .venv/bin
 ARGS ?=
@@ -105,7 +105,7 @@ nemo-gym-tests: $(GYM_VENV)/ready
 	QUIESCE_GYM_PYTHON=$(CURDIR)/$(GYM_BIN)/python $(BIN)/pytest -n 2 \
 		tests/nemo_gym/test_drills.py $(GYM_DRILLS) -k $(if $(SHORT),blackjack,nemo) $(ARGS)
 
-# Writes the release's docs/nemo-gym-servers*.md. Takes a quarter of an hour.
+# Writes the release's docs/reference/nemo-gym-servers*.md. Takes a quarter of an hour.
 survey-nemo-gym: $(GYM_VENV)/ready
 	$(BIN)/uv pip install --quiet --python $(GYM_BIN)/python -r tests/nemo_gym/survey.txt
 	$(GYM_BIN)/python -m tests.nemo_gym.survey
@@ -117,7 +117,7 @@ test-trl: .venv-trl/done
 		.venv-trl/bin/python -m tests.trl $(ARGS)
 
 # tinker-cookbook, SkyRL and verl on a stand-in for their GPUs, killed and restored: the table of
-# docs/trainers.md. SHORT=1 leaves out one kill, and the runs without quiesce.
+# docs/guide/trainers.md. SHORT=1 leaves out one kill, and the runs without quiesce.
 TRAINERS ?= tinker tinker_async skyrl verl
 test-trainers: .venv-trainers/done
 	@echo "| Trainer | Killed while | Turns redone | Tokens redone | Seconds to first new turn |"
@@ -138,7 +138,7 @@ test-vllm: .venv/test $(GYM_VENV)/ready .venv-vllm/done
 test-weight-updates: .venv/test .venv-vllm/done
 	QUIESCE_MODEL_SERVERS=vllm $(ON_LOOPBACK) $(BIN)/pytest tests/vllm/test_weight_updates.py $(ARGS)
 
-# Real model servers, asked directly and through the policy server: docs/model-servers.md.
+# Real model servers, asked directly and through the policy server: docs/reference/model-servers.md.
 SERVERS ?= vllm litellm sglang llama.cpp tgi
 NEEDS_vllm := .venv-vllm/done
 NEEDS_litellm := .venv-vllm/done .venv-litellm/ready
@@ -191,7 +191,7 @@ soak: .venv/test
 bench: .venv/test
 	$(BIN)/python -m benchmarks $(ARGS)
 
-# What programs cost: the figures of docs/harnesses.md. Needs bubblewrap and 6 GB of disk.
+# What programs cost: the figures of docs/reference/harnesses.md. Needs bubblewrap and 6 GB of disk.
 bench-programs: .venv/test
 	$(BIN)/python -m benchmarks.programs $(ARGS)
 

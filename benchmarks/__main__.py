@@ -1,4 +1,4 @@
-"""Run the benchmarks and print the report. docs/performance.md describes the method."""
+"""Run the benchmarks and print the report. docs/reference/performance.md describes the method."""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""What kept rollouts cost: the figures of docs/histories.md. Needs 4 GB in the temporary folder.
+"""What kept rollouts cost: the figures of docs/reference/history-formats.md.
+
+Needs 4 GB in the temporary folder.
 
 python -m benchmarks.kept_rollouts
 """

@@ -13,7 +13,8 @@ from pathlib import Path
 from benchmarks.report import Report
 
 REFERENCE = Path(__file__).with_name("reference.json")
-PAGES = [Path(__file__).parents[1] / "docs" / name for name in ("performance.md", "benchmarks.md")]
+DOCS = Path(__file__).parents[1] / "docs"
+PAGES = [DOCS / "reference" / "performance.md", DOCS / "contributing" / "benchmarks.md"]
 _BLOCK = re.compile(r"(<!-- benchmarks:(\w+) -->\n).*?(<!-- end -->)", re.DOTALL)
 
 

@@ -58,7 +58,7 @@ GOOD_SKIPS = frozenset(
 _WITH_CHECKPOINTS = "take snapshots with the trainer's checkpoints: async with engine.exclusive()"
 _CHECK_STORE = "check the free space and the mount of the snapshot root, or that its bucket answers"
 _CHECK_LOAD = "check the log and the load of what was late, or raise that step's timeout in Config"
-_LOOK_UP = 'see "Saves keep failing" in docs/operations.md'
+_LOOK_UP = 'see "Saves keep failing" in docs/reference/operations.md'
 # What to do, by the code of a refusal, else by the reason.
 WAYS_OUT = {
     wire.IO_ERROR: "make room on that server's disk, or look whether it answers",
@@ -162,7 +162,7 @@ def _paused(outcome: Paused) -> str:
         return said
     return (
         f"{said}, but some rollouts may have run meanwhile: {outcome.lost.detail}; see "
-        '"When a hold is lost" in docs/weights.md'
+        '"When a hold is lost" in docs/reference/weights.md'
     )
 
 

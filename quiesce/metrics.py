@@ -3,7 +3,7 @@
     Metrics(engine)                      # then serve them as the trainer serves its own,
     prometheus_client.start_http_server(9400)  # or like this
 
-docs/grafana.json is a dashboard for them.
+docs/reference/grafana.json is a dashboard for them.
 """
 
 from __future__ import annotations

@@ -1,4 +1,5 @@
-"""Sandboxes for `quiesce.gym.ProgramServer`, and the interface for your own (docs/sandboxes.md)."""
+"""Sandboxes for `quiesce.gym.ProgramServer`, and the interface for your own
+(docs/reference/sandboxes.md)."""
 
 from quiesce.participants.sandbox.by_exec import ExecSandbox, Provider
 from quiesce.participants.sandbox.contents import Contents

@@ -2,13 +2,15 @@
 
 >>> from quiesce.testing import Conformance, check_loop
 
-`Conformance` is for a participant (docs/write-a-participant.md). `check_loop` is for an agent's
-loop (docs/agents.md), `check_local_loop` for a local rollout (docs/local-rollouts.md),
-`check_program` for an agent that is a program (docs/programs.md) and `check_sessions` for an
-environment (docs/environments.md); `replay` runs a saved history through a changed loop
-(docs/replay.md): they need the extra `server` too.
+`Conformance` is for a participant (docs/reference/write-a-participant.md). `check_loop` is for an
+agent's loop (docs/guide/agents.md), `check_local_loop` for a local rollout
+(docs/guide/local-rollouts.md),
+`check_program` for an agent that is a program (docs/guide/programs.md) and `check_sessions` for an
+environment (docs/guide/environments.md); `replay` runs a saved history through a changed loop
+(docs/reference/replay.md): they need the extra `server` too.
 `ServerConformance` is for a Gym server in another language (specs/wire.md). The others are for what
-a trainer may bring itself: `RlState`, `DataPlane`, `CaptureSink`, `Barrier` (docs/embed.md).
+a trainer may bring itself: `RlState`, `DataPlane`, `CaptureSink`, `Barrier`
+(docs/reference/embed.md).
 """
 
 import importlib

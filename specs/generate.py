@@ -28,7 +28,7 @@ HERE = Path(__file__).parent
 FILES = [
     *sorted(HERE.glob("*.md")),
     HERE.parent / "README.md",
-    HERE.parent / "docs" / "architecture.md",
+    HERE.parent / "docs" / "contributing" / "architecture.md",
 ]
 OPENAPI = HERE / "openapi.json"
 

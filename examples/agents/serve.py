@@ -5,7 +5,7 @@
     python serve.py openai_sdk:chat 8102 SNAPSHOTS http://127.0.0.1:8101 http://127.0.0.1:8103
 
 SNAPSHOTS is the trainer's folder of snapshots; the URLs are those of the policy server, which
-stands before the model (docs/agents.md), and of the shop.
+stands before the model (docs/guide/agents.md), and of the shop.
 """
 
 import os

@@ -78,7 +78,7 @@ def upgraded(call: Row) -> Row:
 
 
 def assemble(calls: Sequence[Row], reply: RunReply) -> dict[str, Any]:
-    """Return the training row of a rollout, with the columns that docs/rows.md lists.
+    """Return the training row of a rollout, with the columns that docs/reference/rows.md lists.
 
     Lists are concatenated in the order of the calls. Numbers become a list, and texts a JSON list,
     with one item for each call.

@@ -76,8 +76,8 @@ def trajectories(row: Mapping[str, Any], *, need_logprobs: bool = True) -> list[
     made = [_joined(chain, row, need_logprobs=need_logprobs) for chain in chains]
     if made and not len(row["logprobs"]) and need_logprobs:
         raise ValueError(
-            f"{_name(row)}: the model server gave no logprobs. See docs/model-servers.md, or pass "
-            "need_logprobs=False if the trainer computes them"
+            f"{_name(row)}: the model server gave no logprobs. See docs/reference/model-servers.md, "
+            "or pass need_logprobs=False if the trainer computes them"
         )
     return [sequence for sequence in made if any(sequence.mask)]
 
@@ -109,8 +109,8 @@ def _usable(row: Mapping[str, Any]) -> list[Generation]:
     usable = [one for one in generations if one.ids is not None and one.prompt_ids]
     if not usable:
         raise ValueError(
-            f"{_name(row)}: no call has both token ids and prompt ids. docs/model-servers.md says "
-            "which model servers give them"
+            f"{_name(row)}: no call has both token ids and prompt ids. "
+            "docs/reference/model-servers.md says which model servers give them"
         )
     if len(usable) < len(generations):
         _warn_once("A model call has no token ids or no prompt ids, so it is not trained on.")

@@ -46,7 +46,7 @@ COMMANDS: tuple[Command, ...] = (
 
 
 def main(arguments: list[str] | None = None) -> int:
-    """Run a command and return its exit code (docs/cli.md). Every error is one line.
+    """Run a command and return its exit code (docs/reference/cli.md). Every error is one line.
 
     Raises SystemExit, as argparse does, for --help, --version and arguments it cannot parse.
     """

@@ -1,4 +1,4 @@
-"""docs/agents.md, as a new user would follow it; this environment replaces its install line."""
+"""docs/guide/agents.md, as a new user would follow it, without its install line."""
 
 from __future__ import annotations
 
@@ -14,5 +14,5 @@ pytestmark = pytest.mark.frameworks
 
 @pytest.mark.timeout(600)
 def test_the_page_does_what_it_says(tmp_path: Path) -> None:
-    page = on_free_ports("agents.md", tmp_path, 8100, 8101, 8102, 8103)
+    page = on_free_ports("guide/agents.md", tmp_path, 8100, 8101, 8102, 8103)
     play(page, tmp_path, environment=ACTIVATED, skip=lambda line: line.startswith("pip install"))

@@ -1,4 +1,4 @@
-"""Roots in the states that docs/operations.md is about, made by real engines."""
+"""Roots in the states that docs/reference/operations.md is about, made by real engines."""
 
 from __future__ import annotations
 

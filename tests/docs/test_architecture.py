@@ -1,4 +1,4 @@
-"""docs/architecture.md says where things are."""
+"""docs/contributing/architecture.md says where things are."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import re
 
 from tests.fresh import REPOSITORY
 
-PAGE = REPOSITORY / "docs" / "architecture.md"
+PAGE = REPOSITORY / "docs" / "contributing" / "architecture.md"
 
 
 def test_every_file_that_it_names_is_there() -> None:

@@ -1,4 +1,4 @@
-"""docs/cli.md agrees with the parser, and its examples work."""
+"""docs/reference/cli.md agrees with the parser, and its examples work."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from quiesce.cli.parsing import parsers
 from tests.docs import nights
 from tests.fresh import REPOSITORY
 
-PAGE = REPOSITORY / "docs" / "cli.md"
+PAGE = REPOSITORY / "docs" / "reference" / "cli.md"
 SECTIONS = nights.sections(PAGE)
 COMMON = SECTIONS["Common arguments"]
 

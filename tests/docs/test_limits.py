@@ -1,4 +1,4 @@
-"""docs/limits.md matches the constants in the source."""
+"""docs/reference/limits.md matches the constants in the source."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from quiesce.storage.parts import part
 from tests.fresh import REPOSITORY
 
 KIB, MIB = 1 << 10, 1 << 20
-PAGE = (REPOSITORY / "docs" / "limits.md").read_text()
+PAGE = (REPOSITORY / "docs" / "reference" / "limits.md").read_text()
 ROWS = [
     ("Nesting of saved", strict.MAX_NESTING),
     ("One record", f"{writing.MAX_LINE_BYTES >> 30} GiB"),

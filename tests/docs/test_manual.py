@@ -16,7 +16,9 @@ from tests.fresh import REPOSITORY
 
 README = REPOSITORY / "README.md"
 PAGES = sorted(
-    page for pattern in ("*.md", "docs/*.md", "specs/**/*.md") for page in REPOSITORY.glob(pattern)
+    page
+    for pattern in ("*.md", "docs/**/*.md", "specs/**/*.md")
+    for page in REPOSITORY.glob(pattern)
 )
 
 
@@ -45,11 +47,11 @@ def test_every_link_leads_somewhere(page):
 def test_every_page_is_at_most_two_clicks_from_the_readme():
     first = {target for target, _ in links(README) if target.suffix == ".md"}
     second = {target for page in first for target, _ in links(page)}
-    assert set(REPOSITORY.resolve().glob("docs/*.md")) <= first | second
+    assert set(REPOSITORY.resolve().glob("docs/**/*.md")) <= first | second
 
 
 def test_every_key_is_documented_with_its_values_and_default():
-    page = prose(REPOSITORY / "docs" / "configuration.md")
+    page = prose(REPOSITORY / "docs" / "reference" / "configuration.md")
     rows = re.findall(r"(?m)^\| `([a-z_]+)` \| (.+?) \| `(.+?)` \| .+ \| .+ \|$", page)
     expected, types = [], get_type_hints(Config)
     for name, default in attrs.asdict(Config()).items():

@@ -1,4 +1,4 @@
-"""docs/monitoring.md and docs/costs.md agree with the code, and their examples work."""
+"""The pages on monitoring and on metrics agree with the code, and their examples work."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.docs.nights import ENVIRONMENT
 from tests.docs.snippets import play
 from tests.fresh import REPOSITORY
 
-PAGES = [REPOSITORY / "docs" / name for name in ("monitoring.md", "costs.md")]
+PAGES = [REPOSITORY / "docs" / name for name in ("guide/monitoring.md", "reference/costs.md")]
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.stem)

@@ -1,4 +1,4 @@
-"""docs/operations.md: each problem is caused, shows up as described, and is fixed as advised."""
+"""docs/reference/operations.md: each problem is caused, shows up and is fixed as described."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tests.docs import nights
 from tests.docs.troubles import TROUBLES, Night
 from tests.http_faults.processes import run
 
-OPERATIONS = Path(__file__).parents[2] / "docs" / "operations.md"
+OPERATIONS = Path(__file__).parents[2] / "docs" / "reference" / "operations.md"
 SECTIONS = nights.sections(OPERATIONS)
 NIGHTS: dict[str, nights.Night] = {
     "A save hangs": nights.hanging,

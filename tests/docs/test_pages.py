@@ -8,18 +8,20 @@ from tests.fresh import REPOSITORY, Fresh
 
 DOCS = REPOSITORY / "docs"
 PAGES = [
-    "quickstart",
-    "concepts",
-    "configuration",
-    "embed",
-    "local-rollouts",
-    "restore",
-    "storage",
-    "keys",
+    "guide/quickstart",
+    "guide/concepts",
+    "guide/local-rollouts",
+    "guide/storage",
+    "reference/configuration",
+    "reference/embed",
+    "reference/restore",
+    "reference/keys",
 ]
 
 
-@pytest.mark.parametrize("page", [*PAGES, pytest.param("environments", marks=pytest.mark.slow)])
+@pytest.mark.parametrize(
+    "page", [*PAGES, pytest.param("guide/environments", marks=pytest.mark.slow)]
+)
 def test_a_page_does_what_it_says(page, tmp_path):
     environment = ACTIVATED | {"HOME": str(tmp_path)}
     play(DOCS / f"{page}.md", tmp_path, environment=environment, skip=lambda line: "pip" in line)
@@ -31,4 +33,4 @@ def test_the_quickstart_needs_no_extra(tmp_path):
     fresh = Fresh(tmp_path / "fresh")
     fresh.install(str(fresh.source))
     path = f"{fresh.python.parent}:/usr/bin:/bin"
-    play(DOCS / "quickstart.md", tmp_path, environment={"PATH": path})
+    play(DOCS / "guide" / "quickstart.md", tmp_path, environment={"PATH": path})

@@ -13,7 +13,7 @@ from tests.docs.snippets import play
 from tests.docs.walkthrough import ACTIVATED
 from tests.fresh import REPOSITORY
 
-PAGE = REPOSITORY / "docs" / "preemption.md"
+PAGE = REPOSITORY / "docs" / "reference" / "preemption.md"
 
 
 def test_the_page_does_what_it_says(tmp_path):

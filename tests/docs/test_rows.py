@@ -1,4 +1,4 @@
-"""docs/rows.md has a working example, and lists every column of a training row."""
+"""docs/reference/rows.md has a working example, and lists every column of a training row."""
 
 import re
 
@@ -8,7 +8,7 @@ from tests.docs.walkthrough import ACTIVATED
 from tests.fresh import REPOSITORY
 from tests.recovery.job import simulated
 
-PAGE = REPOSITORY / "docs" / "rows.md"
+PAGE = REPOSITORY / "docs" / "reference" / "rows.md"
 
 
 def test_the_example_works(tmp_path):

@@ -1,5 +1,5 @@
-"""The troubles of docs/operations.md, planted in a whole job of simulated processes, and what that
-page has people do about them."""
+"""The troubles of docs/reference/operations.md, planted in a whole job of simulated processes, and
+what that page has people do about them."""
 
 from __future__ import annotations
 

@@ -14,8 +14,9 @@ ACTIVATED = {"VIRTUAL_ENV": sys.prefix, "PATH": f"{sys.prefix}/bin:{os.environ['
 
 def on_free_ports(name: str, folder: Path, *ports: int) -> Path:
     text = (Path(__file__).parents[2] / "docs" / name).read_text(encoding="utf-8")
-    (folder / name).write_text(with_free_ports(text, *ports), encoding="utf-8")
-    return folder / name
+    copy = folder / Path(name).name
+    copy.write_text(with_free_ports(text, *ports), encoding="utf-8")
+    return copy
 
 
 def with_free_ports(text: str, *ports: int) -> str:

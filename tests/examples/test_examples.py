@@ -102,5 +102,5 @@ def test_the_tree_search_finds_the_way_that_its_page_says(tmp_path: Path) -> Non
     _, found, searched, goals, _, _, played = figure.split()
     assert (found, goals) == ("yes", "0")
     assert int(searched) <= int(played)
-    assert figure in (EXAMPLES.parent / "docs" / "forks.md").read_text()
+    assert figure in (EXAMPLES.parent / "docs" / "guide" / "forks.md").read_text()
     assert any(history.parent for history in rollouts.read(tmp_path / "tree"))

@@ -1,4 +1,4 @@
-"""Each way of docs/install.md, in an empty environment, with the demo run outside the checkout."""
+"""Each way of docs/guide/install.md, in an empty environment and outside the checkout."""
 
 from __future__ import annotations
 
@@ -43,8 +43,8 @@ def elsewhere(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 
 def documented(words: str) -> str:
-    """The first command of docs/install.md that contains `words`."""
-    blocks = snippets(REPOSITORY / "docs" / "install.md")
+    """The first command of docs/guide/install.md that contains `words`."""
+    blocks = snippets(REPOSITORY / "docs" / "guide" / "install.md")
     return next(one.line for block in blocks for one in commands(block) if words in one.line)
 
 
@@ -60,7 +60,7 @@ def test_from_a_checkout(fresh: Fresh, elsewhere: Path) -> None:
     fresh.shell(documented("'.[demo]'"), fresh.source)
     shutil.rmtree(fresh.source)
     (elsewhere / "random.py").write_text("raise SystemExit('a script of the user')")
-    (demo,) = commands(snippets(REPOSITORY / "docs" / "demo.md")[0])
+    (demo,) = commands(snippets(REPOSITORY / "docs" / "reference" / "demo.md")[0])
     output = fresh.shell(demo.line, elsewhere)
     assert prints_as_said(output, demo.prints), output
     (listing,) = re.findall("To see the snapshots: (.*)", output)

@@ -1,4 +1,4 @@
-"""What is captured of each call. docs/model-servers.md says why some lack tokens."""
+"""What is captured of each call. docs/reference/model-servers.md says why some lack tokens."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
 """A client hears through the policy server what it hears without it, while tokens are captured.
 
-`make test-model-servers` runs it; docs/model-servers.md has the method.
+`make test-model-servers` runs it; docs/reference/model-servers.md has the method.
 """
 
 from __future__ import annotations

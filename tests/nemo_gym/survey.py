@@ -1,4 +1,6 @@
-"""Which stock resources servers of NeMo Gym can be restored, and how: docs/nemo-gym-servers*.md.
+"""Which stock resources servers of NeMo Gym can be restored, and how.
+
+Writes docs/reference/nemo-gym-servers*.md:
 
     python -m tests.nemo_gym.survey [NAME...]
 

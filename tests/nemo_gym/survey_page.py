@@ -1,4 +1,4 @@
-"""docs/nemo-gym-servers*.md, from what the survey found."""
+"""docs/reference/nemo-gym-servers*.md, from what the survey found."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from pathlib import Path
 
 from attrs import frozen
 
-DOCS = Path(__file__).parents[2] / "docs"
+DOCS = Path(__file__).parents[2] / "docs" / "reference"
 PAGES = {"0.4.0": DOCS / "nemo-gym-servers.md", "0.7.0": DOCS / "nemo-gym-servers-0.7.md"}
 GIVEN_UP, NOT_HERE = "starts over", "not run"
 HEAD = """# NeMo Gym {release} environments

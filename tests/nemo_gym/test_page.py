@@ -1,4 +1,4 @@
-"""docs/nemo-gym.md, as a new user would follow it: a real `gym env start`."""
+"""docs/reference/nemo-gym.md, as a new user would follow it: a real `gym env start`."""
 
 from __future__ import annotations
 
@@ -78,5 +78,5 @@ def test_the_page_does_what_it_says(
             terminal.start()
         return line.startswith((START, "pip install"))
 
-    page = on_free_ports("nemo-gym.md", tmp_path, 8200, 8201, 11000)
+    page = on_free_ports("reference/nemo-gym.md", tmp_path, 8200, 8201, 11000)
     play(page, tmp_path, environment=ACTIVATED, skip=runs_elsewhere)

@@ -1,4 +1,4 @@
-"""Each example of examples/programs, cut at every call: the verdicts of docs/harnesses.md."""
+"""Each of examples/programs, cut at every call: the verdicts of docs/reference/harnesses.md."""
 
 from __future__ import annotations
 

@@ -1,5 +1,5 @@
-"""docs/programs.md, as a new user would follow it; the harnesses' environment replaces its install
-line."""
+"""docs/guide/programs.md, as a new user would follow it; the harnesses' environment replaces its
+install line."""
 
 import re
 
@@ -21,7 +21,7 @@ serve(ScriptedModel(lambda asked, _: MODEL[len(asked["messages"]) // 2 - 1]), "1
 
 def job_of_the_agents_page():
     """For one rollout, with a model that plays the page's script."""
-    files = {block.file: block.text for block in snippets(REPOSITORY / "docs/agents.md")}
+    files = {block.file: block.text for block in snippets(REPOSITORY / "docs/guide/agents.md")}
     files["trainer.py"] = re.sub(
         r"(?m)^TASK = .*\n.*", 'TASK = {"task": "Fix add."}\nSTEPS = GROUPS_PER_STEP = 1',
         files["trainer.py"],
@@ -34,7 +34,7 @@ def job_of_the_agents_page():
 
 
 def test_the_page_does_what_it_says(tmp_path):
-    text = (REPOSITORY / "docs/programs.md").read_text() + job_of_the_agents_page()
+    text = (REPOSITORY / "docs/guide/programs.md").read_text() + job_of_the_agents_page()
     installed = str(INSTALLED)
     text = text.replace("{sys.prefix}", installed).replace("sys.prefix", repr(installed))
     (page := tmp_path / "programs.md").write_text(with_free_ports(text, *range(8100, 8104)))

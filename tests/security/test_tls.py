@@ -165,7 +165,7 @@ async def test_authorities_of_the_usual_variable_are_believed(
 
 async def test_the_commands_of_the_page_make_good_certificates(tmp_path, environment):
     """Also for Python 3.13, which looks closer."""
-    play(REPOSITORY / "docs" / "network.md", tmp_path)
+    play(REPOSITORY / "docs" / "reference" / "network.md", tmp_path)
     tools, trainer, ca = (str(tmp_path / name) for name in ("tools.pem", "trainer.pem", "ca.pem"))
     environment(tools, ca)
     async with served(DONE) as address:

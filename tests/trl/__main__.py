@@ -5,7 +5,7 @@
 Three runs with the same seed: one that nobody disturbs; one that is killed twice and restored; one
 that is killed at the same places and has trl's own checkpoints alone. What reaches an optimizer
 step must be what reached it in the first run. Then the second run goes back to its first checkpoint
-on purpose. Prints the table of docs/trl.md; ends with an error where something differs.
+on purpose. Prints the table of docs/guide/trl.md; ends with an error where something differs.
 """
 
 from __future__ import annotations
@@ -123,14 +123,14 @@ def report_cost(run: Run) -> None:
 
 
 def follow_the_page(folder: Path) -> None:
-    """docs/trl.md, as a reader would try it in a checkout; this environment is the one that
+    """docs/guide/trl.md, as a reader would try it in a checkout; this environment is the one that
     its first lines make."""
     folder.mkdir()
     (folder / "examples").symlink_to(EXAMPLE.parent)
     servers = folder / "game.pid"
     try:
         play(
-            EXAMPLE.parents[1] / "docs" / "trl.md",
+            EXAMPLE.parents[1] / "docs" / "guide" / "trl.md",
             folder,
             environment={"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"},
             skip=lambda line: "pip" in line,

@@ -234,7 +234,7 @@ def test_only_our_own_failures_count_and_a_snapshot_forgives(
         (BAD_VALUE, "change the participant"),
         (EXHAUSTED, "add memory"),
         (AWAY, "start that server again"),
-        (Skipped(SkipReason.DATA_PLANE), "docs/operations.md"),
+        (Skipped(SkipReason.DATA_PLANE), "docs/reference/operations.md"),
         (Aborted(Cause("drain", AbortReason.REFUSED, "pool", "no", "busy"), {}), "operations.md"),
     ],
 )

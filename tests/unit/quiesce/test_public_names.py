@@ -1,4 +1,5 @@
-"""What semantic versioning covers (docs/compatibility.md): a name that goes is a major version."""
+"""What semantic versioning covers (docs/guide/compatibility.md):
+a name that goes is a major version."""
 
 from __future__ import annotations
 

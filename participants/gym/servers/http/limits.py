@@ -1,4 +1,4 @@
-"""What one request may cost a server of ours, whichever it is (W34, docs/limits.md)."""
+"""What one request may cost a server of ours, whichever it is (W34, docs/reference/limits.md)."""
 
 from __future__ import annotations
 

@@ -58,7 +58,7 @@ class PauseRoutes:
                 raise ValueError(f"PauseRoutes takes paths such as '/pause', not {path!r:.80}")
 
 
-# Without a mode both abort what they generate. Sources: docs/weights.md.
+# Without a mode both abort what they generate. Sources: docs/reference/weights.md.
 KNOWN: Mapping[str, PauseRoutes] = {
     "vllm": PauseRoutes(
         "/pause?mode=keep",

@@ -75,7 +75,7 @@ class Finished:
 
 class ProgramServer(RunServer[ProgramRun]):
     """Serves POST /run and the control routes; `app` is the ASGI app. To the trainer it is an agent
-    server (docs/programs.md).
+    server (docs/guide/programs.md).
 
     command, env, files: what the program is started with. `{name}` in them is that field of the
     task, and `{url}` is where the program finds its model; OPENAI_BASE_URL and ANTHROPIC_BASE_URL

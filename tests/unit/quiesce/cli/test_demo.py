@@ -82,5 +82,7 @@ def test_a_wrong_path_is_refused_before_the_start(
 
 
 def test_the_page_lists_every_option() -> None:
-    listed = re.findall(r"\n\| `--([\w-]+)", (REPOSITORY / "docs" / "demo.md").read_text())
+    listed = re.findall(
+        r"\n\| `--([\w-]+)", (REPOSITORY / "docs" / "reference" / "demo.md").read_text()
+    )
     assert set(listed) == {"folder", *(one.name.replace("_", "-") for one in fields(Options))}

@@ -30,7 +30,7 @@ MOVED = "provider_specific_fields"  # where LiteLLM puts what OpenAI's choices d
 HINT = (
     "vLLM gives ids from 0.10.2 on; SGLang gives all logprobs of a stream only with "
     "--tool-call-parser; llama.cpp none for streams with tools; NeMo Gym's model server needs "
-    "return_token_id_information: true; docs/model-servers.md has more"
+    "return_token_id_information: true; docs/reference/model-servers.md has more"
 )
 
 

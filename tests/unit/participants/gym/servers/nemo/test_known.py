@@ -1,4 +1,4 @@
-"""docs/nemo-gym-servers.md says what a server needs, not how Python says it."""
+"""docs/reference/nemo-gym-servers.md says what a server needs, not how Python says it."""
 
 from __future__ import annotations
 
