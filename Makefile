@@ -36,7 +36,7 @@ ON_LOOPBACK = unshare --map-root-user --net sh -c \
 
 .PHONY: demo look test test-all test-agents test-nemo-gym survey-nemo-gym test-trl test-vllm \
 	test-trainers test-model-servers test-http-faults test-faults test-stores test-security test-install \
-	mutants check types slow soak bench bench-full clean
+	mutants check docs types slow soak bench bench-full clean
 
 # The flags rule out a fallback if a package is missing. ARGS can override them.
 demo: .venv/demo
@@ -59,7 +59,7 @@ test-lowest test-newest: test-%:
 # Every case of every suite, but the drills on a real vLLM: some hours.
 test-all: export SAMPLE = all
 test-all:
-	$(MAKE) --no-print-directory test test-faults test-http-faults test-agents mutants check types \
+	$(MAKE) --no-print-directory test test-faults test-http-faults test-agents mutants check docs types \
 		test-install test-stores test-nemo-gym slow test-trl test-trainers test-model-servers \
 		test-weight-updates soak
 	$(MAKE) --no-print-directory test-programs HARNESSES=all
@@ -172,6 +172,10 @@ check: .venv/test
 	$(BIN)/ruff format --check .
 	$(BIN)/python specs/generate.py --check
 
+# The manual and the API reference as a site in build/site. Any warning fails the build.
+docs: .venv-docs/ready
+	PATH="$(CURDIR)/.venv-docs/bin:$$PATH" mkdocs build --strict $(ARGS)
+
 # mypy also reads what only the demo's environment has (ray, torch, transfer_queue).
 types: .venv/demo
 	$(BIN)/mypy
@@ -238,6 +242,12 @@ $(GYM_VENV)/ready: .venv/bin/uv pyproject.toml
 	$(BIN)/uv venv --quiet --clear --python '$(GYM_PYTHON)' $(GYM_VENV)
 	$(BIN)/uv pip install --quiet --python $(GYM_BIN)/python -e '.[demo,nemo-gym,testing]' \
 		"nemo-gym==$(GYM).0" pytest-asyncio pytest-timeout
+	touch $@
+
+# Without quiesce: the API reference is read from the source.
+.venv-docs/ready: .venv/bin/uv docs/requirements.txt
+	$(BIN)/uv venv --quiet --clear --python $(PYTHON) .venv-docs
+	$(BIN)/uv pip install --quiet --python .venv-docs/bin/python -r docs/requirements.txt
 	touch $@
 
 FRAMEWORKS := $(wildcard examples/agents/requirements.txt examples/environments/requirements.txt)

@@ -1,4 +1,4 @@
-"""What crashes, outages and pauses have cost a run (docs/reference/costs.md).
+"""What crashes, outages and pauses have cost a run (docs/reference/metrics.md).
 
 Counts only grow, and a restore does not take them back: two copies, such as a snapshot's and a
 later note, merge to the larger of each (W52).

@@ -76,8 +76,9 @@ def trajectories(row: Mapping[str, Any], *, need_logprobs: bool = True) -> list[
     made = [_joined(chain, row, need_logprobs=need_logprobs) for chain in chains]
     if made and not len(row["logprobs"]) and need_logprobs:
         raise ValueError(
-            f"{_name(row)}: the model server gave no logprobs. See docs/reference/model-servers.md, "
-            "or pass need_logprobs=False if the trainer computes them"
+            f"{_name(row)}: the model server gave no logprobs. "
+            "See docs/reference/model-servers.md, or pass "
+            "need_logprobs=False if the trainer computes them"
         )
     return [sequence for sequence in made if any(sequence.mask)]
 

@@ -1,4 +1,4 @@
-"""A finished run as one line of JSON (docs/guide/histories.md has the format).
+"""A finished run as one line of JSON (docs/reference/history-formats.md has the format).
 
 The token ids of each call's prompt repeat those of the call before, in its capture row and often in
 its reply. They are kept as patches, or a line would grow with the square of the turns.

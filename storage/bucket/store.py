@@ -67,7 +67,7 @@ class BucketStore(FolderStore):
     """Snapshots in an object store, for jobs whose next machine has an empty disk.
 
     bucket: a URL such as "s3://bucket/run7", "gs://..." or "az://..."; credentials come from the
-    environment, an AWS profile or the machine's role (docs/guide/storage.md). Or a store of
+    environment, an AWS profile or the machine's role (docs/reference/stores.md). Or a store of
     `obstore.store`, made as you need it. A store without conditional puts is refused at the start.
     staging: a folder where snapshots are written first, and restored from: reachable by all who
     take part, as a FolderStore's. It may be empty at each start.

@@ -1,4 +1,4 @@
-"""docs/guide/agents.md, as a new user would follow it, without its install line."""
+"""The page on agents, and the job that is assembled around its loop, without the install line."""
 
 from __future__ import annotations
 
@@ -14,5 +14,8 @@ pytestmark = pytest.mark.frameworks
 
 @pytest.mark.timeout(600)
 def test_the_page_does_what_it_says(tmp_path: Path) -> None:
-    page = on_free_ports("guide/agents.md", tmp_path, 8100, 8101, 8102, 8103)
-    play(page, tmp_path, environment=ACTIVATED, skip=lambda line: line.startswith("pip install"))
+    for name in ("guide/agents.md", "reference/assemble.md"):
+        page = on_free_ports(name, tmp_path, 8100, 8101, 8102, 8103)
+        play(
+            page, tmp_path, environment=ACTIVATED, skip=lambda line: line.startswith("pip install")
+        )

@@ -9,7 +9,6 @@ from tests.fresh import REPOSITORY, Fresh
 DOCS = REPOSITORY / "docs"
 PAGES = [
     "guide/quickstart",
-    "guide/concepts",
     "guide/local-rollouts",
     "guide/storage",
     "reference/configuration",

@@ -19,22 +19,24 @@ serve(ScriptedModel(lambda asked, _: MODEL[len(asked["messages"]) // 2 - 1]), "1
 """
 
 
-def job_of_the_agents_page():
+def assembled_job():
     """For one rollout, with a model that plays the page's script."""
-    files = {block.file: block.text for block in snippets(REPOSITORY / "docs/guide/agents.md")}
+    files = {
+        block.file: block.text for block in snippets(REPOSITORY / "docs/reference/assemble.md")
+    }
     files["trainer.py"] = re.sub(
         r"(?m)^TASK = .*\n.*", 'TASK = {"task": "Fix add."}\nSTEPS = GROUPS_PER_STEP = 1',
         files["trainer.py"],
     )  # fmt: skip
     files["job.sh"] = re.sub("python -m quiesce.demo.*", "python model.py &", files["job.sh"])
-    files["model.py"] = MODEL
-    names = ("policy.py", "trainer.py", "job.sh", "model.py")
+    files["model.py"], files["serve.py"] = MODEL, files["serve_program.py"]
+    names = ("serve.py", "policy.py", "trainer.py", "job.sh", "model.py")
     blocks = "".join(f"`{name}`:\n```\n{files[name]}```\n" for name in names)
     return f"{blocks}```console\n$ bash job.sh\n...\nrewards [1.0]\n```\n"
 
 
 def test_the_page_does_what_it_says(tmp_path):
-    text = (REPOSITORY / "docs/guide/programs.md").read_text() + job_of_the_agents_page()
+    text = (REPOSITORY / "docs/guide/programs.md").read_text() + assembled_job()
     installed = str(INSTALLED)
     text = text.replace("{sys.prefix}", installed).replace("sys.prefix", repr(installed))
     (page := tmp_path / "programs.md").write_text(with_free_ports(text, *range(8100, 8104)))

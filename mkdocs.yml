@@ -1,0 +1,144 @@
+# `make docs` builds the site. It loads no fonts or scripts from other hosts.
+site_name: quiesce
+site_description: Checkpoints for the unfinished rollouts of agentic RL jobs
+site_dir: build/site
+use_directory_urls: false  # so that the pages also open from disk
+
+theme:
+  name: material
+  font: false
+  features:
+    - content.code.copy
+    - navigation.footer
+    - navigation.sections
+    - navigation.tabs
+  palette:
+    - media: "(prefers-color-scheme: light)"
+      scheme: default
+    - media: "(prefers-color-scheme: dark)"
+      scheme: slate
+
+hooks:
+  - docs/hooks/api_reference.py
+  - docs/hooks/repository_files.py
+
+exclude_docs: |
+  /hooks/
+  /requirements.txt
+
+not_in_nav: |
+  /repository/
+
+validation:
+  omitted_files: warn
+  absolute_links: warn
+  unrecognized_links: warn
+  anchors: warn
+
+markdown_extensions:
+  - pymdownx.highlight
+  # Mermaid diagrams stay code blocks: the theme would fetch their renderer from another host.
+  - pymdownx.superfences
+  - toc:
+      permalink: true
+      # The anchors that repository browsers give to headings.
+      slugify: !!python/object/apply:pymdownx.slugs.slugify {kwds: {case: lower}}
+
+plugins:
+  - search
+  - mkdocstrings:
+      handlers:
+        python:
+          paths: [.]
+          options:
+            allow_inspection: false
+            docstring_style: google
+            docstring_section_style: list
+            extensions: [docs/hooks/griffe_extension.py]
+            filters: ["!^_"]
+            inherited_members: true
+            members_order: source
+            merge_init_into_class: true
+            separate_signature: true
+            show_if_no_docstring: true
+            show_root_full_path: false
+            show_root_heading: true
+            show_root_toc_entry: false
+            show_signature_annotations: true
+            show_source: false
+            signature_crossrefs: true
+
+nav:
+  - Home: index.md
+  - Guide:
+      - Get started:
+          - guide/install.md
+          - guide/quickstart.md
+          - guide/choose.md
+          - guide/concepts.md
+      - Run rollouts:
+          - guide/job.md
+          - guide/run.md
+          - guide/agents.md
+          - guide/environments.md
+          - guide/programs.md
+      - Keep your trainer's loop:
+          - guide/local-rollouts.md
+          - guide/trainers.md
+          - guide/trl.md
+      - Work with saved rollouts:
+          - guide/histories.md
+          - guide/deploy-a-fix.md
+          - guide/forks.md
+      - Operate a job:
+          - guide/failures.md
+          - guide/storage.md
+          - guide/monitoring.md
+          - guide/compatibility.md
+  - Reference:
+      - Look up:
+          - reference/glossary.md
+          - reference/cli.md
+          - reference/task-files.md
+          - reference/configuration.md
+          - reference/rows.md
+          - reference/history-formats.md
+          - reference/limits.md
+          - reference/performance.md
+          - reference/demo.md
+      - Agents, tools and models:
+          - reference/replay.md
+          - reference/resource-servers.md
+          - reference/program-servers.md
+          - reference/harnesses.md
+          - reference/sandboxes.md
+          - reference/local-sessions.md
+          - reference/model-servers.md
+      - The parts:
+          - reference/assemble.md
+          - reference/embed.md
+          - reference/controller.md
+          - reference/restore.md
+          - reference/weights.md
+          - reference/preemption.md
+          - reference/write-a-participant.md
+      - NeMo Gym:
+          - reference/nemo-gym.md
+          - reference/nemo-gym-servers.md
+          - reference/nemo-gym-servers-0.7.md
+      - In production:
+          - reference/operations.md
+          - reference/lost-servers.md
+          - reference/metrics.md
+          - reference/stores.md
+          - reference/keys.md
+          - reference/network.md
+          - Security: repository/SECURITY.md
+  - API:  # docs/hooks/api_reference.py adds the modules
+      - reference/api.md
+  - Contributing:
+      - contributing/architecture.md
+      - contributing/testing.md
+      - contributing/benchmarks.md
+      - Specifications: repository/specs/README.md
+      - Changelog: repository/CHANGELOG.md
