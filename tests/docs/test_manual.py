@@ -12,7 +12,7 @@ import pytest
 
 from quiesce import Config
 from tests.docs.snippets import snippets
-from tests.fresh import REPOSITORY
+from tests.fresh import PACKAGES, REPOSITORY
 
 README = REPOSITORY / "README.md"
 PAGES = sorted(
@@ -48,6 +48,25 @@ def test_every_page_is_at_most_two_clicks_from_the_readme():
     first = {target for target, _ in links(README) if target.suffix == ".md"}
     second = {target for page in first for target, _ in links(page)}
     assert set(REPOSITORY.resolve().glob("docs/**/*.md")) <= first | second
+
+
+def test_every_page_that_the_source_names_exists():
+    """Messages and docstrings send the reader to pages by their path."""
+    sources = [path for folder in PACKAGES for path in (REPOSITORY / folder).rglob("*.py")]
+    text = "".join(path.read_text(encoding="utf-8") for path in sources)
+    named = set(re.findall(r"\bdocs/[\w./-]+\.(?:md|json)", text))
+    assert named
+    assert [page for page in named if not (REPOSITORY / page).exists()] == []
+
+
+def test_the_api_overview_names_every_public_module():
+    modules = [
+        f"quiesce.{path.stem}"
+        for path in (REPOSITORY / "quiesce").glob("[!_]*.py")
+        if "\n__all__ = " in path.read_text(encoding="utf-8")
+    ]
+    page = prose(REPOSITORY / "docs" / "reference" / "api.md")
+    assert set(re.findall(r"`(quiesce\.\w+)`", page)) == set(modules)
 
 
 def test_every_key_is_documented_with_its_values_and_default():
