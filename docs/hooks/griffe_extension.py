@@ -1,7 +1,9 @@
-"""Show Griffe, which reads the source for the API reference, two things that it would miss.
+"""Adapt Griffe, which reads the source for the API reference, to this code base.
 
-They are the names in `a, b = 1, 2`, and the constructors that attrs generates. Both are spelled out
-in the syntax tree before Griffe visits it.
+It would miss the names in `a, b = 1, 2` and the constructors that attrs generates, so both are
+spelled out in the syntax tree. It would also list the internals that servers share with their base
+classes, so members without a docstring are hidden, except for fields, properties and the
+methods of protocols.
 """
 
 from __future__ import annotations
@@ -55,7 +57,7 @@ def constructor(cls: ast.ClassDef, class_options: dict[str | None, str]) -> ast.
     return ast.parse(f"def __init__({', '.join(parameters)}): ...").body[0]
 
 
-class SpellOut(griffe.Extension):
+class Quiesce(griffe.Extension):
     def on_module_node(self, *, node: ast.Module, **_: object) -> None:
         for scope in ast.walk(node):
             if isinstance(scope, ast.Module | ast.ClassDef | ast.FunctionDef):
@@ -66,3 +68,17 @@ class SpellOut(griffe.Extension):
         for name, options in map(call_parts, node.decorator_list):
             if name in ATTRS_DECORATORS and not has_constructor:
                 node.body.append(constructor(node, options))
+
+    def on_class_members(self, *, node: ast.ClassDef, cls: griffe.Class, **_: object) -> None:
+        if any("Protocol" in ast.unparse(base) for base in node.bases):
+            return
+        fields = {
+            ast.unparse(line.target if isinstance(line, ast.AnnAssign) else line.targets[0])
+            for line in node.body
+            if isinstance(line, ast.AnnAssign | ast.Assign)
+        }
+        for name, member in list(cls.members.items()):
+            if name in (*fields, "__init__") or member.is_alias:
+                continue
+            if not member.docstring and "property" not in member.labels:
+                cls.del_member(name)
