@@ -1,5 +1,5 @@
 # A new checkout needs nothing else: `make look` shows what this is, `make test` checks it.
-# docs/testing.md has the suites, and what each of them costs.
+# docs/contributing/testing.md has the suites, and what each of them costs.
 PYTHON ?= python3
 BIN := .venv/bin
 ARGS ?=
@@ -36,7 +36,7 @@ ON_LOOPBACK = unshare --map-root-user --net sh -c \
 
 .PHONY: demo look test test-all test-agents test-nemo-gym survey-nemo-gym test-trl test-vllm \
 	test-trainers test-model-servers test-http-faults test-faults test-stores test-security test-install \
-	mutants check types slow soak bench bench-full clean
+	mutants check docs types slow soak bench bench-full clean
 
 # The flags rule out a fallback if a package is missing. ARGS can override them.
 demo: .venv/demo
@@ -59,7 +59,7 @@ test-lowest test-newest: test-%:
 # Every case of every suite, but the drills on a real vLLM: some hours.
 test-all: export SAMPLE = all
 test-all:
-	$(MAKE) --no-print-directory test test-faults test-http-faults test-agents mutants check types \
+	$(MAKE) --no-print-directory test test-faults test-http-faults test-agents mutants check docs types \
 		test-install test-stores test-nemo-gym slow test-trl test-trainers test-model-servers \
 		test-weight-updates soak
 	$(MAKE) --no-print-directory test-programs HARNESSES=all
@@ -105,7 +105,7 @@ nemo-gym-tests: $(GYM_VENV)/ready
 	QUIESCE_GYM_PYTHON=$(CURDIR)/$(GYM_BIN)/python $(BIN)/pytest -n 2 \
 		tests/nemo_gym/test_drills.py $(GYM_DRILLS) -k $(if $(SHORT),blackjack,nemo) $(ARGS)
 
-# Writes the release's docs/nemo-gym-servers*.md. Takes a quarter of an hour.
+# Writes the release's docs/reference/nemo-gym-servers*.md. Takes a quarter of an hour.
 survey-nemo-gym: $(GYM_VENV)/ready
 	$(BIN)/uv pip install --quiet --python $(GYM_BIN)/python -r tests/nemo_gym/survey.txt
 	$(GYM_BIN)/python -m tests.nemo_gym.survey
@@ -117,7 +117,7 @@ test-trl: .venv-trl/done
 		.venv-trl/bin/python -m tests.trl $(ARGS)
 
 # tinker-cookbook, SkyRL and verl on a stand-in for their GPUs, killed and restored: the table of
-# docs/trainers.md. SHORT=1 leaves out one kill, and the runs without quiesce.
+# docs/guide/trainers.md. SHORT=1 leaves out one kill, and the runs without quiesce.
 TRAINERS ?= tinker tinker_async skyrl verl
 test-trainers: .venv-trainers/done
 	@echo "| Trainer | Killed while | Turns redone | Tokens redone | Seconds to first new turn |"
@@ -138,7 +138,7 @@ test-vllm: .venv/test $(GYM_VENV)/ready .venv-vllm/done
 test-weight-updates: .venv/test .venv-vllm/done
 	QUIESCE_MODEL_SERVERS=vllm $(ON_LOOPBACK) $(BIN)/pytest tests/vllm/test_weight_updates.py $(ARGS)
 
-# Real model servers, asked directly and through the policy server: docs/model-servers.md.
+# Real model servers, asked directly and through the policy server: docs/reference/model-servers.md.
 SERVERS ?= vllm litellm sglang llama.cpp tgi
 NEEDS_vllm := .venv-vllm/done
 NEEDS_litellm := .venv-vllm/done .venv-litellm/ready
@@ -172,6 +172,10 @@ check: .venv/test
 	$(BIN)/ruff format --check .
 	$(BIN)/python specs/generate.py --check
 
+# The manual and the API reference as a site in build/site. Any warning fails the build.
+docs: .venv-docs/ready
+	PATH="$(CURDIR)/.venv-docs/bin:$$PATH" mkdocs build --strict $(ARGS)
+
 # mypy also reads what only the demo's environment has (ray, torch, transfer_queue).
 types: .venv/demo
 	$(BIN)/mypy
@@ -191,7 +195,7 @@ soak: .venv/test
 bench: .venv/test
 	$(BIN)/python -m benchmarks $(ARGS)
 
-# What programs cost: the figures of docs/harnesses.md. Needs bubblewrap and 6 GB of disk.
+# What programs cost: the figures of docs/reference/harnesses.md. Needs bubblewrap and 6 GB of disk.
 bench-programs: .venv/test
 	$(BIN)/python -m benchmarks.programs $(ARGS)
 
@@ -238,6 +242,12 @@ $(GYM_VENV)/ready: .venv/bin/uv pyproject.toml
 	$(BIN)/uv venv --quiet --clear --python '$(GYM_PYTHON)' $(GYM_VENV)
 	$(BIN)/uv pip install --quiet --python $(GYM_BIN)/python -e '.[demo,nemo-gym,testing]' \
 		"nemo-gym==$(GYM).0" pytest-asyncio pytest-timeout
+	touch $@
+
+# Without quiesce: the API reference is read from the source.
+.venv-docs/ready: .venv/bin/uv docs/requirements.txt
+	$(BIN)/uv venv --quiet --clear --python $(PYTHON) .venv-docs
+	$(BIN)/uv pip install --quiet --python .venv-docs/bin/python -r docs/requirements.txt
 	touch $@
 
 FRAMEWORKS := $(wildcard examples/agents/requirements.txt examples/environments/requirements.txt)

@@ -58,7 +58,7 @@ GOOD_SKIPS = frozenset(
 _WITH_CHECKPOINTS = "Save the trainer's checkpoints inside `async with engine.exclusive()`."
 _CHECK_STORE = "Check the snapshot root's free space and mount, or that its bucket is reachable."
 _CHECK_LOAD = "Check the log and load of what was late, or raise that step's timeout in Config."
-_LOOK_UP = 'See "Saves keep failing" in docs/operations.md.'
+_LOOK_UP = 'See "Saves keep failing" in docs/reference/operations.md.'
 # What to do, by the code of a refusal, else by the reason.
 WAYS_OUT = {
     wire.IO_ERROR: "Check that server's disk for free space and errors.",
@@ -166,7 +166,7 @@ def _paused(outcome: Paused) -> str:
         return said
     return (
         f"{said}, but some rollouts may have run meanwhile: {outcome.lost.detail}; see "
-        '"When a hold is lost" in docs/weights.md'
+        '"When a hold is lost" in docs/reference/weights.md'
     )
 
 

@@ -120,8 +120,9 @@ class Job:
         self._concurrency = _at_least(1, "concurrency", concurrency)
         self._given_step = None if step is None else _at_least(0, "step", step)
         specs = server_specs(
-            agent=agent, model=model, tools={} if tools is None else tools, workers=_at_least(1, "workers", workers),
-            api_key=api_key, agent_options=agent_options, policy_options=policy_options,
+            agent=agent, model=model, tools={} if tools is None else tools, api_key=api_key,
+            workers=_at_least(1, "workers", workers),
+            agent_options=agent_options, policy_options=policy_options,
         )  # fmt: skip
         self._runtime = Runtime(self._store, specs, config_of(config))
         self._loader = None if tasks is None else VersionedLoader(tasks, epochs)
