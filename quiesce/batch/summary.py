@@ -119,6 +119,6 @@ class Summary:
         if turns or start_overs:
             yield f"redone       at least {turns:,} turns; {start_overs:,} rollouts started over"
         else:
-            yield "redone       no turn that is known of"
+            yield "redone       none recorded"
         if self.first_failure is not None:
             yield f"first error  {self.first_failure.id}: {self.first_failure.error:.300}"

@@ -1,5 +1,4 @@
-"""The command `quiesce`: look at snapshots, prune them, watch an engine, draw the tables, run the
-demo."""
+"""The command `quiesce`: run task files, read rollouts, and inspect and manage snapshots."""
 
 from __future__ import annotations
 

@@ -7,8 +7,10 @@ from pathlib import Path
 
 import pytest
 
+from quiesce import Preempted
 from quiesce.cli import COMMANDS, command
 from quiesce.cli.parsing import parsers
+from quiesce.cli.running import SOME_FAILED
 from tests.docs import nights
 from tests.fresh import REPOSITORY
 
@@ -29,7 +31,8 @@ def test_a_command_has_a_section_with_exactly_its_options(name: str) -> None:
 
 def test_the_exit_codes_are_listed() -> None:
     listed = list(map(int, re.findall(r"^\| (\d+) \|", COMMON, re.MULTILINE)))
-    assert listed == [command.OK, command.REFUSED, command.USAGE, command.INTERRUPTED]
+    failures = [command.REFUSED, command.USAGE, SOME_FAILED, command.INTERRUPTED]
+    assert listed == [command.OK, *failures, Preempted(None).code]
 
 
 def test_the_durations_are_understood() -> None:

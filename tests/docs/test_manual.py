@@ -2,16 +2,12 @@
 
 import json
 import re
-import signal
-import subprocess
-import sys
 from typing import get_args, get_type_hints
 
 import attrs
 import pytest
 
 from quiesce import Config
-from tests.docs.snippets import snippets
 from tests.fresh import PACKAGES, REPOSITORY
 
 README = REPOSITORY / "README.md"
@@ -78,16 +74,3 @@ def test_every_key_is_documented_with_its_values_and_default():
         shown = json.dumps(default).removesuffix(".0").replace("null", "None")
         expected.append((name, "seconds" if name.endswith("_s") else choices or "count", shown))
     assert sorted(rows) == sorted(expected)
-
-
-def test_the_example_of_the_readme_continues_after_a_kill(tmp_path):
-    (example,) = [block.text for block in snippets(README) if block.language == "python"]
-
-    def run(killed_in):
-        model_call = f"time.sleep = lambda _: turn == {killed_in} and os.kill(os.getpid(), 9)"
-        command = [sys.executable, "-c", f"import os, time\n{model_call}\n{example}"]
-        done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
-        return done.returncode, "".join(re.findall(r"\d", done.stdout)), done.stderr
-
-    assert run(killed_in=4) == (-signal.SIGKILL, "0123", "")
-    assert run(killed_in=None) == (0, "456789", "")

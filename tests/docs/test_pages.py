@@ -1,14 +1,17 @@
 """The pages of docs/, as a new user would try them."""
 
+import re
+
 import pytest
 
+from quiesce.demo.scripted import Scripted
 from tests.docs.snippets import play
 from tests.docs.walkthrough import ACTIVATED
-from tests.fresh import REPOSITORY, Fresh
+from tests.fresh import REPOSITORY
+from tests.jobs.model import served
 
 DOCS = REPOSITORY / "docs"
 PAGES = [
-    "guide/quickstart",
     "guide/local-rollouts",
     "guide/storage",
     "reference/configuration",
@@ -26,10 +29,14 @@ def test_a_page_does_what_it_says(page, tmp_path):
     play(DOCS / f"{page}.md", tmp_path, environment=environment, skip=lambda line: "pip" in line)
 
 
-@pytest.mark.slow
-@pytest.mark.timeout(600)
-def test_the_quickstart_needs_no_extra(tmp_path):
-    fresh = Fresh(tmp_path / "fresh")
-    fresh.install(str(fresh.source))
-    path = f"{fresh.python.parent}:/usr/bin:/bin"
-    play(DOCS / "guide" / "quickstart.md", tmp_path, environment={"PATH": path})
+@pytest.mark.parametrize("page", ["README.md", "docs/guide/quickstart.md"])
+def test_a_page_on_the_scripted_model_does_what_it_says(page, tmp_path):
+    with served(Scripted(delay_s=0.05).app) as url:
+        text = (REPOSITORY / page).read_text().replace("http://127.0.0.1:8000", url)
+        (tmp_path / "page.md").write_text(re.sub(r"(?s)```sh\n.*?```", "", text))
+        play(
+            tmp_path / "page.md",
+            tmp_path,
+            environment=ACTIVATED,
+            skip=lambda line: "pip" in line or "quiesce.demo.scripted" in line,
+        )

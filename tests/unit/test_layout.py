@@ -93,7 +93,7 @@ MAY_IMPORT = {
 # Of packages outside: where each may be imported. Optional extras, and what has one place.
 PLACES = {
     "botocore": ("storage/bucket/clients",),
-    "cloudpickle": ("participants/transfer_queue",),
+    "cloudpickle": ("participants/transfer_queue", "quiesce/jobs/serializing"),
     "obstore": ("storage/bucket",),
     "ray": (
         "participants/transfer_queue",
@@ -101,7 +101,7 @@ PLACES = {
         "quiesce/demo",
         "quiesce/preemption",
     ),
-    "starlette": (SERVERS, "participants/testing", "quiesce/demo"),
+    "starlette": (SERVERS, "participants/testing", "quiesce/demo", "quiesce/jobs"),
     "tensordict": ("participants/transfer_queue",),
     "torch": ("participants/transfer_queue",),
     "transfer_queue": ("participants/transfer_queue",),
