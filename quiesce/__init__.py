@@ -1,8 +1,7 @@
 """Consistent snapshots of unfinished agentic rollouts, and their restore.
 
-This module has what you need to embed the engine or to write a participant:
-
->>> from quiesce import Config, Engine, FolderStore, Participant
+`Job` runs the rollouts of a training job, and needs the extra `server`. To assemble a job yourself,
+or to write a participant, start from `Engine`, `Config`, `FolderStore` and `Participant`.
 
 Parts that need an extra are in `quiesce.gym`, `quiesce.transfer_queue`, `quiesce.object_store`,
 `quiesce.controller` and `quiesce.testing`. `quiesce.local` saves rollouts that need no servers.

@@ -52,7 +52,7 @@ def parsers(commands: Sequence[Command]) -> tuple[Parser, Mapping[str, Parser]]:
     """The main parser, and each subcommand's by name and alias."""
     main = Parser(
         prog="quiesce",
-        description="Inspect and manage snapshots of unfinished rollouts.",
+        description="Run task files, and inspect and manage snapshots of unfinished rollouts.",
         epilog="Run 'quiesce help COMMAND' for the options of a command.",
     )
     main.add_argument("-V", "--version", action="store_true", help="print the version and exit")
@@ -116,13 +116,19 @@ def _no_command(typed: str, commands: Sequence[Command]) -> str:
         return choose
     if typed in TRAINER_VERBS:
         return f"unknown command {typed!r}; the trainer calls engine.save() and engine.restore()"
+    if typed.startswith("--") and "-" in typed[2:]:  # such as --dry-run, which is not `run`
+        return _options_go_after(typed)
     # Destructive commands take part in the match, so that their near misses get no wrong guess.
     meant = _meant(typed, [*names, "help", "version"])
     if meant and meant not in {command.name for command in commands if command.destructive}:
         return f"unknown command {typed!r}; did you mean 'quiesce {meant}'?"
     if typed.startswith("-"):
-        return f"options go after the command: quiesce COMMAND ... {typed.partition('=')[0]}"
+        return _options_go_after(typed)
     return f"unknown command {typed!r}; {choose}"
+
+
+def _options_go_after(typed: str) -> str:
+    return f"options go after the command: quiesce COMMAND ... {typed.partition('=')[0]}"
 
 
 def _unexpected(command: str, typed: str, options: Sequence[str]) -> str:

@@ -85,7 +85,7 @@ def _run_arguments(parser: argparse.ArgumentParser) -> None:
     add("--env", action="append", type=_pair, metavar="NAME=VALUE", help="a variable for it")
     add("--max-turns", type=at_least(1), metavar="N", help="end it after so many model calls")
     add(
-        "-n", "--samples", type=at_least(1), metavar="N", help="rollouts for each task (default: 1)"
+        "--samples", "-n", type=at_least(1), metavar="N", help="rollouts for each task (default: 1)"
     )
     add(
         "--concurrency", type=at_least(1), metavar="N",

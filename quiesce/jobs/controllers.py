@@ -22,6 +22,7 @@ from quiesce.participants.controller.steps import StepRollouts, Task
 
 log = logger("quiesce.job")
 
+MAX_BLOCKED_S = 10.0
 MAX_DROPS = 16  # in a row; then the agent is broken, and not a task
 
 
@@ -113,7 +114,7 @@ class Stream:
         self._pump = _AdmittingPump(self, concurrency)
         self._pumping: asyncio.Task[None] | None = None
         self._step = self._version = self._groups_per_step = self._max_staleness = 0
-        self._dropped_before = 0
+        self._dropped_before, self._warned = 0, False
 
     async def start(self, step: int) -> None:
         """Continue from the checkpoint of this step."""
@@ -157,6 +158,20 @@ class Stream:
         if self._pumping is not None:
             self._pumping.cancel()
             await asyncio.gather(self._pumping, return_exceptions=True)
+
+    def warn_if_blocked(self) -> None:
+        """Warn, once, if the trainer is about to block the event loop for long."""
+        loop = asyncio.get_running_loop()
+
+        def check(since_s: float) -> None:
+            if (blocked_s := loop.time() - since_s) > MAX_BLOCKED_S and not self._warned:
+                self._warned = True
+                log.warning(
+                    "The event loop was blocked for %.0f s, and with it all rollouts and saves. "
+                    "Train in asyncio.to_thread, or use BlockingJob.", blocked_s,
+                )  # fmt: skip
+
+        loop.call_soon(check, loop.time())
 
     def may_draw(self) -> bool:
         steps_ahead = self._version + self._max_staleness + 1 - self._step

@@ -206,6 +206,7 @@ class Job:
             if (groups := await source.groups(self._step + 1, count, max_staleness)) is None:
                 return
             self._step += 1
+            source.warn_if_blocked()
             yield groups
 
     @contextlib.asynccontextmanager

@@ -274,8 +274,8 @@ def quiesce(*given: str, stdout: Any) -> subprocess.CompletedProcess[str]:
 @pytest.mark.parametrize(
     ("given", "what"),
     [
-        ([], "choose a command: list, show, verify"),
-        (["bogus"], "unknown command 'bogus'; choose a command: list"),
+        ([], "choose a command: run, fork, list"),
+        (["bogus"], "unknown command 'bogus'; choose a command: run"),
         (["list"], "required: root"),
         (["list", "a", "b"], "unexpected argument 'b'"),
         (["list", "a", "--jsn"], "unknown option --jsn; did you mean --json?"),
@@ -342,4 +342,4 @@ def test_everything_that_prints_facts_takes_json() -> None:
         parser = argparse.ArgumentParser()
         command.arguments(parser)
         takes = command.json or "--json" in parser.format_help()
-        assert takes == (command.name != "demo"), command.name
+        assert takes == (command.name not in ("demo", "run")), command.name

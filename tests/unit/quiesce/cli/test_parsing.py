@@ -84,7 +84,7 @@ def test_a_near_miss_is_answered_with_what_to_type(line: str, answer: str, typed
     assert answer in typed(line, 2)
 
 
-@pytest.mark.parametrize("word", ["run", "prun", "PRUNE", "rm", "clean", "adapt", "sing"])
+@pytest.mark.parametrize("word", ["prune_", "prun", "PRUNE", "rm", "clean", "adapt", "sing"])
 def test_a_destructive_command_is_never_suggested(word: str, typed: Typed) -> None:
     answer = typed(f"{word} tasks.jsonl", 2)
     assert "did you mean" not in answer

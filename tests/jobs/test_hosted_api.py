@@ -1,0 +1,84 @@
+"""API keys and rate limits, between a policy server and the model."""
+
+import asyncio
+from datetime import UTC, datetime, timedelta
+from email.utils import format_datetime
+
+import httpx
+import pytest
+
+from quiesce.jobs import hosted_api
+from quiesce.jobs.hosted_api import HostedApi, retry_after_s
+
+KEY = "sk-0123456789"
+
+
+@pytest.fixture
+def clock(monkeypatch):
+    """The seconds that have passed. Only sleeping advances them."""
+    now = [0.0]
+
+    async def sleep(seconds):
+        now[0] += seconds
+
+    monkeypatch.setattr(hosted_api, "time", type("Time", (), {"monotonic": lambda: now[0]}))
+    monkeypatch.setattr(hosted_api, "asyncio", type("Asyncio", (), {"sleep": sleep}))
+    return now
+
+
+async def post(transport, **headers):
+    return await httpx.AsyncClient(transport=transport).post("http://model/x", headers=headers)
+
+
+@pytest.mark.parametrize(
+    ("given", "sent"),
+    [
+        ({}, {"authorization": f"Bearer {KEY}"}),
+        ({"authorization": "Bearer unused"}, {"authorization": f"Bearer {KEY}"}),
+        ({"x-api-key": "unused"}, {"x-api-key": KEY}),
+        ({"authorization": "Bearer mine"}, {"authorization": "Bearer mine"}),
+    ],
+)
+async def test_the_key_is_added_only_where_the_agent_has_none(given, sent):
+    echo = httpx.MockTransport(lambda request: httpx.Response(200, json=dict(request.headers)))
+    headers = (await post(HostedApi(echo, KEY), **given)).json()
+    assert {name: headers[name] for name in headers.keys() & {"authorization", "x-api-key"}} == sent
+
+
+@pytest.mark.parametrize(
+    ("headers", "seconds"),
+    [
+        ({"retry-after": "7"}, 7),
+        ({"retry-after": "7", "retry-after-ms": "250"}, 0.25),
+        ({"retry-after": "-1"}, 0.05),
+        ({"retry-after": "Mon, 01 Jan 2001 00:00:00 GMT"}, 0.05),
+        ({"retry-after": "soon"}, None),
+        ({}, None),
+    ],
+)
+def test_retry_after_is_read(headers, seconds):
+    assert retry_after_s(httpx.Headers(headers)) == seconds
+
+
+def test_retry_after_may_be_a_date():
+    date = format_datetime(datetime.now(UTC) + timedelta(hours=5), usegmt=True)
+    assert 4 * 3600 < retry_after_s(httpx.Headers({"retry-after": date})) <= 5 * 3600
+
+
+async def test_a_long_limit_reaches_the_agent_and_holds_back_the_next_call(clock):
+    times = []
+
+    def answer(request):
+        times.append(clock[0])
+        return httpx.Response(429 if len(times) == 1 else 200, headers={"retry-after": "1000"})
+
+    api = HostedApi(httpx.MockTransport(answer), None)
+    assert [(await post(api)).status_code for _ in range(2)] == [429, 200]
+    assert 1000 <= times[1] <= 1001
+
+
+@pytest.mark.parametrize(("status", "is_repeated"), [(429, True), (503, False), (500, False)])
+async def test_without_retry_after_only_a_rate_limit_is_repeated(clock, status, is_repeated):
+    api = HostedApi(httpx.MockTransport(lambda request: httpx.Response(status)), None)
+    assert (await asyncio.wait_for(post(api), 60)).status_code == status
+    assert (clock[0] > hosted_api.MAX_WAIT_S / 2) == is_repeated
