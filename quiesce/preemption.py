@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import inspect
+import os
 import signal
 import threading
 import time
@@ -31,6 +32,18 @@ ASK_EVERY_S = 1.0
 SIGNAL_EVERY_S = 0.05
 LEAST_S = 1.0  # a notice that comes too late is still worth a try
 MOST_S = 3600.0
+
+
+_replaced: list[tuple[int, Any]] = []  # the handlers that `Signal.caught` has replaced, in order
+
+
+def _restore_handlers() -> None:
+    """A forked child, such as a worker of a pool, must still end when it is terminated."""
+    while _replaced:
+        signal.signal(*_replaced.pop())
+
+
+os.register_at_fork(after_in_child=_restore_handlers)
 
 
 class Signal:
@@ -66,10 +79,12 @@ class Signal:
             )
         self._end_s = None
         before = signal.signal(self.number, self._arrived)
+        _replaced.append((self.number, signal.SIG_DFL if before is None else before))
         try:
             yield
         finally:
-            signal.signal(self.number, signal.SIG_DFL if before is None else before)
+            if _replaced:
+                signal.signal(*_replaced.pop())
 
     def _arrived(self, *_: object) -> None:
         if self._end_s is None:

@@ -326,7 +326,11 @@ class RlController(Forking):
             self.forks.release(group, self.ledger)
             if put_back and not self.forks.has(members[0]):
                 self.loader.put_back(members[0].prompt)
+            self._note_drop(members[0].prompt, reason)
             await self._clear(slot)
+
+    def _note_drop(self, prompt: int, reason: str) -> None:
+        """Called once for each dropped group, inside the mutation that drops it."""
 
     # -- training ------------------------------------------------------------------------------
 

@@ -103,7 +103,7 @@ class TaskLog:
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         if type(drawn := state.get("task_file_drawn")) is not int:
-            raise ValueError("it is the snapshot of a training job, and not of `quiesce run`")
+            raise ValueError(f"the number of drawn tasks is {drawn!r}")
         self.drawn = drawn
 
     def _start_next(self) -> int:

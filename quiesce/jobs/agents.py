@@ -82,7 +82,7 @@ def program_options(agent: CommandAgent) -> dict[str, Any]:
         )
         options["sandbox"] = OverlaySandbox(
             (lambda task: filled(image, task)) if re.search(r"\{\w+\}", image) else image,
-            read_only=[*folders, *extra],
+            read_only=[*folders, *map(Path, extra)],
         )
     return options
 

@@ -73,16 +73,22 @@ class BlockingJob:
 
     @contextlib.contextmanager
     def new_weights(
-        self, *, generations: Generations = "finish", timeout_s: Duration | None = None
+        self,
+        *,
+        step: int | None = None,
+        generations: Generations = "finish",
+        timeout_s: Duration | None = None,
     ) -> Iterator[ActivePause]:
         """As `Job.new_weights`."""
-        pause = self._job.new_weights(generations=generations, timeout_s=timeout_s)
+        step = self.step if step is None else step
+        pause = self._job.new_weights(step=step, generations=generations, timeout_s=timeout_s)
         with self._entered(pause) as held, inside_pause(held.fence):
             yield held
 
-    def checkpoint(self, save: Callable[[], object]) -> SaveOutcome:
+    def checkpoint(self, save: Callable[[], object], *, step: int | None = None) -> SaveOutcome:
         """As `Job.checkpoint`. `save` runs in the calling thread."""
-        with self._entered(self._job._checkpointing()) as outcomes:
+        step = self.step if step is None else step
+        with self._entered(self._job._checkpointing(step)) as outcomes:
             save()
         return outcomes[0]
 

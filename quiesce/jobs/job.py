@@ -23,18 +23,21 @@ from quiesce.fsm.ports.pause_block import enclosing_pause
 from quiesce.fsm.ports.store import Store
 from quiesce.fsm.running.pause_steps import ActivePause
 from quiesce.jobs.agents import Agent
-from quiesce.jobs.controllers import JobController, Steps, Stream, VersionedLoader
+from quiesce.jobs.controllers import Steps
 from quiesce.jobs.results import Group, Rollout
 from quiesce.jobs.runtime import Runtime, config_of, default_notices, saving
 from quiesce.jobs.servers import server_specs
 from quiesce.jobs.side_rollouts import SideRollouts, saved_history
+from quiesce.jobs.stream import Stream, StreamController, VersionedLoader
 from quiesce.jobs.tools import Tools
+from quiesce.participants.controller.loader import IfOther
 from quiesce.participants.controller.steps import Task
 from quiesce.participants.gym.protocol.values import to_builtins
 from quiesce.participants.gym.servers.policy.formats.reply_format import Action
 from quiesce.participants.histories.kept import FOLDER
 from quiesce.participants.histories.runner import Runner
 from quiesce.preemption import Notice
+from quiesce.storage.base.store import BaseStore
 from quiesce.storage.folder.store import FolderStore
 
 log = logger("quiesce.job")
@@ -68,6 +71,7 @@ class Job:
         group_size: How many rollouts each task gets.
         tasks: The data set of an asynchronous trainer, for `stream`. Leave it out to use `play`.
         epochs: How often `stream` goes through `tasks`. None means for ever.
+        if_other: What a restore does if `tasks` has changed, as for `ListLoader`.
         step: The step of the checkpoint that you have loaded, if you choose it yourself. By default
             the job chooses, and `job.step` tells you which one to load.
         concurrency: The most training rollouts that play at once.
@@ -99,6 +103,7 @@ class Job:
         group_size: int = 1,
         tasks: Sequence[Task] | None = None,
         epochs: int | None = 1,
+        if_other: IfOther = "raise",
         step: int | None = None,
         concurrency: int = 256,
         workers: int = 1,
@@ -125,12 +130,15 @@ class Job:
             agent_options=agent_options, policy_options=policy_options,
         )  # fmt: skip
         self._runtime = Runtime(self._store, specs, config_of(config))
-        self._loader = None if tasks is None else VersionedLoader(tasks, epochs)
+        self._loader = None if tasks is None else VersionedLoader(tasks, epochs, if_other)
         self._limits = {"max_start_overs": max_start_overs, "max_masked": max_masked}
         self._keep_rollouts, self._if_diverged = keep_rollouts, if_diverged
         self._participants, self._notices = list(participants), notices
         self._step = self._given_step or 0
         self._checkpoints = deque([self._step], maxlen=KEPT_CHECKPOINTS)
+        self._version = self._step  # as last announced
+        self._player: asyncio.Task[Any] | None = None  # the task that called `play` last
+        self._is_playing = self._may_overlap = self._is_updating = False
         self._block: contextlib.AbstractAsyncContextManager[None] | None = None
         self._running: _Running | None = None
 
@@ -174,9 +182,13 @@ class Job:
                 f"The next step is {self._step + 1}, not {step}. Loop from job.step + 1. If you "
                 "have loaded another checkpoint, pass its step to Job(step=...)."
             )
-        groups = await source.groups(step, tasks)
+        self._player, self._is_playing = asyncio.current_task(), True
+        try:
+            groups = await source.groups(step, tasks)
+            await self._save()  # the trainer may now block the event loop, and with it the timer
+        finally:
+            self._is_playing = False
         self._step = step
-        await self._save()  # the trainer may now block the event loop, and with it the timer
         return groups
 
     async def stream(
@@ -211,7 +223,11 @@ class Job:
 
     @contextlib.asynccontextmanager
     async def new_weights(
-        self, *, generations: Generations = "finish", timeout_s: Duration | None = None
+        self,
+        *,
+        step: int | None = None,
+        generations: Generations = "finish",
+        timeout_s: Duration | None = None,
     ) -> AsyncIterator[ActivePause]:
         """Hold all rollouts while you load the weights of `job.step` into the model servers.
 
@@ -219,6 +235,7 @@ class Job:
         too, because the model servers may have other weights than the checkpoint.
 
         Args:
+            step: The step of the weights, if you play the next step while you train.
             generations: "finish" waits for model calls in flight. "freeze" pauses them, and needs
                 `policy_options={"pause_routes": ...}`.
             timeout_s: How long rollouts get to stop.
@@ -226,9 +243,10 @@ class Job:
         Raises:
             PauseFailed: The rollouts could not be held, and the block has not run.
         """
-        running, version = self._check_running(), self._step
+        running, version = self._check_running(), self._trained_step(step)
         pause = running.engine.paused("weights", generations=generations, timeout_s=timeout_s)
         async with pause as held:
+            self._is_updating = True
             try:
                 yield held
             except BaseException:
@@ -236,11 +254,16 @@ class Job:
                 with contextlib.suppress(Refused, TimeoutError):
                     await held.forget_policy_version()
                 raise
+            finally:
+                self._is_updating = False
             await held.set_policy_version(version)
+            self._version = version
             if isinstance(running.source, Stream):
                 running.source.set_version(version)
 
-    async def checkpoint(self, save: Callable[[], object]) -> SaveOutcome:
+    async def checkpoint(
+        self, save: Callable[[], object], *, step: int | None = None
+    ) -> SaveOutcome:
         """Write your checkpoint of `job.step`, and a snapshot that belongs to it.
 
         From then on, a restart continues after this step. Keep the previous checkpoint until this
@@ -248,10 +271,11 @@ class Job:
 
         Args:
             save: Writes the checkpoint. It may be async. Otherwise it runs in a thread.
+            step: The step of the checkpoint, if you play the next step while you train.
         """
         if not callable(save):
             raise ValueError("checkpoint() takes a function, such as `lambda: save(weights)`.")
-        async with self._checkpointing() as outcomes:
+        async with self._checkpointing(step) as outcomes:
             written = save() if inspect.iscoroutinefunction(save) else await asyncio.to_thread(save)
             if inspect.isawaitable(written):
                 await written
@@ -267,6 +291,7 @@ class Job:
             JobError: The agent raised an exception, or an outage lasted for minutes.
         """
         side_rollouts = self._check_running().side_rollouts
+        self._check_not_updating("evaluate")
         return await side_rollouts.evaluate(_task_list(tasks), _at_least(1, "samples", samples))
 
     async def fork(
@@ -294,6 +319,7 @@ class Job:
             JobError: As in `evaluate`.
         """
         running = self._check_running()
+        self._check_not_updating("fork")
         name = rollout.id if isinstance(rollout, Rollout) else rollout
         entry, parent = running.source.rl.ledger.get(name), None
         if entry is not None and entry.state == "dispatched":
@@ -355,14 +381,20 @@ class Job:
         }  # fmt: skip
         if self._loader is None:
             return Steps(*parts, concurrency=self._concurrency, **options)
-        return Stream(JobController(*parts, self._loader, **options), concurrency=self._concurrency)
+        return Stream(
+            StreamController(*parts, self._loader, **options), concurrency=self._concurrency
+        )
 
     async def _restore(self, engine: Engine, source: Steps | Stream) -> None:
         step = source.rl.checkpoint_step = self._given_step
         chooses = step is not None and getattr(self._store, "unrestored", None)
+
+        def up_to_step(anchor: Anchor) -> bool:
+            return anchor.step <= self._step
+
         try:
             restored = await engine.restore(
-                anchor=(lambda anchor: anchor.step <= self._step) if chooses else None,
+                anchor=up_to_step if chooses else None,
                 if_none="raise" if chooses else "start",
                 if_diverged=self._if_diverged,
             )
@@ -370,13 +402,16 @@ class Job:
             error.add_note("To begin again instead, give the job another folder.")
             raise
         if step is None and restored.anchor is not None:
-            self._step = self._checkpoints[0] = restored.anchor.step
+            self._step = self._version = restored.anchor.step
+        saved_steps = await self._store.anchor_steps() if isinstance(self._store, BaseStore) else []
+        self._checkpoints.clear()
+        self._checkpoints.extend([*(one for one in saved_steps if one < self._step), self._step])
         await source.start(self._step)
 
     @contextlib.asynccontextmanager
-    async def _checkpointing(self) -> AsyncIterator[list[SaveOutcome]]:
+    async def _checkpointing(self, step: int | None) -> AsyncIterator[list[SaveOutcome]]:
         """The trainer writes its checkpoint inside this block."""
-        running, step = self._check_running(), self._step
+        running, step = self._check_running(), self._trained_step(step)
         if isinstance(running.source, Stream):
             # If only the checkpoint survives a crash, a snapshot must know which groups it used.
             await self._save()
@@ -390,6 +425,30 @@ class Job:
         """Unlike `engine.save`, wait for a save in progress, which may have missed something."""
         async with self.engine.exclusive("step"):
             pass
+
+    def _trained_step(self, given: int | None) -> int:
+        """Return the step of the trainer's weights, which is `job.step` unless it plays ahead."""
+        if given is not None:
+            step = _at_least(self._checkpoints[-1], "step", given)
+            if step > self._step:
+                raise ValueError(f"Step {step} has not been played. The last one is {self._step}.")
+            self._may_overlap |= self._is_playing or step < self._step
+            return step
+        in_background = self._player not in (None, asyncio.current_task())
+        if (
+            self._is_playing
+            or self._may_overlap
+            or (in_background and self._step > self._version + 1)
+        ):
+            raise ValueError(
+                "job.play() runs in another task, so the job cannot tell which step has been "
+                "trained. Pass step=... to new_weights() and checkpoint()."
+            )
+        return self._step
+
+    def _check_not_updating(self, method: str) -> None:
+        if self._is_updating and enclosing_pause() is not None:
+            raise ValueError(f"The weights are changing. Call job.{method}() after new_weights().")
 
     def _check_running(self) -> _Running:
         if self._running is None:

@@ -1,7 +1,7 @@
 """Sends the user's agents and tools to the processes that run them.
 
-Objects travel by value with cloudpickle, as they do on Ray. Clients and many apps cannot be
-pickled, so those that a module has under a name travel as that name.
+Objects travel by value with cloudpickle, as they do on Ray. A top-level object of a module travels
+as its name if it cannot be pickled, or if a copy of it would be wrong.
 """
 
 from __future__ import annotations
@@ -13,99 +13,153 @@ import io
 import pickle
 import sys
 import types
-from collections.abc import Collection
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import cloudpickle
 from starlette.datastructures import State
 
 MAIN = "__main__"
-_DEFINITIONS = (types.FunctionType, type)
-_Address = tuple[str, str]  # a module or the path of a script, and a name in it
+# A copy of one of these is as good as the original, or cloudpickle refers to it by name itself.
+_VALUES = (
+    *(str, bytes, int, float, complex, tuple, frozenset, types.NoneType),
+    *(type, types.FunctionType, types.BuiltinFunctionType, types.ModuleType),
+)
 
 
-def serialized(value: object, what: str, by_name: Collection[object] = ()) -> bytes:
-    """Return bytes from which `pickle.loads` rebuilds the value in another process.
+class _Address(NamedTuple):
+    module: str  # for the main script, its package
+    name: str
+    script: str | None = None
 
-    Args:
-        value: The object to send.
-        what: Names the value in the error.
-        by_name: Objects inside it that should be imported if they can be, even if they could be
-            pickled. An app must be the same object that its handlers find in their module.
 
-    Raises:
-        ValueError: The value cannot be sent.
-    """
-    try:
-        data = _dumps(value, by_name, script=None)
-        pickle.loads(data)  # some objects fail only here
-        return data
-    except Exception as error:  # noqa: BLE001  pickling runs the user's code
-        cause = error
-    if script := _guarded_script():
+class Serializer:
+    """Serializes objects of this process, as they are now."""
+
+    def __init__(self) -> None:
+        self.addresses = _top_level_objects()
+
+    def dumps(self, value: object, what: str, *, imports_state: bool = False) -> bytes:
+        """Return bytes from which `loads` rebuilds the value in another process.
+
+        Args:
+            value: The object to send.
+            what: Names the value in the error.
+            imports_state: Send the top-level objects of modules by name, even those that could be
+                copied. An app and its codec must find the same sessions as the app's handlers do.
+
+        Raises:
+            ValueError: The value cannot be sent.
+        """
         try:
-            return _dumps(value, by_name, script)
-        except Exception as error:  # noqa: BLE001
-            cause = error
-    raise ValueError(
-        f"Cannot send {what} to a worker process ({type(cause).__name__}: {cause}). Create clients "
-        "and connections inside the function that uses them, or at the top level of a module. If "
-        f'that module is your script, start the job under `if __name__ == "{MAIN}":`.'
-    ) from cause
+            return self.pickled(value, imports_state, frozenset())
+        except Exception as error:
+            raise ValueError(
+                f"Cannot send {what} to a worker process ({type(error).__name__}: {error}). Create "
+                "clients and connections inside the function that uses them, or at the top level "
+                "of a module. If that module is your script, start the job under "
+                f'`if __name__ == "{MAIN}":`.'
+            ) from error
+
+    def is_imported(self, value: object) -> bool:
+        """Return whether `dumps` sends this object by name, if it imports state."""
+        return self.address_of(value, imports_state=True, copied=frozenset()) is not None
+
+    def is_of_script(self, value: object) -> bool:
+        return id(value) in self.addresses and self.addresses[id(value)].script is not None
+
+    def is_copied(self, value: object) -> bool:
+        """Return whether the receiver gets a copy that can change apart from the original."""
+        return not issubclass(type(value), _VALUES) and not self.is_imported(value)
+
+    def pickled(self, value: object, imports_state: bool, copied: frozenset[int]) -> bytes:
+        buffer = io.BytesIO()
+        _Pickler(buffer, self, imports_state, copied).dump(value)
+        return buffer.getvalue()
+
+    def address_of(
+        self, value: object, imports_state: bool, copied: frozenset[int]
+    ) -> _Address | None:
+        """`copied` are the ids of the objects around it that are being tried by value."""
+        address = self.addresses.get(id(value))
+        if address is None or id(value) in copied:
+            return None
+        if imports_state and address.script is None:
+            return address
+        # By value where possible, because the trainer may have changed it since the import.
+        try:
+            trial = self.pickled(value, imports_state, copied | {id(value)})
+            _Trial(io.BytesIO(trial)).load()  # some objects fail only here
+        except Exception:  # noqa: BLE001  pickling runs the user's code
+            return address
+        return None
 
 
-def _dumps(value: object, by_name: Collection[object], script: str | None) -> bytes:
-    buffer = io.BytesIO()
-    _Pickler(buffer, by_name, script).dump(value)
-    return buffer.getvalue()
+def loads(data: bytes) -> Any:
+    return _Unpickler(io.BytesIO(data)).load()
 
 
 class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
-    """With a `script`, what it defines travels by name too, and the receiver runs its top level."""
-
-    def __init__(self, file: io.BytesIO, by_name: Collection[object], script: str | None) -> None:
+    def __init__(
+        self, file: io.BytesIO, serializer: Serializer, imports_state: bool, copied: frozenset[int]
+    ) -> None:
         super().__init__(file)
-        self._by_name, self._script = set(map(id, by_name)), script
-        self._addresses = _top_level_objects(script)
+        self._address_of = functools.partial(
+            serializer.address_of, imports_state=imports_state, copied=copied
+        )
+        self._known, self._decided = serializer.addresses, dict[int, _Address | None]()
+
+    def persistent_id(self, value: object) -> tuple[Any, ...] | None:
+        if id(value) not in self._known:
+            return None
+        if id(value) not in self._decided:
+            self._decided[id(value)] = self._address_of(value)
+        address = self._decided[id(value)]
+        return address and tuple(address)
 
     def reducer_override(self, value: Any) -> Any:
         if type(value) is State:  # every Starlette app has one, and it cannot unpickle itself
             return State, (value._state,)
-        address = self._addresses.get(id(value))
-        if address is None or isinstance(value, types.ModuleType):
-            return super().reducer_override(value)
-        if isinstance(value, _DEFINITIONS):
-            named = address[0] == self._script and value.__module__ == MAIN
-        else:
-            # By value where possible, because the trainer may have changed it since the import.
-            named = id(value) in self._by_name or not _is_picklable(value)
-        if not named:
-            return super().reducer_override(value)
-        return _from_script if address[0] == self._script else _from_module, address
+        return super().reducer_override(value)
 
 
-def _top_level_objects(script: str | None) -> dict[int, _Address]:
-    sources = {
-        name: module
+class _Unpickler(pickle.Unpickler):
+    def persistent_load(self, pid: Any) -> Any:
+        module, name, script = pid
+        names = self.names_in(script, module) if script else vars(importlib.import_module(module))
+        if name not in names:
+            raise ImportError(
+                f"Importing {script or module} does not define {name}. Create it at the top level."
+            )
+        return names[name]
+
+    def names_in(self, script: str, package: str) -> dict[str, Any]:
+        return _run_script(script, package)
+
+
+class _Trial(_Unpickler):
+    """Loads in the sender, where the script must not run again."""
+
+    def names_in(self, script: str, package: str) -> dict[str, Any]:  # noqa: ARG002
+        return vars(sys.modules[MAIN])
+
+
+def _top_level_objects() -> dict[int, _Address]:
+    """The first name wins, because a module finishes importing before those that use it."""
+    main = sys.modules[MAIN]
+    sources = [
+        (module, name, None)
         for name, module in list(sys.modules.items())
-        if isinstance(module, types.ModuleType) and module is not sys.modules[MAIN]
-    }
-    modules = [(script, sys.modules[MAIN])] if script else []
-    # Later entries win, and a module's own name is better than the script's import of it.
-    return {
-        id(value): (source, name)
-        for source, module in (*modules, *sources.items())
-        for name, value in list(object.__getattribute__(module, "__dict__").items())
-    }
-
-
-def _is_picklable(value: object) -> bool:
-    try:
-        pickle.loads(cloudpickle.dumps(value))
-    except Exception:  # noqa: BLE001  pickling runs the user's code
-        return False
-    return True
+        if issubclass(type(module), types.ModuleType) and module is not main
+    ]
+    script = _guarded_script()
+    addresses: dict[int, _Address] = {}
+    for module, source, path in (*sources, *([(main, main.__package__, script)] if script else [])):
+        # This way of reading the names does not wake a module that loads itself lazily.
+        for name, value in list(object.__getattribute__(module, "__dict__").items()):
+            if not issubclass(type(value), _VALUES):
+                addresses.setdefault(id(value), _Address(source or "", name, path))
+    return addresses
 
 
 def _guarded_script() -> str | None:
@@ -119,20 +173,10 @@ def _guarded_script() -> str | None:
     return path if f"__name__ == '{MAIN}'" in conditions else None
 
 
-def _from_module(module: str, name: str) -> Any:
-    return getattr(importlib.import_module(module), name)
-
-
-def _from_script(path: str, name: str) -> Any:
-    if name not in (names := _run_script(path)):
-        raise ImportError(f"{path} defines {name} only when it is run. Move it to the top level.")
-    return names[name]
-
-
 @functools.cache
-def _run_script(path: str) -> dict[str, Any]:
+def _run_script(path: str, package: str) -> dict[str, Any]:
     # multiprocessing runs scripts under the same name.
     module = sys.modules["__mp_main__"] = types.ModuleType("__mp_main__")
-    module.__file__ = path
+    module.__file__, module.__package__ = path, package or None
     exec(compile(Path(path).read_bytes(), path, "exec"), vars(module))
     return vars(module)

@@ -5,7 +5,6 @@ Nothing here knows where servers run. A launcher chooses that, and describes it 
 
 from __future__ import annotations
 
-import pickle
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Protocol
@@ -16,7 +15,7 @@ from attrs import field, frozen
 from quiesce.fsm.ports.secrets import redacted_url
 from quiesce.jobs.agents import Agent, CommandAgent, loop_of, program_options
 from quiesce.jobs.hosted_api import HostedApi
-from quiesce.jobs.serializing import serialized
+from quiesce.jobs.serializing import Serializer, loads
 from quiesce.jobs.tools import Tool, Tools, app_of, named_tools
 from quiesce.participants.gym.client.actor import NemoGymActor
 from quiesce.participants.gym.client.connections import Connections
@@ -68,7 +67,7 @@ class ServerSpec:
     builder: bytes = field(repr=False)
 
     def build(self, context: Context) -> App:
-        build: Callable[[str, Context], App] = pickle.loads(self.builder)
+        build: Callable[[str, Context], App] = loads(self.builder)
         return build(self.name, context)
 
 
@@ -106,19 +105,22 @@ def server_specs(
     elif not isinstance(agent, str):
         loop_of(agent)
 
+    serializer = Serializer()
+    dumps = serializer.dumps
     # Each model server gets the same number of policy servers, and so the same load.
     policies = models * -(-workers // len(models))
     urls = {f"policy/{number}": url for number, url in enumerate(policies)}
     specs = [
-        ServerSpec("policy", name, serialized(_Policy(url, api_key, policy_options), "the options"))
+        ServerSpec("policy", name, dumps(_Policy(url, api_key, policy_options), "policy_options"))
         for name, url in urls.items()
     ]
     for name, tool in named.items():
-        builder = serialized(_Resource(tool), f"the tool {name}", by_name=[tool.app, tool.codec])
+        _check_codec(name, tool, serializer)
+        builder = dumps(_Resource(tool), f"the tool {name}", imports_state=True)
         for number in range(tool.replicas):
             specs.append(ServerSpec("resource", f"{name}/{number}", builder))
             urls[f"{name}/{number}"] = tool.url or f"http://{name}"
-    builder = serialized(_Agent(agent, urls, agent_options), "the agent")
+    builder = dumps(_Agent(agent, urls, agent_options), "the agent")
     return specs + [ServerSpec("agent", f"agent/{number}", builder) for number in range(workers)]
 
 
@@ -129,6 +131,21 @@ def _model_urls(model: str | Sequence[str]) -> list[str]:
     if any(url.path.rstrip("/").endswith("/completions") for url in urls):
         raise ValueError("model is the server's base URL. Remove what follows /v1 from it.")
     return [str(url).rstrip("/").removesuffix("/v1") for url in urls]
+
+
+def _check_codec(name: str, tool: Tool, serializer: Serializer) -> None:
+    """A codec that saved a copy of the sessions would restore wrong ones, without any error."""
+    app_is_imported = isinstance(tool.app, str) or serializer.is_imported(tool.app)
+    if tool.codec is None or not app_is_imported or serializer.is_imported(tool.codec):
+        return
+    members = [getattr(tool.codec, slot, None) for slot in getattr(tool.codec, "__slots__", ())]
+    members += getattr(tool.codec, "__dict__", {}).values()
+    in_script = type(tool.codec).__module__ == "__main__" and serializer.is_of_script(tool.app)
+    if in_script or any(map(serializer.is_copied, members)):
+        raise ValueError(
+            f"The codec of the tool {name} would get a copy of its app's state. Create the codec "
+            "at the top level of the app's module, which must not be your script, and pass that."
+        )
 
 
 def _check_addresses(models: Sequence[str], tools: Mapping[str, Tool]) -> None:

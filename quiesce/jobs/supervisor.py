@@ -128,6 +128,7 @@ class Supervisor:
         code = 1
         try:
             os.setpgid(0, 0)
+            os.register_at_fork(after_in_child=_restore_signals)
             _prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
             _prctl(PR_SET_NAME, spec.name.encode())
             if os.getppid() == supervisor_pid:
@@ -150,6 +151,12 @@ class Supervisor:
         self._channel.close()
         serve(app, UNIX + self._sockets.path_of(spec.name), stop_signal=STOP)
         return 0
+
+
+def _restore_signals() -> None:
+    """A process that an agent or a tool forks must end when it is terminated."""
+    for number in (*IGNORED, STOP):
+        signal.signal(number, signal.SIG_DFL)
 
 
 def _prctl(option: int, argument: int | bytes) -> None:

@@ -278,6 +278,17 @@ class BaseStore(Store, Generic[D]):
 
     # -- retention -----------------------------------------------------------------------------
 
+    async def anchor_steps(self) -> list[int]:
+        """Return the trainer steps that the root has snapshots of, in ascending order."""
+        return await self._run(self._anchor_steps)
+
+    def _anchor_steps(self) -> list[int]:
+        steps = set[int | None]()
+        for snapshot in self._root.eligible():
+            with contextlib.suppress(OSError, SnapshotRejected):  # no restore could use it
+                steps.add(self._anchor_step(snapshot))
+        return sorted(step for step in steps if step is not None)
+
     async def prune(
         self, kept_anchors: frozenset[int] | None = None, keep_latest: int | None = None
     ) -> None:

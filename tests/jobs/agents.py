@@ -1,8 +1,10 @@
 """Agents and tools as a user writes them. They know nothing of quiesce."""
 
+import multiprocessing
 import os
 import subprocess
 import sys
+import time
 import uuid
 
 import httpx
@@ -32,6 +34,29 @@ counter = Starlette(
         Route("/daemon", _start_daemon, methods=["POST"]),
     ]
 )
+
+
+class Codec:
+    def __init__(self, sessions):
+        self.sessions = sessions
+
+    def export_session(self, rollout_id):
+        return self.sessions.get(rollout_id, 0)
+
+    def import_session(self, rollout_id, state):
+        self.sessions[rollout_id] = state
+
+    def drop_session(self, rollout_id):
+        self.sessions.pop(rollout_id, None)
+
+
+def terminate_child(task):
+    child = multiprocessing.get_context("fork").Process(target=time.sleep, args=[600])
+    child.start()
+    while child.exitcode is None:
+        child.terminate()
+        child.join(0.1)
+    return child.exitcode
 
 
 def prompt_of(task):

@@ -57,6 +57,8 @@ async def test_a_step_returns_rewards_results_and_labelled_tokens(model, tmp_pat
 async def test_an_error_of_the_trainer_is_raised_as_it_is_after_a_last_save(model, tmp_path, agent):
     notes = MemoryParticipant("notes")
     given = options(model.url, agent=partial(agent, model=f"{model.url}/v1"), config={})
+    if agent is agents.add_up:
+        given["tools"] = {agents.TOOL: Tool(agents.counter, codec=agents.Codec(agents.totals))}
     model.holds = lambda prompt, turn: turn == 2
     with pytest.raises(ZeroDivisionError):
         async with Job(tmp_path, participants=[notes], **given) as job:
@@ -103,6 +105,8 @@ async def test_the_job_goes_back_to_the_checkpoint_that_the_trainer_has(model, t
             assert isinstance(await job.checkpoint(partial(asyncio.sleep, 0)), Saved)
     async with Job(tmp_path, **options(model.url)) as job:
         assert job.step == 12
+        await job.play(13, tasks_of(13))
+        await job.checkpoint(list)
     async with Job(tmp_path, **options(model.url, step=11)) as job:
         assert results(await job.play(12, tasks_of(12))) == undisturbed(tasks_of(12))
     assert model.repeated == set()
@@ -115,6 +119,8 @@ async def test_tokens_after_a_failed_update_have_no_version(model, tmp_path):
     async with Job(tmp_path, **options(model.url)) as job:
         with contextlib.suppress(ConnectionError):
             async with job.new_weights():
+                with pytest.raises(ValueError, match="weights are changing"):
+                    await job.evaluate(tasks_of(1))
                 raise ConnectionError
         [[rollout, _]] = await job.play(1, tasks_of(1, 1))
     assert rollout.row["policy_version"] == [-1] * 3
@@ -199,11 +205,93 @@ async def test_a_stream_waits_for_a_slow_group_when_it_is_due(model, tmp_path, m
     assert sorted(map(str, everything)) == sorted(map(str, undisturbed(tasks)))
 
 
-async def test_a_stream_of_failing_rollouts_raises(model, tmp_path):
-    given = options(model.url, tasks=tasks_of(1, turns=0, fails=0), epochs=None, max_start_overs=0)
+@pytest.mark.parametrize("count", [3, 100])
+async def test_a_broken_agent_does_not_use_up_the_data_set(model, tmp_path, count):
+    tasks = tasks_of(1, count, turns=0)
+    given = options(model.url, tasks=tasks, max_start_overs=0)
     with pytest.raises(JobError, match="keep failing"):
-        async with Job(tmp_path, **given) as job:
-            await anext(job.stream(4))
+        async with Job(tmp_path, **given | {"agent": lambda task: 1 / 0}) as job:
+            await anext(job.stream(20))
+    async with Job(tmp_path, **given) as job:
+        steps = await train_on(job, job.stream(20))
+    assert sorted(names(steps)) == sorted(task["name"] for task in tasks)
+
+
+async def train_on(job, stream, until_step=None):
+    """Return the groups of each step."""
+    steps = {}
+    async with job.new_weights():
+        pass
+    async for groups in stream:
+        steps[job.step] = groups
+        async with job.new_weights():
+            pass
+        if job.step == until_step:
+            break
+    return steps
+
+
+def names(steps):
+    return [group[0].task["name"] for groups in steps.values() for group in groups]
+
+
+@pytest.mark.parametrize(
+    ("per_step", "max_staleness", "changes"),
+    [(2, 1, {}), (9, 1, {}), (4, 0, {}), (4, 1, {"group_size": 3}), (4, 1, {"step": 6})],
+)
+async def test_a_stream_keeps_its_promises_after_a_restart_with_other_settings(
+    model, tmp_path, per_step, max_staleness, changes
+):
+    tasks = tasks_of("", 26, turns=1)
+    given = options(model.url, tasks=tasks)
+    async with Job(tmp_path, **given) as job:
+        trained = await train_on(job, job.stream(4), until_step=1)
+        await job.checkpoint(list)
+        later = await train_on(job, job.stream(4), until_step=3)
+    if "step" in changes:  # that checkpoint has those steps, and three that the job never saw
+        trained |= later
+    async with Job(tmp_path, **given | changes) as job:
+        steps = await train_on(job, job.stream(per_step, max_staleness=max_staleness))
+    assert sorted(names(trained) + names(steps)) == sorted(task["name"] for task in tasks)
+    for step, groups in steps.items():
+        assert {len(group) for group in groups} == {changes.get("group_size", 2)}
+        oldest = min(one.row["policy_version"][0] for group in groups for one in group)
+        assert oldest >= step - 1 - max_staleness
+
+
+async def test_another_group_size_or_kind_of_job_gets_no_old_groups(model, tmp_path):
+    async with Job(tmp_path, **options(model.url)) as job:
+        await job.play(1, tasks_of(1))
+    with pytest.raises(SnapshotRejected, match=r"saved by job\.play"):
+        async with Job(tmp_path, **options(model.url, tasks=tasks_of(1))):
+            pass
+    async with Job(tmp_path, **options(model.url, group_size=3)) as job:
+        assert results(await job.play(1, tasks_of(1))) == undisturbed(tasks_of(1), 3)
+
+
+async def test_a_trainer_that_plays_ahead_has_to_name_its_step(model, tmp_path):
+    async with Job(tmp_path, **options(model.url)) as job:
+        await job.play(1, tasks_of(1))
+        await asyncio.create_task(job.play(2, tasks_of(2)))
+        with pytest.raises(ValueError, match="Pass step="):
+            await job.checkpoint(list)
+        async with job.new_weights(step=1):
+            pass
+        with pytest.raises(ValueError, match="Pass step="):
+            await job.checkpoint(list)
+        await job.checkpoint(list, step=1)
+        [[rollout, _]] = await job.play(3, tasks_of(3, 1))
+        assert rollout.row["policy_version"] == [1] * 3
+    async with Job(tmp_path, **options(model.url)) as job:
+        assert results(await job.play(2, tasks_of(2))) == undisturbed(tasks_of(2))
+    assert model.repeated == set()
+
+
+@pytest.mark.filterwarnings("ignore:.*use of fork:DeprecationWarning")
+async def test_forked_children_can_still_be_terminated(model, tmp_path):
+    async with Job(tmp_path, **options(model.url, agent=agents.terminate_child)) as job:
+        [[rollout]] = await job.evaluate([{}])
+        assert (rollout.reward, agents.terminate_child({})) == (-signal.SIGTERM, -signal.SIGTERM)
 
 
 def test_a_blocking_job_streams_while_its_trainer_blocks(model, tmp_path):
@@ -269,6 +357,7 @@ async def test_a_server_that_cannot_start_is_named_with_the_cause(model, tmp_pat
         ({"tools": {"sql": 3}}, "must be an ASGI app"),
         ({"tools": {"http://host:1": agents.counter}}, "both at"),
         ({"tools": {"sql": Tool(agents.counter, replicas=0)}}, "at least 1 replica"),
+        ({"tools": {"sql": Tool(agents.counter, codec=agents.Codec({}))}}, "a copy of its app's"),
         ({"group_size": 0}, "group_size"),
         ({"workers": "2"}, "workers"),
         ({"config": {"drian": "none"}}, "did you mean 'drain'"),

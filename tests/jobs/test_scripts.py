@@ -5,13 +5,13 @@ import pytest
 from tests.jobs.support import finish, python
 
 SCRIPT = """
-import asyncio, httpx, quiesce
+import asyncio, httpx, quiesce, trustme  # cryptography puts an odd object into sys.modules
 from starlette.applications import Starlette
 from starlette.responses import JSONResponse
 from starlette.routing import Route
 
 {client}
-sessions = {{}}
+sessions, SCALE = {{}}, 1
 
 async def add(request):
     key = request.headers["x-quiesce-rollout"]
@@ -21,14 +21,14 @@ async def add(request):
 app = Starlette(routes=[Route("/add", add, methods=["POST"])])
 
 async def agent(task{parameter}):
-    return sum([(await http.post("http://tool/add")).json() for _ in range(task["n"])])
+    return SCALE * sum([(await http.post("http://tool/add")).json() for _ in range(task["n"])])
 
 async def main():
     tools = {{"tool": app}}
     async with quiesce.Job("run", agent=agent, model="http://localhost:9", tools=tools) as job:
         print([group[0].reward for group in await job.play(1, [{{"n": 2}}, {{"n": 3}}])])
 
-{guard}asyncio.run(main())
+{guard}SCALE = 2; asyncio.run(main())
 """
 CLIENT, GUARD = "http = httpx.AsyncClient()", 'if __name__ == "__main__": '
 
@@ -41,7 +41,7 @@ def run(folder, *, client="", parameter="", guard=""):
 
 @pytest.mark.parametrize("how", [{"parameter": ", http"}, {"client": CLIENT, "guard": GUARD}])
 def test_a_script_runs_its_own_agent_and_tool(tmp_path, how):
-    assert run(tmp_path, **how) == (0, "[3.0, 6.0]\n", "")
+    assert run(tmp_path, **how) == (0, "[6.0, 12.0]\n", "")
 
 
 def test_a_client_in_a_script_without_a_guard_gets_advice(tmp_path):

@@ -1,0 +1,261 @@
+"""Rollouts for an asynchronous trainer, with a bound on their staleness."""
+
+from __future__ import annotations
+
+import asyncio
+import bisect
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from functools import partial
+from typing import Any
+
+from quiesce.fsm.ports.logs import logger
+from quiesce.jobs.controllers import REDRAWN, JobController
+from quiesce.jobs.errors import JobError
+from quiesce.jobs.results import Group, groups_of
+from quiesce.participants.controller.loader import IfOther, ListLoader
+from quiesce.participants.controller.pumps import RolloutPump
+from quiesce.participants.controller.restoring import GAVE_UP, Books
+from quiesce.participants.controller.state import Found, Loaded, Records
+from quiesce.participants.controller.steps import Task
+from quiesce.participants.gym.protocol.wire import RunReply, RunRequest
+
+log = logger("quiesce.job")
+
+MAX_BLOCKED_S = 10.0
+MAX_FAILED_GROUPS = 16  # in a row; then the agent is broken, and not a task
+
+
+class VersionedLoader(ListLoader):
+    """A `ListLoader` that knows with which version of the weights each group was drawn."""
+
+    def __init__(self, tasks: Sequence[Task], epochs: int | None, if_other: IfOther) -> None:
+        super().__init__(tasks, epochs, if_other=if_other)
+        self._firsts: list[tuple[int, int]] = []  # a group's number, and the version from there on
+
+    def note_version(self, version: int) -> None:
+        """Record that groups are drawn with this version from now on."""
+        self._firsts = [first for first in self._firsts if first[0] < self.drawn]
+        self._firsts.append((self.drawn, version))
+
+    def version_of(self, number: int) -> int:
+        position = bisect.bisect_right(self._firsts, number, key=lambda first: first[0])
+        return self._firsts[max(position - 1, 0)][1]
+
+    def forget_before(self, number: int) -> None:
+        while len(self._firsts) > 1 and self._firsts[1][0] <= number:
+            del self._firsts[0]
+
+    def state_dict(self) -> dict[str, Any]:
+        return {**super().state_dict(), "versions": list(map(list, self._firsts))}
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        super().load_state_dict({key: state[key] for key in state if key != "versions"})
+        self._firsts = [(number, version) for number, version in state.get("versions", ())]
+
+
+class StreamController(JobController):
+    """Notices when groups keep failing, so that a broken agent does not use up the data set.
+
+    Attributes:
+        is_failing: No group is drawn, and the tasks of those that fail are put back.
+        lacks_claims: The trainer's checkpoint has steps of which the snapshot knows nothing.
+    """
+
+    def __init__(self, *parts: Any, **options: Any) -> None:
+        super().__init__(*parts, **options)
+        self.failed: list[int] = []  # prompts, since the last rollout that has finished
+        self.is_failing = self.lacks_claims = False
+
+    async def load(self, state: Records | None, found: Found | None) -> Loaded:
+        if state is not None and found is not None and self.checkpoint_step is not None:
+            ahead = range((found.anchor_step or 0) + 1, self.checkpoint_step + 1)
+            self.lacks_claims = None in map(Books.read(state).replay.of_step, ahead)
+        return await super().load(state, found)
+
+    async def finish(self, request: RunRequest, reply: RunReply) -> bool:
+        self.failed.clear()
+        return await super().finish(request, reply)
+
+    def _note_drop(self, prompt: int, reason: str) -> None:
+        if reason == GAVE_UP:
+            self.failed.append(prompt)
+            if self.is_failing or len(self.failed) >= MAX_FAILED_GROUPS:
+                self.stop_drawing()
+
+    def stop_drawing(self) -> None:
+        self.is_failing = True
+        while self.failed:
+            self.loader.put_back(self.failed.pop(0))
+        self.bell.ring()
+
+
+class Stream:
+    """Hands out groups so that none is older than `max_staleness` steps.
+
+    A group that began with version v must be trained by step v + max_staleness + 1. Groups begin
+    only when there is room for them before then, and a step waits for those that are due. Dropping
+    late groups instead would waste their work, and bias training towards short rollouts.
+    """
+
+    def __init__(self, rl: StreamController, *, concurrency: int) -> None:
+        assert isinstance(rl.loader, VersionedLoader)
+        self.rl, self._loader = rl, rl.loader
+        self._pump = _AdmittingPump(self, concurrency)
+        self._pumping: asyncio.Task[None] | None = None
+        self._step = self._version = self._groups_per_step = self._max_staleness = 0
+        self._warned = False
+
+    async def start(self, step: int) -> None:
+        """Continue from the checkpoint of this step."""
+        self._step = step
+        self.set_version(step)
+        if self.rl.lacks_claims:
+            log.warning(
+                "No snapshot knows which groups the checkpoint of step %d was trained on. Some "
+                "tasks may be trained on a second time, with new rollouts.", step,
+            )  # fmt: skip
+            await self._redraw(self.rl.waiting_groups(), "they may have been trained on")
+        await self._redraw(self.rl.groups_of_other_size(), "group_size has changed")
+
+    def set_version(self, version: int) -> None:
+        self._version = version
+        self._loader.note_version(version)
+        self.rl.bell.ring()
+
+    async def groups(self, step: int, count: int, max_staleness: int) -> list[Group] | None:
+        """Wait for the groups of this step. Return None if the tasks have run out."""
+        self._groups_per_step, self._max_staleness = count, max_staleness
+        self.rl.is_failing = False
+        if step - 1 - self._version > max_staleness:
+            log.warning(
+                "Step %d waits for job.new_weights(). The model servers have the weights of step "
+                "%d, and max_staleness is %d.", step, self._version, max_staleness,
+            )  # fmt: skip
+        self.rl.bell.ring()
+        while True:
+            changed = self.rl.bell.heard()
+            await self._redraw(self._misfits(step), "they do not fit max_staleness any more")
+            self._keep_pumping()
+            if (batch := self._batch(step)) is not None:
+                break
+            await changed.wait()
+        if not batch:
+            return None
+        await self.rl.claim(step, batch)
+        self._step = step
+        rows = list((await self.rl.rows(step)).values())
+        return groups_of(rows, {row["prompt"]: self._loader.task(row["prompt"]) for row in rows})
+
+    async def saved(self, step: int) -> None:
+        """Release the rows of the steps that the trainer's checkpoint now contains."""
+        await self.rl.commit(step, partial(asyncio.sleep, 0))
+        numbers = (_number_of(entry.group) for entry in self.rl.ledger.entries())
+        self._loader.forget_before(min(numbers, default=self._loader.drawn))
+
+    async def stop(self) -> None:
+        if self._pumping is not None:
+            self._pumping.cancel()
+            await asyncio.gather(self._pumping, return_exceptions=True)
+
+    def warn_if_blocked(self) -> None:
+        """Warn, once, if the trainer is about to block the event loop for long."""
+        loop = asyncio.get_running_loop()
+
+        def check(since_s: float) -> None:
+            if (blocked_s := loop.time() - since_s) > MAX_BLOCKED_S and not self._warned:
+                self._warned = True
+                log.warning(
+                    "The event loop was blocked for %.0f s, and with it all rollouts and saves. "
+                    "Train in asyncio.to_thread, or use BlockingJob.", blocked_s,
+                )  # fmt: skip
+
+        loop.call_soon(check, loop.time())
+
+    def may_draw(self) -> bool:
+        steps_ahead = self._version + self._max_staleness + 1 - self._step
+        claimed = sum(len(groups) for step, groups in self._claims() if step <= self._step)
+        has_room = self.rl.open_groups - claimed < steps_ahead * self._groups_per_step
+        return has_room and not self.rl.is_failing
+
+    def may_play(self, group: str) -> bool:
+        """After a restore, a group waits until the trainer is back at the version it began with."""
+        return self._loader.version_of(_number_of(group)) <= self._version
+
+    def _claims(self) -> Iterator[tuple[int, Sequence[str]]]:
+        return ((int(step), groups) for step, groups in self.rl.replay.claims.items())
+
+    async def _redraw(self, groups: Sequence[str], why: str) -> None:
+        if groups:
+            log.warning("%d groups are played again, because %s.", len(groups), why)
+        for group in groups:
+            await self.rl.drop(group, REDRAWN, put_back=True)
+
+    def _keep_pumping(self) -> None:
+        """The pump ends with the data set, but tasks may be put back after that."""
+        if self._pumping is not None and self._pumping.done():
+            self._pumping.result()
+        if self._pumping is None or (self._pumping.done() and not self._loader.exhausted):
+            self._pumping = asyncio.create_task(self._pump.run())
+            self._pumping.add_done_callback(lambda _: self.rl.bell.ring())
+
+    def _misfits(self, step: int) -> list[str]:
+        """Return the groups that cannot be trained in time, or that keep this step from filling.
+
+        There are none unless the limits have changed, or a group has failed after a restore.
+        """
+        fitting, misfits = list[str](), list[str]()
+        for group in sorted(self.rl.waiting_groups(), key=self._due_step):
+            is_in_time = step + len(fitting) // self._groups_per_step <= self._due_step(group)
+            (fitting if is_in_time else misfits).append(group)
+        if not self.may_draw() or self._loader.exhausted:
+            playable = sum(map(self.may_play, fitting))
+            lacking = min(self._groups_per_step, len(fitting)) - playable
+            misfits += fitting[len(fitting) - lacking :] if lacking > 0 else []
+        return misfits
+
+    def _batch(self, step: int) -> Sequence[str] | None:
+        """Return the groups that this step can claim, or None if it has to wait for more."""
+        rl, per_step = self.rl, self._groups_per_step
+        due = {group: self._due_step(group) for group in rl.waiting_groups()}
+        if rl.failed and not due and self._loader.exhausted and step == 1:
+            rl.stop_drawing()  # every task has failed
+        size = min(per_step, len(due)) if self._loader.exhausted else per_step
+        ready = [group for group in rl.replay.buffered if self.may_play(group)]
+        # The order of finishing comes first, because a restore keeps it: a step that is trained
+        # again then gets the same groups.
+        for batch in (ready[:size], sorted(ready, key=due.__getitem__)[:size]):
+            rest = sorted(due[group] for group in due.keys() - batch)
+            fits = all(step + 1 + index // per_step <= last for index, last in enumerate(rest))
+            if len(batch) == size and fits and all(step <= due[group] for group in batch):
+                return batch
+        if rl.is_failing:
+            raise JobError(
+                f"Step {step} cannot be filled, because its rollouts keep failing. The log has the "
+                "errors. Their tasks are played again when the stream continues."
+            )
+        return None
+
+    def _due_step(self, group: str) -> int:
+        return self._loader.version_of(_number_of(group)) + self._max_staleness + 1
+
+
+def _number_of(group: str) -> int:
+    return int(group.removeprefix("p"))
+
+
+class _AdmittingPump(RolloutPump):
+    def __init__(self, stream: Stream, concurrency: int) -> None:
+        super().__init__(stream.rl, concurrency=concurrency, max_open_groups=1 << 62)
+        self._stream = stream
+
+    def _may_draw(self) -> bool:
+        return super()._may_draw() and self._stream.may_draw()
+
+    def _waiting(self, groups: Collection[str] | None) -> Iterator[str]:
+        for rollout_id in super()._waiting(groups):
+            entry = self.rl.ledger.get(rollout_id)
+            if entry is not None and self._stream.may_play(entry.group):
+                yield rollout_id
+
+    def _done(self, groups: Collection[str] | None) -> bool:
+        return super()._done(groups) and next(self.rl.ledger.unsent(), None) is None
