@@ -66,8 +66,9 @@ test-all:
 	$(MAKE) --no-print-directory test-nemo-gym GYM=0.7
 
 # Installs from a checkout, a git address and a wheel into empty environments, and runs the demo.
+# Runs the README's examples there too, and kills them at random moments.
 test-install: .venv/test
-	$(BIN)/pytest -n 2 tests/integration/test_installed.py $(ARGS)
+	$(BIN)/pytest -n 2 tests/integration/test_installed*.py $(ARGS)
 
 # Other people's agents and environments, in an environment of their own: frameworks have many
 # dependencies, and none is ours.

@@ -47,17 +47,27 @@ class Fresh:
         """From local paths, or from the package index."""
         self._run("pip", "install", "--quiet", "--python", str(self.python), *packages)
 
-    def shell(self, line: str, cwd: Path, status: int = 0) -> str:
-        """Run a command as a user would in the activated environment, and return its output."""
+    def git_url(self) -> str:
+        """Commit the copy of the source to a repository of its own, and return its URL."""
+        git = "git -c user.name=test -c user.email=test@example.invalid -c commit.gpgsign=false"
+        self.shell(f"git init -q && git add . && {git} commit -qm test", self.source)
+        return self.source.as_uri().replace("file://", "file://localhost")
+
+    def activated(self) -> dict[str, str]:
+        """Return the variables of a shell in which the environment is activated."""
         tools = self.folder / "tools"  # uv alone: its own folder also has our `quiesce`
         if not tools.exists():
             tools.mkdir()
             (tools / "uv").symlink_to(self._uv)
         path = os.pathsep.join([str(self.python.parent), str(tools), os.environ["PATH"]])
+        return os.environ | {"PATH": path, "PYTHONPATH": ""}
+
+    def shell(self, line: str, cwd: Path, status: int = 0) -> str:
+        """Run a command as a user would in the activated environment, and return its output."""
         done = subprocess.run(
             ["bash", "-c", line],
             cwd=cwd,
-            env=os.environ | {"PATH": path, "PYTHONPATH": ""},
+            env=self.activated(),
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
             text=True,

@@ -68,10 +68,8 @@ def test_from_a_checkout(fresh: Fresh, elsewhere: Path) -> None:
 
 
 def test_from_a_git_address(fresh: Fresh, elsewhere: Path) -> None:
-    git = "git -c user.name=test -c user.email=test@example.invalid -c commit.gpgsign=false"
-    fresh.shell(f"git init -q && git add . && {git} commit -qm test", fresh.source)
+    url = fresh.git_url()
     fresh.shell("python -m ensurepip --default-pip", elsewhere)  # what a new environment has
-    url = fresh.source.as_uri().replace("file://", "file://localhost")
     fresh.shell(f"REPOSITORY={url}; {documented('git+')}", elsewhere)
     assert_the_advice_makes_the_demo_run(fresh, elsewhere, "git+file://")
 
