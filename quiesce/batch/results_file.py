@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Sequence
+from itertools import chain
 from pathlib import Path
 
 import msgspec
@@ -13,6 +14,8 @@ from quiesce.jobs.errors import JobError
 
 FILE = "results.jsonl"
 MAX_TASKS = 1 << 32
+# Hugging Face `datasets` takes the type of each column from the first 10 MB of a file.
+MAX_UNSCORED_START_BYTES = 8 << 20
 
 
 class IndexSet(Collection[int]):
@@ -50,13 +53,14 @@ class ResultsFile:
 
     def __init__(self, folder: Path, summary: Summary, *, retry_failed: bool = False) -> None:
         self._file, self.summary, self.finished = LineFile(folder / FILE), summary, IndexSet()
+        self._unscored_start_bytes = 0
         try:
             self._file.open()
             if retry_failed:
                 tasks = self._tasks()
                 self._file.replace(data for data, results in tasks if not _has_failure(results))
-            for _, results in self._tasks():
-                self._count(results)
+            for data, results in self._tasks():
+                self._count(data, results)
         except BaseException:
             self._file.close()
             raise
@@ -64,8 +68,17 @@ class ResultsFile:
     def add(self, results: Sequence[Result]) -> None:
         """Append the results of one task, unless it has them already."""
         if results[0].task_index not in self.finished:
-            self._file.append(b"".join(msgspec.json.encode(one) + b"\n" for one in results))
-            self._count(results)
+            data = b"".join(msgspec.json.encode(one) + b"\n" for one in results)
+            self._file.append(data)
+            self._count(data, results)
+
+    def move_a_reward_to_the_start(self) -> None:
+        """Put the first task with a reward first, if a loader would take the column for empty."""
+        is_late = self._unscored_start_bytes > MAX_UNSCORED_START_BYTES
+        if is_late and self.summary.mean_reward is not None:
+            first = next(data for data, results in self._tasks() if _has_reward(results))
+            self._file.replace(chain([first], (data for data, _ in self._tasks() if data != first)))
+            self._unscored_start_bytes = 0
 
     def sync(self) -> None:
         self._file.sync()
@@ -73,9 +86,11 @@ class ResultsFile:
     def close(self) -> None:
         self._file.close()
 
-    def _count(self, results: Sequence[Result]) -> None:
+    def _count(self, data: bytes, results: Sequence[Result]) -> None:
         self.finished.add(results[0].task_index)
         self.summary.add(results)
+        if self.summary.mean_reward is None:
+            self._unscored_start_bytes += len(data)
 
     def _tasks(self) -> Iterator[tuple[bytes, list[Result]]]:
         """Yield the lines of each task, and remove those of a last one that is incomplete."""
@@ -101,6 +116,10 @@ class ResultsFile:
                 seen.add(result.task_index)
                 size, data, results = size + len(data), b"", []
         self._file.truncate(size)
+
+
+def _has_reward(results: Sequence[Result]) -> bool:
+    return any(result.reward is not None for result in results)
 
 
 def _has_failure(results: Sequence[Result]) -> bool:

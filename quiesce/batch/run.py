@@ -88,6 +88,7 @@ class Run:
             self._report_start(collector)
             with self._summed_up(collector):
                 await self._collect(engine, collector, results, scan, scanning)
+            await to_daemon(results.move_a_reward_to_the_start)
         if tasks.error is not None:
             raise tasks.error
 
