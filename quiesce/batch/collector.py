@@ -20,19 +20,25 @@ from quiesce.participants.controller import training_rows
 from quiesce.participants.controller.pumps import RolloutPump
 from quiesce.participants.data_plane.participant import TRAIN, Row
 from quiesce.participants.gym.protocol.reply import Reply
-from quiesce.participants.gym.protocol.wire import RunReply, RunRequest, explained
+from quiesce.participants.gym.protocol.wire import UNREACHABLE, RunReply, RunRequest, explained
+from quiesce.participants.gym.servers.runs.calls import error_code_of
 from quiesce.participants.gym.servers.runs.outages import model_outage
 from quiesce.participants.histories import kept
 from quiesce.participants.histories.conversation import tokens
 from quiesce.participants.histories.history import History
 
-ALREADY_FINISHED = "already_finished"  # why a restored group is dropped
+ALREADY_FINISHED, FALSE_START = "already_finished", "false_start"  # why restored work is discarded
 MAX_FALSE_STARTS = 8
+TEND_EVERY_S = 0.05
 
 
 class Collector(JobController):
     """The controller of a run. An agent's error is a result, because to play the rollout again
-    until it works would flatter the agent. Only outages and crashes repeat it."""
+    until it works would flatter the agent. Only outages and crashes repeat it.
+
+    A false start is a rollout that fails before its first turn, through no fault of the agent. Its
+    task gets no results until another rollout shows that the run is set up correctly.
+    """
 
     keeps_errors = True
 
@@ -44,28 +50,47 @@ class Collector(JobController):
         self._tasks = tasks
         self._last_errors: dict[str, str] = {}  # of unfinished rollouts
         self._has_worked, self._false_starts = False, 0
+        self._withheld: dict[str, str] = {}  # the cause of each group's false start
+        self._restored: set[str] = set()  # rollouts that continue, and have not ended yet
 
     async def collect(self, results: ResultsFile, concurrency: int) -> None:
         """Play all tasks that have no results. Call it after the restore."""
         self._results = results
-        groups = {e.prompt: e.group for e in self.ledger.entries() if not e.over}
-        self._tasks.have_groups(groups)
-        for index, group in groups.items():
-            if index in results.finished:
-                await super().drop(group, ALREADY_FINISHED)
-        pump = RolloutPump(self, concurrency=concurrency, max_open_groups=2 * concurrency)
+        await self._drop_stale_groups()
+        self._tasks.have_groups(entry.prompt for entry in self.ledger.entries())
+        self._restored = set(self.continuing(results))
+        open_groups = 2 * concurrency + MAX_FALSE_STARTS
+        pump = RolloutPump(self, concurrency=concurrency, max_open_groups=open_groups)
         async with asyncio.TaskGroup() as tasks:
             pumping = tasks.create_task(pump.run())
             pumping.add_done_callback(lambda _: self.bell.ring())
-            while self.replay.buffered or not pumping.done():
-                if self.replay.buffered:
-                    await self._write_finished()
+            while not pumping.done():
+                if groups := [one for one in self.replay.buffered if one not in self._withheld]:
+                    await self._write_finished(groups)
                 else:
                     await self.bell.heard().wait()
+        if self._withheld and not self._has_worked and not results.finished:
+            raise JobError(next(iter(self._withheld.values())))
+        if self.replay.buffered:
+            await self._write_finished(self.replay.buffered)
         await self.tend()
+
+    def continuing(self, results: ResultsFile) -> list[str]:
+        """Return the rollouts that a restore has brought back, and that are still needed."""
+        return [
+            entry.rollout_id
+            for entry in self.ledger.entries()
+            if entry.unfinished and not entry.begins_anew and entry.prompt not in results.finished
+        ]
 
     async def keep(self, request: RunRequest, reply: RunReply) -> None:
         """The pump calls this with every reply."""
+        if reply.rollout_id in self._restored:
+            self._restored.remove(reply.rollout_id)
+            if not reply.is_outage and _false_start(reply) is not None:
+                # It may have replayed the answer to a mistake that is corrected by now.
+                await self.start_over(request, FALSE_START, counted=False)
+                return
         await super().keep(request, reply)
         if reply.is_outage:
             self._last_errors[reply.rollout_id] = str(reply.error)
@@ -83,27 +108,43 @@ class Collector(JobController):
             self._write(group, rows)
         await super().drop(group, reason, put_back=put_back)
 
+    async def _drop_stale_groups(self) -> None:
+        """Drop the restored groups that have results already, or that had a false start."""
+        entries = [entry for entry in self.ledger.entries() if not entry.over]
+        rows = await self.plane.get_rows(TRAIN, [entry.row_key for entry in entries if entry.held])
+        stale = {e.group: FALSE_START for e in entries if FALSE_START in rows.get(e.rollout_id, ())}
+        stale |= {e.group: ALREADY_FINISHED for e in entries if e.prompt in self._results.finished}
+        for group, reason in stale.items():
+            await super().drop(group, reason)
+        # A task that is played again gets the same group name, so its old group must be gone.
+        await self.tend()
+        while any(entry.over for entry in self.ledger.entries()):
+            await asyncio.sleep(TEND_EVERY_S)
+            await self.tend()
+
     def _check_set_up(self, reply: RunReply) -> None:
         """Raise JobError if a wrong URL, key or model name would fail one task after another."""
-        journal = None if reply.error is None else History.of_reply(reply).journal
-        problem = reply.error if reply.is_outage else journal and model_outage(journal)
-        if not journal or not problem or reply.turns:
+        if (problem := _false_start(reply)) is None:
             self._has_worked, self._false_starts = True, 0
+            if self._withheld:
+                self._withheld.clear()
+                self.bell.ring()
             return
         if reply.is_outage and self._has_worked:
             return  # it is waited out
         self._false_starts += 1
-        answers = (entry.outcome for entry in reversed(journal.entries) if entry.call)
-        last = next((answer for answer in answers if isinstance(answer, Reply)), None)
-        if self._false_starts >= MAX_FALSE_STARTS or (last and last.status == 401):
-            said = f" It answered: {last.body.decode(errors='replace'):.300}" if last else ""
-            raise JobError(f"No rollout can start, because {problem}.{said}")
+        answer = _last_model_answer(reply)
+        message = _cannot_start(problem, answer)
+        if self._false_starts >= MAX_FALSE_STARTS or (answer and answer.status == 401):
+            raise JobError(message)
+        if not reply.is_outage and (entry := self.ledger.get(reply.rollout_id)):
+            self._withheld[entry.group] = message
 
     def _group_name(self, number: int, prompt: int) -> str:  # noqa: ARG002
         return f"p{prompt}"
 
-    async def _write_finished(self) -> None:
-        step, groups = self.step + 1, self.replay.buffered
+    async def _write_finished(self, groups: Sequence[str]) -> None:
+        step = self.step + 1
         await self.claim(step, groups)
         rows = await self.rows(step)
         for group in groups:
@@ -135,6 +176,30 @@ class Collector(JobController):
 _COLUMNS = ("reward", "error", "turns", "prompt_tokens", "generated_tokens", "result")
 
 
+def _false_start(reply: RunReply) -> str | None:
+    """Return the cause if this rollout was a false start."""
+    if reply.error is None or reply.turns:
+        return None
+    return reply.error if reply.is_outage else model_outage(History.of_reply(reply).journal)
+
+
+def _last_model_answer(reply: RunReply) -> Reply | None:
+    entries = reversed(History.of_reply(reply).journal.entries)
+    return next((e.outcome for e in entries if e.call and isinstance(e.outcome, Reply)), None)
+
+
+def _cannot_start(problem: str, answer: Reply | None) -> str:
+    if answer is None:
+        return f"No rollout can start, because {problem}."
+    body = f"{answer.body.decode(errors='replace'):.300}"
+    if error_code_of(answer) == UNREACHABLE:  # the status is the policy server's own
+        return (
+            "No rollout can start, because the model server cannot be reached. Check that it is "
+            f"running at the URL of --model. The error was: {body}"
+        )
+    return f"No rollout can start, because the model server answered {answer.status}: {body}"
+
+
 def _result_row(_: Sequence[Row], reply: RunReply) -> dict[str, Any]:
     counts: Mapping[str, Any] = tokens(History.of_reply(reply))
     row = {
@@ -144,6 +209,8 @@ def _result_row(_: Sequence[Row], reply: RunReply) -> dict[str, Any]:
         "generated_tokens": counts["generated"] or 0,
         "result": json.dumps(reply.result),
     }
+    if _false_start(reply) is not None:
+        row[FALSE_START] = True
     if reply.error is None and has_reward(reply.result):
         try:
             row["reward"] = training_rows.reward(reply)

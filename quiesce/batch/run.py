@@ -85,7 +85,7 @@ class Run:
             restored = (entry.prompt + 1 for entry in collector.ledger.entries())
             started = max([results.finished.end, *restored])
             await to_daemon(tasks.open, results.finished, started)
-            self._report_start(collector)
+            self._report_start(len(collector.continuing(results)))
             with self._summed_up(collector):
                 await self._collect(engine, collector, results, scan, scanning)
             await to_daemon(results.move_a_reward_to_the_start)
@@ -136,9 +136,7 @@ class Run:
         if changes and (self.folder / results_file.FILE).exists():
             log.warning("Earlier results were made with other settings: %s.", "; ".join(changes))
 
-    def _report_start(self, collector: Collector) -> None:
-        entries = collector.ledger.entries()
-        continued = sum(entry.unfinished and not entry.begins_anew for entry in entries)
+    def _report_start(self, continued: int) -> None:
         if self.summary.tasks or continued:
             log.info(
                 "Resuming: %d tasks are finished, and %d rollouts continue from their saved turns.",

@@ -3,8 +3,10 @@
 import json
 import os
 import signal
+import socket
 import statistics
 import time
+from types import SimpleNamespace
 
 import pyarrow.json
 import pytest
@@ -132,7 +134,8 @@ def test_results_that_are_newer_than_the_snapshot_are_not_written_again(folder, 
     (folder.out / "results.jsonl").write_bytes(b"".join(lines[:3]) + lines[3][:40])
     (folder.out / "started.jsonl").write_bytes(b"")
     model.calls.clear()
-    assert folder.run("-n", 2)[0] == 0
+    code, _, err = folder.run("-n", 2)
+    assert (code, "4 rollouts continue" in err) == (0, True), err
     folder.assert_complete(tasks, samples=2)
     assert [turn for _, turn in model.calls] == [2] * 4
 
@@ -200,6 +203,38 @@ def test_a_wrong_key_stops_the_run_and_fails_no_task(folder, model):
     assert (code, "Incorrect API key" in err.splitlines()[-1], folder.results()) == (1, True, []), (
         err
     )
+
+
+@pytest.mark.parametrize(("count", "concurrency"), [(2, 32), (12, 1)])
+def test_a_wrong_model_name_stops_the_run_and_fails_no_task(folder, model, count, concurrency):
+    model.refuse = lambda request: JSONResponse({"error": "There is no such model"}, 404)
+    folder.write(tasks := tasks_of("", count))
+    code, _, err = folder.run("--concurrency", concurrency)
+    assert (code, "no such model" in err.splitlines()[-1], folder.results()) == (1, True, []), err
+    model.refuse = lambda request: None
+    code, _, err = folder.run()
+    assert code == 0, err
+    folder.assert_complete(tasks)
+
+
+def test_tasks_that_alone_get_a_404_are_recorded_as_failed(folder, model):
+    def refuse(request):
+        is_bad = model.requests[-1][2]["messages"][0]["content"].startswith("bad")
+        return JSONResponse({"error": "There is no such model"}, 404) if is_bad else None
+
+    model.refuse = refuse
+    folder.write([{"name": name} for name in ("bad0", "bad1", "bad2", "good", "bad3")])
+    assert folder.run("--concurrency", 1)[0] == 3
+    assert [one["status"] == "ok" for one in folder.results()] == [False] * 3 + [True, False]
+
+
+def test_a_model_server_that_is_down_stops_the_run_and_fails_no_task(folder):
+    folder.write(tasks_of("", 8))
+    with socket.socket() as unused:
+        unused.bind(("127.0.0.1", 0))
+        folder.model = SimpleNamespace(url=f"http://127.0.0.1:{unused.getsockname()[1]}")
+        code, _, err = folder.run()
+    assert (code, "--model" in err.splitlines()[-1], folder.results()) == (1, True, []), err
 
 
 @pytest.mark.parametrize(
