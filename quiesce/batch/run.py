@@ -35,6 +35,7 @@ class Run:
     Attributes:
         summary: Of all results in the folder, including those of earlier starts.
         costs: What crashes and outages have cost.
+        has_opened_results: Whether it has read the results, and so has applied `retry_failed`.
     """
 
     def __init__(
@@ -54,6 +55,7 @@ class Run:
         self.folder: Path = self._runtime.root
         self.summary = Summary(settings.samples, pass_reward)
         self.costs: dict[str, float] = {}
+        self.has_opened_results = False
 
     async def play(self) -> None:
         """Raises JobError, TaskFileError, Preempted, and the errors of a store or a restore."""
@@ -81,6 +83,7 @@ class Run:
         results = await to_daemon(
             lambda: ResultsFile(self.folder, self.summary, retry_failed=self._retry_failed)
         )
+        self.has_opened_results = True
         with contextlib.closing(results), contextlib.closing(tasks):
             restored = (entry.prompt + 1 for entry in collector.ledger.entries())
             started = max([results.finished.end, *restored])

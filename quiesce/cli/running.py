@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any
 from attrs import evolve, fields_dict
 
 from quiesce.batch import task_files
+from quiesce.batch.task_files import TaskFileError
 from quiesce.cli.command import (
     INTERRUPTED,
     OK,
@@ -130,9 +131,14 @@ def _run(given: argparse.Namespace) -> int:
                 concurrency=given.concurrency or (32 if settings.agent else 4),
                 retry_failed=retry_failed,
             )  # fmt: skip
-            if stopped := _play(run):
-                return stopped
-            retry_failed = False
+            try:
+                if stopped := _play(run):
+                    return stopped
+            except (TaskFileError, ExceptionGroup) as error:
+                # The reader may have met a line that was still being written.
+                if not isinstance(_first_in(error), TaskFileError) or _stamp(tasks.path) == seen:
+                    raise
+            retry_failed = retry_failed and not run.has_opened_results
     tell([*run.summary.lines(run.costs), f"results      {Path(given.out) / 'results.jsonl'}"])
     return SOME_FAILED if run.summary.failed else OK
 

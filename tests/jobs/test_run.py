@@ -159,6 +159,26 @@ def test_appended_tasks_are_played_and_other_changes_are_named(folder, model):
     assert model.repeated == set()
 
 
+def test_a_task_that_is_read_while_it_is_being_appended_is_played(folder, model):
+    *tasks, late = tasks_of("", 4)
+    folder.write(tasks)
+    line = json.dumps(late) + "\n"
+    model.holds = lambda prompt, turn: True
+    with (
+        folder.start("--concurrency", 1) as process,
+        open(folder.path / "tasks.jsonl", "a") as file,
+    ):
+        wait_until(lambda: model.held)
+        print(line[:5], end="", file=file, flush=True)
+        model.holds = lambda prompt, turn: prompt == "st2/0"
+        wait_until(lambda: ("st2/0", 0) in model.held)
+        print(line[5:], end="", file=file, flush=True)
+        model.release()
+        code, _, err = finish(process)
+    assert code == 0, err
+    folder.assert_complete([*tasks, late])
+
+
 def test_a_task_that_fails_is_recorded_once_and_the_others_go_on(folder, model):
     folder.write([{"name": "good"}, {"name": "bad", "fails": 1}])
     code, out, _ = folder.run("-n", 2)
