@@ -180,7 +180,13 @@ def _fork(given: argparse.Namespace) -> int:
         from quiesce.batch.settings import Settings
 
         folder, said = path_of(given.run), given.say or []
+        if not folder.is_dir():
+            raise Failed(f"There is no folder {given.run}. Give the --out of a run.", USAGE)
+        if given.forks and given.forks < len(said):
+            raise Failed(f"Each --say is one fork, so -n must be at least {len(said)}.", USAGE)
         earlier = Settings.read(folder)
+        if earlier is not None and earlier.command is not None:
+            raise Failed("The rollouts of a --command cannot be forked, only an --agent's.", USAGE)
         if earlier is None and not (given.agent and given.models):
             raise Failed(
                 f"{given.run} is no folder of `quiesce run`: add --agent and --model.", USAGE

@@ -12,6 +12,8 @@ import pyarrow.json
 import pytest
 from starlette.responses import JSONResponse
 
+from quiesce.batch.settings import Settings
+from quiesce.cli import main
 from tests.jobs import agents
 from tests.jobs.model import wait_until
 from tests.jobs.support import expected, finish, python, saved_turns, tasks_of
@@ -273,6 +275,21 @@ def test_a_mistake_gets_one_line(folder, tasks, line, status, problem):
     code, out, err = folder.run(agent=line)
     assert (code, out, len(err.splitlines()), problem in err) == (status, "", 1, True), err
     assert (folder.model.requests, KEY in err) == ([], False)
+
+
+@pytest.mark.parametrize(
+    ("line", "problem"),
+    [
+        (("typo", "p0_g0"), "no folder typo"),
+        (("out", "p0_g0", "-n", "1", "--say", "a", "--say", "b"), "at least 2"),
+        (("out", "p0_g0"), "--command cannot be forked"),
+    ],
+)
+def test_a_fork_that_cannot_be_made_is_refused(tmp_path, monkeypatch, capsys, line, problem):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "out").mkdir()
+    Settings(models=(agents.TOOL,), command="true", image=".").write(tmp_path / "out")
+    assert (main(["fork", *line]), problem in capsys.readouterr().err) == (2, True)
 
 
 PROGRAM = """
