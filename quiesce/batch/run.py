@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import json
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -25,7 +24,6 @@ from quiesce.storage.folder.store import FolderStore
 
 log = logger("quiesce.run")
 
-SUMMARY = "summary.json"
 SCAN_FIRST_S = 2.0  # a small file is checked completely before anything starts
 
 
@@ -121,8 +119,7 @@ class Run:
         finally:
             self.costs = collector.costs.totals()
             with contextlib.suppress(OSError):  # it must not hide the error of a full disk
-                facts = json.dumps(self.summary.facts(self.costs), indent=2)
-                (self.folder / SUMMARY).write_text(f"{facts}\n")
+                self.summary.write(self.folder, self.costs)
 
     def _check_folder(self) -> None:
         earlier = Settings.read(self.folder)

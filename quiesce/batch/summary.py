@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import json
 import math
 from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
 from typing import Any
 
 import msgspec
+
+FILE = "summary.json"
 
 
 class Result(msgspec.Struct, kw_only=True):
@@ -101,6 +105,12 @@ class Summary:
             "generated_tokens": self.generated_tokens,
             "costs": dict(costs),
         }
+
+    def write(self, folder: Path, costs: Mapping[str, float]) -> None:
+        """Replace `summary.json` atomically, so that a kill or a full disk leaves a valid file."""
+        draft = folder / f"{FILE}.tmp"
+        draft.write_text(json.dumps(self.facts(costs), indent=2) + "\n")
+        draft.replace(folder / FILE)
 
     def lines(self, costs: Mapping[str, float]) -> Iterator[str]:
         rollouts = self.tasks * self.samples
