@@ -32,7 +32,8 @@ class Scan:
 
     def __init__(self, tasks: TaskFile, folder: Path) -> None:
         self._tasks, self._path = tasks, folder / FILE
-        self._stopped = threading.Event()
+        self._stopped, self._allowed = threading.Event(), threading.Event()
+        self._allowed.set()
         self._digest, self._note = "", ""
         self.total: int | None = None
 
@@ -42,6 +43,13 @@ class Scan:
             await to_daemon(self._read)
         finally:
             self._stopped.set()
+            self.resume()
+
+    def pause(self) -> None:
+        self._allowed.clear()
+
+    def resume(self) -> None:
+        self._allowed.set()
 
     def report(self) -> None:
         """Say how the file has changed since the last start, and remember it for the next."""
@@ -55,6 +63,8 @@ class Scan:
             known, known_digest = json.loads(self._path.read_text())
         digest, count, same = hashlib.sha256(), 0, False
         for count, task in enumerate(self._tasks, 1):
+            if not self._allowed.is_set():  # much cheaper than wait()
+                self._allowed.wait()
             if self._stopped.is_set():
                 return
             digest.update(line_of(task))

@@ -25,6 +25,7 @@ from quiesce.storage.folder.store import FolderStore
 log = logger("quiesce.run")
 
 SCAN_FIRST_S = 2.0  # a small file is checked completely before anything starts
+LONG_READ_BYTES = 20 * 10**6  # of results; a restart then takes seconds
 
 
 class Run:
@@ -63,6 +64,7 @@ class Run:
             await asyncio.wait([scanning], timeout=SCAN_FIRST_S)
             if scanning.done():
                 scanning.result()
+            scan.pause()  # it would take half of the interpreter's time from the start-up
             self._check_folder()
             async with self._runtime:
                 await self._play(scan, scanning)
@@ -78,6 +80,7 @@ class Run:
         await self._runtime.start_servers()
         # A result or a rollout that is lost is played again, so an older snapshot does no harm.
         await engine.restore(if_none="start", if_bad="older")
+        self._announce_long_read()
         results = await to_daemon(
             lambda: ResultsFile(self.folder, self.summary, retry_failed=self._retry_failed)
         )
@@ -102,6 +105,7 @@ class Run:
         scanning: asyncio.Task[None],
     ) -> None:
         async def finish_scan() -> None:
+            scan.resume()
             await scanning
             scan.report()
 
@@ -135,6 +139,11 @@ class Run:
         changes = self._settings.changes_since(earlier)
         if changes and (self.folder / results_file.FILE).exists():
             log.warning("Earlier results were made with other settings: %s.", "; ".join(changes))
+
+    def _announce_long_read(self) -> None:
+        path = self.folder / results_file.FILE
+        if path.exists() and (size := path.stat().st_size) >= LONG_READ_BYTES:
+            log.info("Checking %d MB of earlier results against the task file.", size // 10**6)
 
     def _report_start(self, continued: int) -> None:
         if self.summary.tasks or continued:
