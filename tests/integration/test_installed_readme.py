@@ -81,7 +81,7 @@ class Readme:
         for limit in limits:
             print(f"{out}: SIGKILL after {limit} of {calls} calls")
             self.model.limit = limit
-            # Without this wait, a fast machine would never have a saved turn to continue from.
+            # Without this wait, a fast machine might never have a snapshot to continue from.
             saved = folder / out if limit == after_a_save else None
             self._kill(command, folder, lambda _, saved=saved: self._is_at_limit(saved))
             if limit == before_a_restore:
