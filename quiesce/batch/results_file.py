@@ -26,9 +26,13 @@ class IndexSet(Collection[int]):
         self.end = 0  # above the highest member
 
     def add(self, index: int) -> None:
-        self._count += index not in self
-        self.end = max(self.end, index + 1)
-        self._bits.extend(bytes(max(0, index // 8 + 1 - len(self._bits))))
+        if index >= self.end:
+            self.end = index + 1
+            if (missing := index // 8 + 1 - len(self._bits)) > 0:
+                self._bits.extend(bytes(missing))
+        elif index in self:
+            return
+        self._count += 1
         self._bits[index // 8] |= 1 << index % 8
 
     def __contains__(self, index: object) -> bool:

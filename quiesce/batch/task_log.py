@@ -11,6 +11,8 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
+import msgspec
+
 from quiesce.batch.line_file import LineFile
 from quiesce.batch.task_files import Task, TaskFile, TaskFileError
 from quiesce.jobs.errors import JobError
@@ -20,7 +22,7 @@ FILE = "started.jsonl"
 
 
 def line_of(task: Task) -> bytes:
-    return json.dumps(task.fields, separators=(",", ":")).encode() + b"\n"
+    return msgspec.json.encode(task.fields) + b"\n"
 
 
 class TaskLog:
