@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import json
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -25,8 +24,8 @@ from quiesce.storage.folder.store import FolderStore
 
 log = logger("quiesce.run")
 
-SUMMARY = "summary.json"
 SCAN_FIRST_S = 2.0  # a small file is checked completely before anything starts
+LONG_READ_BYTES = 20 * 10**6  # of results; a restart then takes seconds
 
 
 class Run:
@@ -35,6 +34,7 @@ class Run:
     Attributes:
         summary: Of all results in the folder, including those of earlier starts.
         costs: What crashes and outages have cost.
+        has_opened_results: Whether it has read the results, and so has applied `retry_failed`.
     """
 
     def __init__(
@@ -54,6 +54,7 @@ class Run:
         self.folder: Path = self._runtime.root
         self.summary = Summary(settings.samples, pass_reward)
         self.costs: dict[str, float] = {}
+        self.has_opened_results = False
 
     async def play(self) -> None:
         """Raises JobError, TaskFileError, Preempted, and the errors of a store or a restore."""
@@ -63,6 +64,7 @@ class Run:
             await asyncio.wait([scanning], timeout=SCAN_FIRST_S)
             if scanning.done():
                 scanning.result()
+            scan.pause()  # it would take half of the interpreter's time from the start-up
             self._check_folder()
             async with self._runtime:
                 await self._play(scan, scanning)
@@ -78,16 +80,19 @@ class Run:
         await self._runtime.start_servers()
         # A result or a rollout that is lost is played again, so an older snapshot does no harm.
         await engine.restore(if_none="start", if_bad="older")
+        self._announce_long_read()
         results = await to_daemon(
             lambda: ResultsFile(self.folder, self.summary, retry_failed=self._retry_failed)
         )
+        self.has_opened_results = True
         with contextlib.closing(results), contextlib.closing(tasks):
             restored = (entry.prompt + 1 for entry in collector.ledger.entries())
             started = max([results.finished.end, *restored])
             await to_daemon(tasks.open, results.finished, started)
-            self._report_start(collector)
+            self._report_start(len(collector.continuing(results)))
             with self._summed_up(collector):
                 await self._collect(engine, collector, results, scan, scanning)
+            await to_daemon(results.move_a_reward_to_the_start)
         if tasks.error is not None:
             raise tasks.error
 
@@ -100,6 +105,7 @@ class Run:
         scanning: asyncio.Task[None],
     ) -> None:
         async def finish_scan() -> None:
+            scan.resume()
             await scanning
             scan.report()
 
@@ -117,8 +123,7 @@ class Run:
         finally:
             self.costs = collector.costs.totals()
             with contextlib.suppress(OSError):  # it must not hide the error of a full disk
-                facts = json.dumps(self.summary.facts(self.costs), indent=2)
-                (self.folder / SUMMARY).write_text(f"{facts}\n")
+                self.summary.write(self.folder, self.costs)
 
     def _check_folder(self) -> None:
         earlier = Settings.read(self.folder)
@@ -135,9 +140,12 @@ class Run:
         if changes and (self.folder / results_file.FILE).exists():
             log.warning("Earlier results were made with other settings: %s.", "; ".join(changes))
 
-    def _report_start(self, collector: Collector) -> None:
-        entries = collector.ledger.entries()
-        continued = sum(entry.unfinished and not entry.begins_anew for entry in entries)
+    def _announce_long_read(self) -> None:
+        path = self.folder / results_file.FILE
+        if path.exists() and (size := path.stat().st_size) >= LONG_READ_BYTES:
+            log.info("Checking %d MB of earlier results against the task file.", size // 10**6)
+
+    def _report_start(self, continued: int) -> None:
         if self.summary.tasks or continued:
             log.info(
                 "Resuming: %d tasks are finished, and %d rollouts continue from their saved turns.",

@@ -3,13 +3,17 @@
 import json
 import os
 import signal
+import socket
 import statistics
 import time
+from types import SimpleNamespace
 
 import pyarrow.json
 import pytest
 from starlette.responses import JSONResponse
 
+from quiesce.batch.settings import Settings
+from quiesce.cli import main
 from tests.jobs import agents
 from tests.jobs.model import wait_until
 from tests.jobs.support import expected, finish, python, saved_turns, tasks_of
@@ -132,7 +136,8 @@ def test_results_that_are_newer_than_the_snapshot_are_not_written_again(folder, 
     (folder.out / "results.jsonl").write_bytes(b"".join(lines[:3]) + lines[3][:40])
     (folder.out / "started.jsonl").write_bytes(b"")
     model.calls.clear()
-    assert folder.run("-n", 2)[0] == 0
+    code, _, err = folder.run("-n", 2)
+    assert (code, "4 rollouts continue" in err) == (0, True), err
     folder.assert_complete(tasks, samples=2)
     assert [turn for _, turn in model.calls] == [2] * 4
 
@@ -154,6 +159,26 @@ def test_appended_tasks_are_played_and_other_changes_are_named(folder, model):
     assert (code, "Pass --samples 1" in err) == (1, True), err
     folder.assert_complete(tasks)
     assert model.repeated == set()
+
+
+def test_a_task_that_is_read_while_it_is_being_appended_is_played(folder, model):
+    *tasks, late = tasks_of("", 4)
+    folder.write(tasks)
+    line = json.dumps(late) + "\n"
+    model.holds = lambda prompt, turn: True
+    with (
+        folder.start("--concurrency", 1) as process,
+        open(folder.path / "tasks.jsonl", "a") as file,
+    ):
+        wait_until(lambda: model.held)
+        print(line[:5], end="", file=file, flush=True)
+        model.holds = lambda prompt, turn: prompt == "st2/0"
+        wait_until(lambda: ("st2/0", 0) in model.held)
+        print(line[5:], end="", file=file, flush=True)
+        model.release()
+        code, _, err = finish(process)
+    assert code == 0, err
+    folder.assert_complete([*tasks, late])
 
 
 def test_a_task_that_fails_is_recorded_once_and_the_others_go_on(folder, model):
@@ -202,6 +227,38 @@ def test_a_wrong_key_stops_the_run_and_fails_no_task(folder, model):
     )
 
 
+@pytest.mark.parametrize(("count", "concurrency"), [(2, 32), (12, 1)])
+def test_a_wrong_model_name_stops_the_run_and_fails_no_task(folder, model, count, concurrency):
+    model.refuse = lambda request: JSONResponse({"error": "There is no such model"}, 404)
+    folder.write(tasks := tasks_of("", count))
+    code, _, err = folder.run("--concurrency", concurrency)
+    assert (code, "no such model" in err.splitlines()[-1], folder.results()) == (1, True, []), err
+    model.refuse = lambda request: None
+    code, _, err = folder.run()
+    assert code == 0, err
+    folder.assert_complete(tasks)
+
+
+def test_tasks_that_alone_get_a_404_are_recorded_as_failed(folder, model):
+    def refuse(request):
+        is_bad = model.requests[-1][2]["messages"][0]["content"].startswith("bad")
+        return JSONResponse({"error": "There is no such model"}, 404) if is_bad else None
+
+    model.refuse = refuse
+    folder.write([{"name": name} for name in ("bad0", "bad1", "bad2", "good", "bad3")])
+    assert folder.run("--concurrency", 1)[0] == 3
+    assert [one["status"] == "ok" for one in folder.results()] == [False] * 3 + [True, False]
+
+
+def test_a_model_server_that_is_down_stops_the_run_and_fails_no_task(folder):
+    folder.write(tasks_of("", 8))
+    with socket.socket() as unused:
+        unused.bind(("127.0.0.1", 0))
+        folder.model = SimpleNamespace(url=f"http://127.0.0.1:{unused.getsockname()[1]}")
+        code, _, err = folder.run()
+    assert (code, "--model" in err.splitlines()[-1], folder.results()) == (1, True, []), err
+
+
 @pytest.mark.parametrize(
     ("tasks", "line", "status", "problem"),
     [
@@ -218,6 +275,21 @@ def test_a_mistake_gets_one_line(folder, tasks, line, status, problem):
     code, out, err = folder.run(agent=line)
     assert (code, out, len(err.splitlines()), problem in err) == (status, "", 1, True), err
     assert (folder.model.requests, KEY in err) == ([], False)
+
+
+@pytest.mark.parametrize(
+    ("line", "problem"),
+    [
+        (("typo", "p0_g0"), "no folder typo"),
+        (("out", "p0_g0", "-n", "1", "--say", "a", "--say", "b"), "at least 2"),
+        (("out", "p0_g0"), "--command cannot be forked"),
+    ],
+)
+def test_a_fork_that_cannot_be_made_is_refused(tmp_path, monkeypatch, capsys, line, problem):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "out").mkdir()
+    Settings(models=(agents.TOOL,), command="true", image=".").write(tmp_path / "out")
+    assert (main(["fork", *line]), problem in capsys.readouterr().err) == (2, True)
 
 
 PROGRAM = """
