@@ -1,25 +1,25 @@
-"""GRPO with trl, on rollouts of several turns that survive the trainer's death.
+"""GRPO with trl, on multi-turn rollouts that survive a crash of the trainer.
 
-    GYM_TOKEN=... python train.py FOLDER PORT [STEP]
+    python train.py FOLDER [STEP]
 
-Kill it at any instant and run it again. With STEP it goes back to that checkpoint on purpose.
+Kill it at any time and run it again. With STEP, it continues from that step's checkpoint instead.
 """
 
-import os
 import sys
-from contextlib import closing
+from functools import partial
 from pathlib import Path
 
 from datasets import Dataset
+from game import play
 from rollouts import Rollouts
-from transformers import AutoTokenizer
+from tokenizers import Tokenizer
+from transformers import AutoModelForCausalLM, AutoTokenizer
 from trl import GRPOConfig, GRPOTrainer
 from weights import serving
 
-from quiesce.gym import GymServer, NemoGymActor, receiving
+from quiesce import BlockingJob
 
-STEPS = 9
-SNAPSHOT_EVERY_S = 1.0  # ten minutes, where a rollout takes hours
+STEPS, GROUP_SIZE = 9, 4
 PROMPTS = [f"{name} draws " for name in ("Ada", "Kurt", "Emmy", "Alan")]
 
 
@@ -27,46 +27,50 @@ def score(completions: list[str], score: list[float], **_: object) -> list[float
     return score
 
 
-def trainer_of(folder: Path, rollouts: Rollouts, **more: object) -> GRPOTrainer:
-    options = {
-        "learning_rate": 1e-2,  # for the small model; 1e-6 for real weights
-        "max_steps": STEPS,
-        "save_steps": 3,
-        "per_device_train_batch_size": 8,
-        "num_generations": 4,
-        "gradient_checkpointing": False,
-        "bf16": False,
-        "use_cpu": True,
-        "logging_steps": 1,
-        "report_to": "none",
-        "disable_tqdm": True,
-    }
-    return GRPOTrainer(
-        model=str(folder / "model"),
-        reward_funcs=score,
-        args=GRPOConfig(str(folder), **options | more),
-        train_dataset=Dataset.from_dict({"prompt": PROMPTS * STEPS}),
-        processing_class=AutoTokenizer.from_pretrained(folder / "model"),
-        rollout_func=rollouts,
-        callbacks=[rollouts],
+def main(folder: Path, step: int | None = None) -> None:
+    if step and not (folder / f"checkpoint-{step}" / "trainer_state.json").exists():
+        sys.exit(f"{folder} has no complete checkpoint of step {step}.")
+    model = AutoModelForCausalLM.from_pretrained(folder / "model")
+    tokenizer = AutoTokenizer.from_pretrained(folder / "model")
+    config = GRPOConfig(
+        str(folder),
+        learning_rate=1e-2,  # for the small model; 1e-6 for real weights
+        max_steps=STEPS,
+        save_steps=3,
+        per_device_train_batch_size=8,
+        num_generations=GROUP_SIZE,
+        gradient_checkpointing=False,
+        bf16=False,
+        use_cpu=True,
+        logging_steps=1,
+        report_to="none",
+        disable_tqdm=True,
     )
-
-
-def main(folder: Path, port: int, step: int | None = None) -> None:
-    token, urls = os.environ["GYM_TOKEN"], [f"http://127.0.0.1:{port + n}" for n in range(3)]
-    kinds = {"agent": "agent", "policy": "policy", "table": "resource"}
-    servers = [GymServer(kinds[name], name, url) for name, url in zip(kinds, urls, strict=True)]
-    rollouts = Rollouts(folder, NemoGymActor(servers, token), siblings=4, every_s=SNAPSHOT_EVERY_S)
-    trainer = trainer_of(folder, rollouts)
-    engine = rollouts.engine
     with (
-        closing(engine),
-        serving(trainer.model, trainer.processing_class, port + 3),
-        engine.entered(receiving(rollouts.plane, token, port + 4)),
+        serving(model, tokenizer) as url,
+        BlockingJob(
+            folder / "snapshots",
+            agent=partial(play, Tokenizer.from_file(str(folder / "model" / "tokenizer.json"))),
+            model=url,
+            tools={"table": "game:table"},
+            group_size=GROUP_SIZE,
+            concurrency=GROUP_SIZE,  # the model server takes one request at a time
+            step=step,
+            policy_options={"tokens": "required"},
+        ) as job,
     ):
-        checkpoint = rollouts.restore(step)
-        with engine.running():
-            trainer.train(resume_from_checkpoint=checkpoint)
+        rollouts = Rollouts(job)
+        trainer = GRPOTrainer(
+            model=model,
+            reward_funcs=score,
+            args=config,
+            train_dataset=Dataset.from_dict({"prompt": PROMPTS * STEPS}),
+            processing_class=tokenizer,
+            rollout_func=rollouts,
+            callbacks=[rollouts],
+        )
+        checkpoint = str(folder / f"checkpoint-{job.step}") if job.step else None
+        trainer.train(resume_from_checkpoint=checkpoint)
 
 
 if __name__ == "__main__":

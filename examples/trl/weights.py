@@ -39,8 +39,8 @@ def complete(model: Any, tokenizer: Any, asked: dict[str, Any]) -> dict[str, Any
 
 
 @contextmanager
-def serving(model: Any, tokenizer: Any, port: int) -> Iterator[None]:
-    """On 127.0.0.1, beside the trainer. It generates while the trainer waits for rollouts."""
+def serving(model: Any, tokenizer: Any) -> Iterator[str]:
+    """Serve the model from a thread of the trainer, on any free port, and yield its URL."""
     one_at_a_time = threading.Lock()
 
     class Handler(BaseHTTPRequestHandler):
@@ -59,11 +59,11 @@ def serving(model: Any, tokenizer: Any, port: int) -> Iterator[None]:
         def log_message(self, *_: Any) -> None:
             """Not a line for each turn."""
 
-    with ThreadingHTTPServer(("127.0.0.1", port), Handler) as server:
+    with ThreadingHTTPServer(("127.0.0.1", 0), Handler) as server:
         thread = threading.Thread(target=server.serve_forever, daemon=True)
         thread.start()
         try:
-            yield
+            yield f"http://127.0.0.1:{server.server_port}"
         finally:
             server.shutdown()
             thread.join()

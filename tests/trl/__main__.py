@@ -4,7 +4,7 @@
 
 Three runs with the same seed: one that nobody disturbs; one that is killed twice and restored; one
 that is killed at the same places and has trl's own checkpoints alone. What reaches an optimizer
-step must be what reached it in the first run. Then the second run goes back to its first checkpoint
+step must be what reached it in the first run. Then the second run goes back to checkpoint 6
 on purpose. Prints the table of docs/guide/trl.md; ends with an error where something differs.
 """
 
@@ -12,9 +12,7 @@ from __future__ import annotations
 
 import json
 import os
-import secrets
 import shutil
-import signal
 import statistics
 import subprocess
 import sys
@@ -30,37 +28,37 @@ from tests.trl.probe import EXAMPLE
 from tests.trl.run import Events, Run
 
 # Checkpoints are of steps 3, 6 and 9: both deaths lose a step or more.
-GENERATING_STEP, OPTIMIZING_STEP, FIRST_CHECKPOINT = 5, 8, 3
+GENERATING_STEP, OPTIMIZING_STEP, FIRST_CHECKPOINT, SECOND_CHECKPOINT = 5, 8, 3, 6
 LOSS_TOLERANCE = 1e-6
 
 
 @frozen
 class Redone:
-    """What a life did again after a death, until it did the first new thing."""
+    """What an attempt repeated after a kill, and how long it took to reach new work."""
 
     turns: int
     tokens: int
     seconds: float
 
 
-def of(kind: str, life: Events) -> Events:
-    return [event for event in life if event["event"] == kind]
+def of(kind: str, attempt: Events) -> Events:
+    return [event for event in attempt if event["event"] == kind]
 
 
-def redone(lives: Sequence[Events]) -> Redone:
-    """By the last of these lives."""
-    *before, last = lives
-    known = {event["seed"] for life in before for event in of("turn", life)}
+def redone(attempts: Sequence[Events]) -> Redone:
+    """Return what the last of these attempts repeated."""
+    *before, last = attempts
+    known = {event["seed"] for attempt in before for event in of("turn", attempt)}
     again = [event for event in of("turn", last) if event["seed"] in known]
     new = next(event["at"] for event in of("turn", last) if event["seed"] not in known)
     (begins,) = of("begins", last)
     return Redone(len(again), sum(event["tokens"] for event in again), new - begins["at"])
 
 
-def check_same(whole: Events, life: Events) -> int:
-    """Every batch of this life is that of the undisturbed run. Returns how many there were."""
+def check_same(whole: Events, attempt: Events) -> int:
+    """Check that each batch equals that of the undisturbed run, and return their number."""
     expected = {event["step"]: event for event in of("learns", whole)}
-    learned = of("learns", life)
+    learned = of("learns", attempt)
     for event in learned:
         step, other = event["step"], expected[event["step"]]
         for name, values in event["batch"].items():
@@ -71,28 +69,26 @@ def check_same(whole: Events, life: Events) -> int:
 
 
 def killed_and_restored(run: Run) -> list[Redone]:
-    """The Gym servers live through the first death, and die with the trainer in the second one."""
-    with run.gym():
-        run.live(kill="generating", kill_step=GENERATING_STEP)
-        run.live(kill="optimizing", kill_step=OPTIMIZING_STEP)
-    with run.gym():
-        run.live()
-    return [redone(run.lives[:2]), redone(run.lives)]
+    run.attempt(kill="generating", kill_step=GENERATING_STEP)
+    run.attempt(kill="optimizing", kill_step=OPTIMIZING_STEP)
+    run.attempt()
+    resumed = [event["step"] for attempt in run.attempts for event in of("resumes", attempt)]
+    assert resumed == [0, FIRST_CHECKPOINT, SECOND_CHECKPOINT], resumed
+    return [redone(run.attempts[:2]), redone(run.attempts)]
 
 
 def killed_without(run: Run, places: Sequence[dict[str, Any]]) -> list[Redone]:
-    """The same deaths; each life has trl's last checkpoint, and no snapshot."""
+    """Repeat the same kills, but leave each attempt only trl's last checkpoint."""
     generating, optimizing = places
     turn = {"kill_step": generating["step"], "kill_turn": generating["turn"]}
     for orders in (
         {"kill": "generating", **turn},
-        {"kill": "optimizing", "kill_step": optimizing["step"]},
-        {"last_step": optimizing["step"] + 1},
+        {"from_step": FIRST_CHECKPOINT, "kill": "optimizing", "kill_step": optimizing["step"]},
+        {"from_step": SECOND_CHECKPOINT, "last_step": optimizing["step"] + 1},
     ):
         shutil.rmtree(run.folder / "snapshots", ignore_errors=True)
-        with run.gym():
-            run.live(**orders, snapshots=False)
-    return [redone(run.lives[:2]), redone(run.lives)]
+        run.attempt(**orders, timer=False)
+    return [redone(run.attempts[:2]), redone(run.attempts)]
 
 
 def report(
@@ -108,7 +104,7 @@ def report(
 
 def report_cost(run: Run) -> None:
     """What snapshots cost a run that nobody kills; that it learns all the same."""
-    rewards = [event["reward"] for event in of("logs", run.lives[0])]
+    rewards = [event["reward"] for event in of("logs", run.attempts[0])]
     print("\nreward by step:", *(f"{reward:.2f}" for reward in rewards))
     assert sum(rewards[-3:]) > sum(rewards[:3]), "the reward does not move"
     attempts = (run.folder / "snapshots" / "attempts.jsonl").read_text(encoding="utf-8")
@@ -127,37 +123,28 @@ def follow_the_page(folder: Path) -> None:
     its first lines make."""
     folder.mkdir()
     (folder / "examples").symlink_to(EXAMPLE.parent)
-    servers = folder / "game.pid"
-    try:
-        play(
-            EXAMPLE.parents[1] / "docs" / "guide" / "trl.md",
-            folder,
-            environment={"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"},
-            skip=lambda line: "pip" in line,
-        )
-        servers.unlink()  # the page has ended them
-    finally:
-        if servers.exists():
-            os.kill(int(servers.read_text()), signal.SIGTERM)
+    play(
+        EXAMPLE.parents[1] / "docs" / "guide" / "trl.md",
+        folder,
+        environment={"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"},
+        skip=lambda line: "pip" in line,
+    )
 
 
 def main(folder: Path) -> None:
     model = folder / "model"
     subprocess.run([sys.executable, EXAMPLE / "model.py", model, "--small"], check=True)
-    os.environ["GYM_TOKEN"] = secrets.token_hex(16)
     whole, saved, alone = (Run(folder / name, model) for name in ("whole", "killed", "alone"))
 
-    with whole.gym():
-        first = whole.live()
+    first = whole.attempt()
     ours = killed_and_restored(saved)
-    places = [event for life in saved.lives for event in of("killed", life)]
+    places = [event for attempt in saved.attempts for event in of("killed", attempt)]
     theirs = killed_without(alone, places)
-    with saved.gym():
-        back = saved.live(back_to=FIRST_CHECKPOINT, last_step=FIRST_CHECKPOINT + 2)
-    assert of("resumes", back)[0]["checkpoint"].endswith(f"checkpoint-{FIRST_CHECKPOINT}")
+    back = saved.attempt(from_step=SECOND_CHECKPOINT, last_step=SECOND_CHECKPOINT + 2)
+    assert of("resumes", back)[0]["step"] == SECOND_CHECKPOINT
     assert of("turn", back) == [], "its snapshot has the rollouts of the steps after it"
 
-    batches = sum(check_same(first, life) for run in (saved, alone) for life in run.lives)
+    batches = sum(check_same(first, attempt) for run in (saved, alone) for attempt in run.attempts)
     print(f"{batches} batches are those of the undisturbed run: tokens, masks, advantages, loss")
     follow_the_page(folder / "page")
     report(places, ours, theirs)

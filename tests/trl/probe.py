@@ -1,5 +1,6 @@
-"""One life of the example's trainer under observation: what it samples, what it learns from, and
-where it dies. The example's files are imported as they are; some of their functions are wrapped.
+"""Runs the example's trainer once, records what it samples and learns from, and kills it.
+
+The example's files are imported as they are, and some of their functions are wrapped.
 """
 
 from __future__ import annotations
@@ -11,14 +12,13 @@ import sys
 import time
 from collections.abc import Callable
 from pathlib import Path
-from threading import Thread
 from typing import Any
 
 from attrs import frozen
 from torch.optim.optimizer import register_optimizer_step_post_hook
 from transformers import TrainerCallback
 
-from quiesce import BlockingEngine
+from quiesce import BlockingJob, Saved
 
 EXAMPLE = Path(__file__).parents[2] / "examples" / "trl"
 sys.path.insert(0, str(EXAMPLE))
@@ -32,28 +32,33 @@ EARLY = 26  # turns of a step, of 48: the first prompt has its rollouts finished
 
 @frozen(kw_only=True)
 class Orders:
-    """kill: "generating" or "optimizing", from step `kill_step` on. kill_turn: of that step, for a
-    death while generating; None: as soon as a snapshot has some of its rollouts. back_to: go back
-    to this checkpoint. last_step: end after it. snapshots: take them by time.
+    """What one attempt of the trainer does.
+
+    Attributes:
+        kill: "generating" or "optimizing", the phase of `kill_step` in which it is killed.
+        kill_turn: The turn of that step at which it is killed while generating. None takes a
+            snapshot at turn `EARLY`, and kills it at the next turn.
+        from_step: The checkpoint to continue from. None lets the job choose.
+        last_step: The step after which it stops.
+        timer: Whether the job saves on a timer.
     """
 
     kill: str | None = None
     kill_step: int = 0
     kill_turn: int | None = None
-    back_to: int | None = None
+    from_step: int | None = None
     last_step: int | None = None
-    snapshots: bool = True
+    timer: bool = True
 
 
 class Probe(TrainerCallback):
     """Writes what happens as it happens, and ends the process at the ordered place."""
 
-    def __init__(self, orders: Orders, folder: Path, log: Path) -> None:
-        self.orders, self.folder = orders, folder
+    def __init__(self, orders: Orders, log: Path) -> None:
+        self.orders = orders
         self.log = log.open("a", encoding="utf-8")
         self.step, self.turn = 0, 0
-        self.engine: BlockingEngine | None = None
-        self.saving = Thread()
+        self.job: BlockingJob | None = None
 
     def tell(self, **event: Any) -> None:
         self.log.write(json.dumps({"at": time.monotonic(), **event}) + "\n")
@@ -84,11 +89,11 @@ class Probe(TrainerCallback):
             if self.turn == self.orders.kill_turn:
                 self.die()
         elif self.turn == EARLY:
-            assert self.engine is not None
-            # It waits for this very call, so it goes on in a thread of its own.
-            self.saving = Thread(target=self.engine.save, daemon=True)
-            self.saving.start()
-        elif self.turn > EARLY and not self.saving.is_alive():
+            assert self.job is not None
+            # A save is skipped while the timer's is running. It does not wait for this model call.
+            while not isinstance(self.job.call(self.job.engine.save), Saved):
+                time.sleep(0.05)
+        elif self.turn > EARLY:
             self.die()
 
     def learning(self, compute_loss: Callable[..., Any]) -> Callable[..., Any]:
@@ -103,6 +108,9 @@ class Probe(TrainerCallback):
         return observed
 
     # -- callbacks of trl ----------------------------------------------------------------------
+
+    def on_train_begin(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+        self.tell(event="resumes", step=state.global_step)
 
     def on_step_begin(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         self.step, self.turn = state.global_step + 1, 0
@@ -121,28 +129,23 @@ class Probe(TrainerCallback):
             self.die()
 
 
-def live(orders: Orders, folder: Path, port: int, log: Path) -> None:
-    """The example's `main`, in this process, which may not survive it."""
-    probe = Probe(orders, folder, log)
-    trainer_of, restore = train.trainer_of, train.Rollouts.restore
+def run_trainer(orders: Orders, folder: Path, log: Path) -> None:
+    """Call the example's `main` in this process, which may not survive it."""
+    probe, trainer_class = Probe(orders, log), train.GRPOTrainer
 
-    def observed(*given: Any) -> Any:
-        trainer = trainer_of(*given)
+    def observed_job(*arguments: Any, **options: Any) -> BlockingJob:
+        probe.tell(event="begins")
+        config = None if orders.timer else {"snapshot_attempt_interval_s": None}
+        probe.job = BlockingJob(*arguments, config=config, **options)
+        return probe.job
+
+    def observed_trainer(**options: Any) -> Any:
+        trainer = trainer_class(**options)
         trainer.add_callback(probe)
         trainer.compute_loss = probe.learning(trainer.compute_loss)
         return trainer
 
-    def restored(rollouts: train.Rollouts, step: int | None = None) -> str | None:
-        probe.engine = rollouts.engine
-        rollouts.engine.call(rollouts.gym.until_up(timeout_s=120))  # not part of what is compared
-        probe.tell(event="begins")
-        checkpoint = restore(rollouts, step)
-        probe.tell(event="resumes", checkpoint=checkpoint)
-        return checkpoint
-
-    train.trainer_of, train.Rollouts.restore = observed, restored
+    train.BlockingJob, train.GRPOTrainer = observed_job, observed_trainer
     weights.complete = probe.sampling(weights.complete)
     register_optimizer_step_post_hook(probe.in_optimizer)
-    if not orders.snapshots:
-        train.SNAPSHOT_EVERY_S = None
-    train.main(folder, port, orders.back_to)
+    train.main(folder, orders.from_step)
