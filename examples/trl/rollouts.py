@@ -31,4 +31,4 @@ class Rollouts(TrainerCallback):
         }
 
     def on_save(self, args: Any, state: Any, control: Any, **_: Any) -> None:
-        self.job.checkpoint(lambda: None)  # trl has just written it
+        self.job.checkpoint()  # trl has just written it

@@ -36,6 +36,7 @@ class Settings:
     read_only: tuple[str, ...] = ()
     env: dict[str, str] = field(factory=dict)
     max_turns: int | None = None
+    timeout_s: float | None = None
     samples: int = 1
     token_ids: bool = False
     api_key_env: str | None = None
@@ -48,7 +49,7 @@ class Settings:
         """
         specs = server_specs(
             agent=self._agent(), model=self.models, tools=self._tools(), workers=workers,
-            api_key=self.api_key(),
+            api_key=self.api_key(), timeout_s=self.timeout_s,
             policy_options={"tokens": "wanted" if self.token_ids else "given"},
         )  # fmt: skip
         # Workers inherit these, so `AsyncOpenAI()` needs no arguments.
@@ -120,7 +121,7 @@ class Settings:
         return CommandAgent(
             self.command or "", image=self.image, check=self.check, read_only=self.read_only,
             check_timeout_s=self.check_timeout_s,
-            options={"env": self.env, "max_turns": self.max_turns},
+            options={"env": self.env, "max_turns": self.max_turns, "max_active_s": self.timeout_s},
         )  # fmt: skip
 
     def _tools(self) -> dict[str, Tool]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import asyncio
 import contextlib
+import inspect
 import os
 import shutil
 import sys
@@ -70,6 +71,7 @@ def _run(given: argparse.Namespace) -> int:
 
 
 def _loop_of(name: str) -> Any:
+    from quiesce.jobs.agents import loop_of
     from quiesce.participants.testing.replay_check.check import loop_or_server
 
     try:
@@ -79,6 +81,9 @@ def _loop_of(name: str) -> Any:
     try:
         return loop_or_server(found)
     except TypeError as error:
+        if inspect.isfunction(found):
+            with contextlib.suppress(ValueError):
+                return loop_of(found)  # a function of the task alone, as a `Job` takes it
         raise Failed(f"{name}: {error}", USAGE) from None
 
 

@@ -92,6 +92,10 @@ def _run_arguments(parser: argparse.ArgumentParser) -> None:
         "--concurrency", type=at_least(1), metavar="N",
         help="rollouts at once (default: 32, or 4 with --command)",
     )  # fmt: skip
+    add(
+        "--timeout", dest="timeout_s", type=duration_s, metavar="TIME",
+        help="a function that takes longer has failed; a program is ended and checked",
+    )  # fmt: skip
     add("--workers", type=at_least(1), default=1, metavar="N", help="processes that run agents")
     add(
         "--pass-reward", type=float, default=1.0, metavar="R",

@@ -122,19 +122,29 @@ class _Check:
 Agent = Callable[..., Any] | str | CommandAgent
 
 
-def loop_of(agent: Callable[..., Any] | str) -> Loop:
+def loop_of(agent: Callable[..., Any] | str, timeout_s: float | None = None) -> Loop:
     """Return the agent as a loop for `AgentServer`. Raises ValueError if it cannot be one."""
     function = imported(agent) if isinstance(agent, str) else agent
     takes_client = _takes_client(function)
 
-    async def loop(task: dict[str, Any], http: httpx.AsyncClient) -> Any:
-        arguments = (task, http) if takes_client else (task,)
+    async def call(*arguments: Any) -> Any:
         if inspect.iscoroutinefunction(function):
-            result = function(*arguments)
-        else:
-            result = await asyncio.to_thread(function, *arguments)
+            return await function(*arguments)
+        result = await asyncio.to_thread(function, *arguments)
         # A lambda or a callable object may wrap an async function.
-        result = await result if inspect.isawaitable(result) else result
+        return await result if inspect.isawaitable(result) else result
+
+    async def loop(task: dict[str, Any], http: httpx.AsyncClient) -> Any:
+        try:
+            # This is the rollout's own clock, which stops during pauses and counts across restores.
+            async with asyncio.timeout(timeout_s) as limit:
+                result = await (call(task, http) if takes_client else call(task))
+        except (SystemExit, KeyboardInterrupt) as error:  # it would end every rollout of the worker
+            raise RuntimeError(f"The agent raised {error!r}.") from error
+        except TimeoutError:
+            if limit.expired():
+                raise TimeoutError(f"The rollout took more than {timeout_s:g} s.") from None
+            raise
         return _with_reward(to_builtins(result))
 
     return loop

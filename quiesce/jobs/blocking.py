@@ -53,7 +53,7 @@ class BlockingJob:
 
     @property
     def engine(self) -> Engine:
-        """As `Job.engine`. Run its coroutines with `call`, as in `job.call(job.engine.save)`."""
+        """As `Job.engine`. Run its async methods with `call`."""
         return self._read(lambda: self._job.engine)
 
     @property
@@ -85,12 +85,18 @@ class BlockingJob:
         with self._entered(pause) as held, inside_pause(held.fence):
             yield held
 
-    def checkpoint(self, save: Callable[[], object], *, step: int | None = None) -> SaveOutcome:
+    def checkpoint(
+        self, save: Callable[[], object] = lambda: None, *, step: int | None = None
+    ) -> SaveOutcome:
         """As `Job.checkpoint`. `save` runs in the calling thread."""
         step = self.step if step is None else step
         with self._entered(self._job._checkpointing(step)) as outcomes:
             save()
         return outcomes[0]
+
+    def save(self) -> SaveOutcome:
+        """As `Job.save`."""
+        return self.call(self._job.save)
 
     def evaluate(self, tasks: Iterable[Task], *, samples: int = 1) -> list[Group]:
         """As `Job.evaluate`. Call it in another thread to evaluate beside training."""

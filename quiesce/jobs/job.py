@@ -185,7 +185,7 @@ class Job:
         self._player, self._is_playing = asyncio.current_task(), True
         try:
             groups = await source.groups(step, tasks)
-            await self._save()  # the trainer may now block the event loop, and with it the timer
+            await self.save()  # the trainer may now block the event loop, and with it the timer
         finally:
             self._is_playing = False
         self._step = step
@@ -262,7 +262,7 @@ class Job:
                 running.source.set_version(version)
 
     async def checkpoint(
-        self, save: Callable[[], object], *, step: int | None = None
+        self, save: Callable[[], object] = lambda: None, *, step: int | None = None
     ) -> SaveOutcome:
         """Write your checkpoint of `job.step`, and a snapshot that belongs to it.
 
@@ -270,7 +270,8 @@ class Job:
         has returned `Saved`, or else tell the job which one you have with `Job(step=...)`.
 
         Args:
-            save: Writes the checkpoint. It may be async. Otherwise it runs in a thread.
+            save: Writes the checkpoint. It may be async. Otherwise it runs in a thread. Leave it
+                out if the checkpoint has just been written.
             step: The step of the checkpoint, if you play the next step while you train.
         """
         if not callable(save):
@@ -279,6 +280,12 @@ class Job:
             written = save() if inspect.iscoroutinefunction(save) else await asyncio.to_thread(save)
             if inspect.isawaitable(written):
                 await written
+        return outcomes[0]
+
+    async def save(self) -> SaveOutcome:
+        """Take a snapshot now. Unlike `engine.save`, it first waits for a save in progress."""
+        async with self.engine.exclusive("save") as outcomes:
+            pass
         return outcomes[0]
 
     async def evaluate(self, tasks: Iterable[Task], *, samples: int = 1) -> list[Group]:
@@ -414,17 +421,12 @@ class Job:
         running, step = self._check_running(), self._trained_step(step)
         if isinstance(running.source, Stream):
             # If only the checkpoint survives a crash, a snapshot must know which groups it used.
-            await self._save()
+            await self.save()
         async with running.engine.exclusive("checkpoint") as outcomes:
             yield outcomes
             if step > self._checkpoints[-1]:
                 await running.source.saved(step)
                 self._checkpoints.append(step)
-
-    async def _save(self) -> None:
-        """Unlike `engine.save`, wait for a save in progress, which may have missed something."""
-        async with self.engine.exclusive("step"):
-            pass
 
     def _trained_step(self, given: int | None) -> int:
         """Return the step of the trainer's weights, which is `job.step` unless it plays ahead."""

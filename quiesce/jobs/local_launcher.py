@@ -150,7 +150,7 @@ class _SupervisorProcess:
         with contextlib.suppress(ConnectionError):
             while piece := await asyncio.get_running_loop().sock_recv(self._channel, 1 << 16):
                 report += piece
-        return report.decode(errors="replace")
+        return report.decode(errors="replace").partition("\0")[0]
 
     async def _watch(self) -> None:
         while True:

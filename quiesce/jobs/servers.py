@@ -92,10 +92,14 @@ def server_specs(
     tools: Tools,
     workers: int = 1,
     api_key: str | None = None,
+    timeout_s: float | None = None,
     agent_options: Mapping[str, Any] = {},
     policy_options: Mapping[str, Any] = {},
 ) -> list[ServerSpec]:
-    """Return the servers of a job. The arguments are those of `Job`. Raises ValueError."""
+    """Return the servers of a job. Raises ValueError.
+
+    `timeout_s` limits each rollout of a function. The other arguments are those of `Job`.
+    """
     bearer(api_key, "the API key")
     models, named = _model_urls(model), named_tools(tools)
     _check_addresses(models, named)
@@ -120,7 +124,7 @@ def server_specs(
         for number in range(tool.replicas):
             specs.append(ServerSpec("resource", f"{name}/{number}", builder))
             urls[f"{name}/{number}"] = tool.url or f"http://{name}"
-    builder = dumps(_Agent(agent, urls, agent_options), "the agent")
+    builder = dumps(_Agent(agent, urls, agent_options, timeout_s), "the agent")
     return specs + [ServerSpec("agent", f"agent/{number}", builder) for number in range(workers)]
 
 
@@ -198,6 +202,7 @@ class _Agent:
     agent: Agent
     urls: Mapping[str, str]
     options: Mapping[str, Any]
+    timeout_s: float | None
 
     def __call__(self, name: str, context: Context) -> App:
         transports = {server: context.network.transport_to(server) for server in self.urls}
@@ -210,7 +215,7 @@ class _Agent:
         }  # fmt: skip
         if isinstance(self.agent, CommandAgent):
             return ProgramServer(name, **common, **program_options(self.agent)).app
-        return AgentServer(name, loop_of(self.agent), **common).app
+        return AgentServer(name, loop_of(self.agent, self.timeout_s), **common).app
 
 
 class _WithoutPrefix(httpx.AsyncBaseTransport):

@@ -121,7 +121,7 @@ class Supervisor:
 
     def _report(self, problem: str) -> None:
         with contextlib.suppress(OSError):
-            self._channel.sendall(f"{problem}\n".encode(errors="replace"))
+            self._channel.sendall(f"{problem}\0".encode(errors="replace"))
 
     def _serve(self, spec: ServerSpec, supervisor_pid: int) -> NoReturn:
         """Run in the forked process."""

@@ -1,5 +1,6 @@
 """Agents and tools as a user writes them. They know nothing of quiesce."""
 
+import asyncio
 import multiprocessing
 import os
 import subprocess
@@ -57,6 +58,12 @@ def terminate_child(task):
         child.terminate()
         child.join(0.1)
     return child.exitcode
+
+
+async def misbehave(task):
+    if task["does"] == "exit":
+        sys.exit(3)
+    await asyncio.sleep(1e6)
 
 
 def prompt_of(task):

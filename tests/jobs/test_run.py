@@ -96,6 +96,10 @@ def test_a_run_writes_results_and_a_summary_and_can_be_read_and_forked(folder, m
     assert given["id"] in folder.quiesce("rollouts", "out")[1]
     assert "st4/1" in folder.quiesce("rollout", "out", "p4_g1")[1]
     assert folder.quiesce("status", "out")[0] == 0
+    check = ("-m", "quiesce", "replay", "out", "--loop", AGENT[1])
+    with python(*check, cwd=folder.path, env={"OPENAI_BASE_URL": f"{model.url}/v1"}) as process:
+        code, out, err = finish(process)
+    assert code == 0, out + err
     assert folder.quiesce("fork", "out", "p4_g1", "--turn", 9)[0] == 2
 
 
@@ -194,6 +198,16 @@ def test_a_task_that_fails_is_recorded_once_and_the_others_go_on(folder, model):
     assert folder.run("-n", 2, "--retry-failed")[0] == 3
     assert folder.results() == before
     assert {prompt for prompt, _ in model.repeated} == {"bad/0", "bad/1"}
+
+
+def test_an_agent_that_exits_or_hangs_fails_only_its_own_task(folder):
+    folder.write([{"does": "exit"}, {"does": "hang"}])
+    code, _, err = folder.run("--timeout", 1, agent=("--agent", "tests.jobs.agents:misbehave"))
+    assert (code, "Restarting" in err) == (3, False)
+    assert [one["error"] for one in folder.results()] == [
+        "RuntimeError: The agent raised SystemExit(3).",
+        "TimeoutError: The rollout took more than 1 s.",
+    ]
 
 
 def test_rate_limits_are_waited_out_and_the_key_is_written_nowhere(folder, model):

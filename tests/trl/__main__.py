@@ -4,7 +4,7 @@
 
 Three runs with the same seed: one that nobody disturbs; one that is killed twice and restored; one
 that is killed at the same places and has trl's own checkpoints alone. What reaches an optimizer
-step must be what reached it in the first run. Then the second run goes back to checkpoint 6
+step must be what reached it in the first run. Then the second run goes back to checkpoint 3
 on purpose. Prints the table of docs/guide/trl.md; ends with an error where something differs.
 """
 
@@ -140,8 +140,8 @@ def main(folder: Path) -> None:
     ours = killed_and_restored(saved)
     places = [event for attempt in saved.attempts for event in of("killed", attempt)]
     theirs = killed_without(alone, places)
-    back = saved.attempt(from_step=SECOND_CHECKPOINT, last_step=SECOND_CHECKPOINT + 2)
-    assert of("resumes", back)[0]["step"] == SECOND_CHECKPOINT
+    back = saved.attempt(from_step=FIRST_CHECKPOINT, last_step=FIRST_CHECKPOINT + 2)
+    assert of("resumes", back)[0]["step"] == FIRST_CHECKPOINT
     assert of("turn", back) == [], "its snapshot has the rollouts of the steps after it"
 
     batches = sum(check_same(first, attempt) for run in (saved, alone) for attempt in run.attempts)

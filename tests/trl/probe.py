@@ -90,9 +90,7 @@ class Probe(TrainerCallback):
                 self.die()
         elif self.turn == EARLY:
             assert self.job is not None
-            # A save is skipped while the timer's is running. It does not wait for this model call.
-            while not isinstance(self.job.call(self.job.engine.save), Saved):
-                time.sleep(0.05)
+            assert isinstance(self.job.save(), Saved)  # it does not wait for this model call
         elif self.turn > EARLY:
             self.die()
 

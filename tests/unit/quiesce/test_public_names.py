@@ -17,7 +17,8 @@ PUBLIC = {
         "Participant QuiesceError Refused Restore RestoreFailed RestoreToken Restored SaveOutcome "
         "Saved SavedPart Skip SkipReason Skipped SnapshotRejected TooManyFailures "
         "Unavailable Unresolved ActivePause BlockingPause NotPaused Pause PauseFailed Paused "
-        "Estimate Preemption Signal ray_drain"
+        "Estimate Preemption Signal ray_drain "
+        "BlockingJob CommandAgent Job JobError Preempted Rollout Tool"
     ),
     "quiesce.controller": (
         "Barrier CAPTURE CaptureSink Controller DataPlane DataPlanePart Found ListLoader Loaded "
