@@ -76,6 +76,7 @@ async def test_an_error_of_the_trainer_is_raised_as_it_is_after_a_last_save(mode
     assert (model.repeated, notes.items) == (set(), ["a note"])
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("victim", ["agent/0", "policy/0", "localhost-9/0", "the supervisor"])
 async def test_a_server_that_dies_is_restarted(model, tmp_path, victim):
     model.holds = lambda prompt, turn: turn == 2
@@ -173,6 +174,7 @@ async def test_a_rollout_that_is_playing_can_be_forked(model, tmp_path):
     assert fork.result["said"][:6] == [*parent.result["said"][:5], "0"]
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("max_staleness", [0, 1, 2])
 async def test_a_stream_waits_for_a_slow_group_when_it_is_due(model, tmp_path, max_staleness):
     tasks = tasks_of("", 11)
@@ -205,6 +207,7 @@ async def test_a_stream_waits_for_a_slow_group_when_it_is_due(model, tmp_path, m
     assert sorted(map(str, everything)) == sorted(map(str, undisturbed(tasks)))
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("count", [3, 100])
 async def test_a_broken_agent_does_not_use_up_the_data_set(model, tmp_path, count):
     tasks = tasks_of(1, count, turns=0)
@@ -235,6 +238,7 @@ def names(steps):
     return [group[0].task["name"] for groups in steps.values() for group in groups]
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("per_step", "max_staleness", "changes"),
     [(2, 1, {}), (9, 1, {}), (4, 0, {}), (4, 1, {"group_size": 3}), (4, 1, {"step": 6})],

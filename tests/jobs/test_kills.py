@@ -47,6 +47,7 @@ def in_the_middle_of_step_4(model):
     model.holds = lambda prompt, turn: prompt.startswith("s4") and turn == 2
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("kind", ["play", "blocking"])
 def test_no_saved_turn_is_repeated_after_sigkill_and_nothing_is_left(model, tmp_path, kind):
     in_the_middle_of_step_4(model)
@@ -60,6 +61,7 @@ def test_no_saved_turn_is_repeated_after_sigkill_and_nothing_is_left(model, tmp_
     assert model.repeated == set()
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("kind", ["play", "blocking"])
 def test_sigterm_to_every_process_saves_first_and_does_not_look_like_success(model, tmp_path, kind):
     in_the_middle_of_step_4(model)
@@ -81,6 +83,7 @@ def test_ctrl_c_saves_a_blocking_job(model, tmp_path):
     assert saved_turns(tmp_path / "run") == [2] * 4
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("kind", ["play", "stream"])
 @pytest.mark.parametrize(("dies_at", "next_step"), [("save 2", 3), ("train 4", 3)])
 def test_each_group_is_trained_once(model, tmp_path, kind, dies_at, next_step):

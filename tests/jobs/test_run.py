@@ -103,6 +103,7 @@ def test_a_run_writes_results_and_a_summary_and_can_be_read_and_forked(folder, m
     assert folder.quiesce("fork", "out", "p4_g1", "--turn", 9)[0] == 2
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("number", "status"), [(signal.SIGKILL, -9), (signal.SIGINT, 130), (signal.SIGTERM, 143)]
 )
