@@ -31,6 +31,7 @@ from quiesce.cli.command import (
 )
 from quiesce.cli.places import path_of
 from quiesce.fsm.ports.extras import missing_extra
+from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import QuiesceError, SnapshotRejected
 from quiesce.jobs.errors import Preempted
 
@@ -211,7 +212,7 @@ def _fork(given: argparse.Namespace) -> int:
 @contextlib.contextmanager
 def _explained(command: str) -> Iterator[None]:
     """Show the run's own notes, and turn its errors into one line."""
-    notes, handler = logging.getLogger("quiesce.run"), logging.StreamHandler()
+    notes, handler = logger("quiesce.run"), logging.StreamHandler()
     notes.setLevel(logging.INFO)
     handler.addFilter(lambda record: record.levelno > logging.INFO or record.name == notes.name)
     logging.root.addHandler(handler)

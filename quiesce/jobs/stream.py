@@ -6,7 +6,7 @@ import asyncio
 import bisect
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from functools import partial
-from typing import Any
+from typing import Any, NoReturn
 
 from quiesce.fsm.ports.logs import logger
 from quiesce.jobs.controllers import REDRAWN, JobController
@@ -138,6 +138,8 @@ class Stream:
             self._keep_pumping()
             if (batch := self._batch(step)) is not None:
                 break
+            if self.rl.is_failing:
+                await self._give_up(step)
             await changed.wait()
         if not batch:
             return None
@@ -190,6 +192,15 @@ class Stream:
         for group in groups:
             await self.rl.drop(group, REDRAWN, put_back=True)
 
+    async def _give_up(self, step: int) -> NoReturn:
+        # Their errors would count against them even after the agent has been repaired.
+        playing = [one for one in self.rl.waiting_groups() if one not in self.rl.replay.buffered]
+        await self._redraw(playing, "the others keep failing")
+        raise JobError(
+            f"Step {step} cannot be filled, because its rollouts keep failing. The log has the "
+            "errors. Their tasks are played again when the stream continues."
+        )
+
     def _keep_pumping(self) -> None:
         """The pump ends with the data set, but tasks may be put back after that."""
         if self._pumping is not None and self._pumping.done():
@@ -228,11 +239,6 @@ class Stream:
             fits = all(step + 1 + index // per_step <= last for index, last in enumerate(rest))
             if len(batch) == size and fits and all(step <= due[group] for group in batch):
                 return batch
-        if rl.is_failing:
-            raise JobError(
-                f"Step {step} cannot be filled, because its rollouts keep failing. The log has the "
-                "errors. Their tasks are played again when the stream continues."
-            )
         return None
 
     def _due_step(self, group: str) -> int:

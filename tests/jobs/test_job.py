@@ -291,13 +291,6 @@ async def test_a_trainer_that_plays_ahead_has_to_name_its_step(model, tmp_path):
     assert model.repeated == set()
 
 
-@pytest.mark.filterwarnings("ignore:.*use of fork:DeprecationWarning")
-async def test_forked_children_can_still_be_terminated(model, tmp_path):
-    async with Job(tmp_path, **options(model.url, agent=agents.terminate_child)) as job:
-        [[rollout]] = await job.evaluate([{}])
-        assert (rollout.reward, agents.terminate_child({})) == (-signal.SIGTERM, -signal.SIGTERM)
-
-
 def test_a_blocking_job_streams_while_its_trainer_blocks(model, tmp_path):
     threads, tasks = [], tasks_of("", 4)
     with BlockingJob(tmp_path, **options(model.url, tasks=tasks)) as job:

@@ -48,3 +48,15 @@ def test_a_client_in_a_script_without_a_guard_gets_advice(tmp_path):
     code, _, err = run(tmp_path, client=CLIENT)
     assert code == 1
     assert '`if __name__ == "__main__":`' in err.splitlines()[-1]
+
+
+def test_children_that_the_trainer_or_an_agent_forks_can_be_terminated(tmp_path):
+    script = """
+import quiesce
+from tests.jobs.agents import terminate_child
+
+with quiesce.BlockingJob("run", agent=terminate_child, model="http://localhost:9") as job:
+    print(job.evaluate([{}])[0][0].reward, terminate_child({}))
+"""
+    with python("-c", script, cwd=tmp_path) as process:
+        assert finish(process)[:2] == (0, "-15.0 -15\n")

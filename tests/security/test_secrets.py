@@ -361,6 +361,7 @@ NO_SECRETS = {
     "rollout.Rollout.row_key", "records.Record.key", "records.TypedRecord.key",
     "wire.Continuation.capture_key", "sink._Captured.key",  # of rows
     "scheduler.Arrival.key",  # of an event
+    "json_reader._Reader.key", "task_file.TaskFile.tasks_key",  # of the list of tasks
 }  # fmt: skip
 
 

@@ -53,7 +53,7 @@ WRONG = [
     (shop.keeps_the_price, buy, "POST /pay, is answered otherwise when the rollout starts over"),
     (shop.writes_a_set, buy, "export_session('p0_g0'): BadValue: state: cart: a value of type set"),
     (shop.no_state, buy, """{"item":"salt"}, is answered otherwise by a new process, into which"""),
-    (shop.replayed, count, "in a process that lived on: p0_g0: POST /count, request 1 of 1, is an"),
+    (shop.replayed, count, "in a process that lived on: p0_g0: POST /count, request 1 of 1, retur"),
     (shop.right, stumbles, "POST /break, is answered with 500: nobody knows what state that leave"),
     (shop.unsaved, buy, "no codec and no mode"),
     (shop.fails, buy, "KeyError: 'DATABASE'"),
