@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import threading
+import time
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Self
@@ -31,6 +33,7 @@ DEFAULTS = {
     "max_consecutive_failures": 30,  # at this interval, three would be a hiccup of the disk
 }
 MAX_PAUSED_SHARE = 0.05
+MAX_BURST_S = 5.0
 MAX_PACED_WAIT_S = 600.0
 LAST_SAVE_S = 20.0
 
@@ -42,12 +45,33 @@ def config_of(given: EngineConfig | Mapping[str, Any] | None) -> EngineConfig:
     return EngineConfig.from_mapping({**DEFAULTS, **(given or {})})
 
 
+class PauseBudget:
+    """Limits the share of the time for which saves hold the rollouts.
+
+    It is a token bucket, so that one slow save, as at the start of a job, does not delay the next.
+    """
+
+    def __init__(self) -> None:
+        self._left_s, self._updated_s = MAX_BURST_S, 0.0
+
+    def spend(self, pause_s: float, now_s: float) -> float:
+        """Record a pause that has just ended, and return how long to wait before the next."""
+        earned_s = (now_s - self._updated_s) * MAX_PAUSED_SHARE
+        left_s = min(self._left_s + earned_s, MAX_BURST_S) - pause_s
+        self._left_s, self._updated_s = max(left_s, -MAX_PACED_WAIT_S * MAX_PAUSED_SHARE), now_s
+        return max(0.0, -self._left_s / MAX_PAUSED_SHARE)
+
+
 class PacedEngine(Engine):
     """Saves less often while saves are expensive, as they are with slow tools or long rollouts."""
 
+    @functools.cached_property
+    def _pause_budget(self) -> PauseBudget:
+        return PauseBudget()
+
     def _least_wait_s(self, outcome: SaveOutcome) -> float:
         pause_s = outcome.pause_s if isinstance(outcome, Saved | Aborted | Unresolved) else 0.0
-        return min(pause_s / MAX_PAUSED_SHARE - pause_s, MAX_PACED_WAIT_S)
+        return self._pause_budget.spend(pause_s, time.monotonic())
 
 
 class Runtime:
