@@ -15,7 +15,7 @@ Name = Annotated[str, Meta(max_length=4096)]  # a path
 
 
 class Node(Struct, frozen=True, omit_defaults=True, gc=False):
-    """One path. was: what the image has there; `replaced` is a folder that was made anew in place
+    """One path. was: what the image has there; `replaced` is a folder that was recreated in place
     of the image's. chunks: number and digest of those of a file that are not all zeros."""
 
     kind: Literal["file", "dir", "link", "hard_link", "fifo", "socket", "gone"]
@@ -40,11 +40,11 @@ def shown(path: str) -> str:
 def changes(now: Tree, wanted: Tree) -> dict[str, Node]:
     """The nodes to make. Raises SandboxError where that needs a file of the image:
     it was changed, and nobody kept the original (P9)."""
-    anew = {p for p, node in wanted.items() if node.was == "replaced" != now.get(p, GONE).was}
-    if anew:
-        now = {path: node for path, node in now.items() if anew.isdisjoint(above(path))}
+    remade = {p for p, node in wanted.items() if node.was == "replaced" != now.get(p, GONE).was}
+    if remade:
+        now = {path: node for path, node in now.items() if remade.isdisjoint(above(path))}
     made = {
-        path: node if node.was != "replaced" or path in anew else structs.replace(node, was="dir")
+        path: node if node.was != "replaced" or path in remade else structs.replace(node, was="dir")
         for path, node in wanted.items()
         if now.get(path) != node
     }
@@ -64,13 +64,13 @@ def changes(now: Tree, wanted: Tree) -> dict[str, Node]:
 
 def only_redated(now: Tree, made: Tree) -> set[str]:
     """Return the files in `made` that need only another modification time."""
-    anew = {path for path, node in made.items() if node.was == "replaced"}
+    remade = {path for path, node in made.items() if node.was == "replaced"}
     return {
         path
         for path, node in made.items()
         if node.kind == "file"
         and structs.replace(now.get(path, GONE), mtime_ns=node.mtime_ns) == node
-        and anew.isdisjoint(above(path))
+        and remade.isdisjoint(above(path))
     }
 
 
