@@ -15,13 +15,8 @@ from attrs import frozen
 from benchmarks.tables import Table
 from quiesce import Anchor, Attempt, Config, Engine, FolderStore, Participant, Saved
 from quiesce.participants.data_plane.memory import MemoryDataPlane
-from quiesce.participants.data_plane.participant import (
-    CAPTURE,
-    DataPlane,
-    DataPlanePart,
-    Row,
-    batches,
-)
+from quiesce.participants.data_plane.participant import DataPlanePart
+from quiesce.participants.data_plane.plane import CAPTURE, DataPlane, Row, batches
 
 ROW = {"token_ids": list(range(20)), "logprobs": [-0.5] * 20}
 TOP, TOKENS = 20, 100

@@ -13,7 +13,7 @@ from starlette.responses import Response
 
 from benchmarks.copies import Template, park
 from benchmarks.fleet import Model, Rows, Size, Tools, loop
-from quiesce.participants.data_plane.participant import CaptureSink
+from quiesce.participants.data_plane.plane import CaptureSink
 from quiesce.participants.gym.servers.agent.server import AgentServer
 from quiesce.participants.gym.servers.policy.server import PolicyServer
 from quiesce.participants.gym.servers.resource.server import ResourceServer

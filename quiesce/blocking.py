@@ -26,7 +26,7 @@ from quiesce.fsm.running.performing import AnchorSource
 from quiesce.fsm.running.restore_steps import AnchorWanted, IfBad, IfForeign, IfNone, SnapshotWanted
 from quiesce.fsm.running.trace import Trace
 from quiesce.fsm.running.turn import waits_for_itself
-from quiesce.participants.data_plane.participant import Barrier
+from quiesce.participants.data_plane.plane import Barrier
 from quiesce.preemption import Notice, Preemption, Watcher
 
 T = TypeVar("T")

@@ -11,13 +11,13 @@ from quiesce.participants.controller.state import Found, Loaded, Records, RlCut,
 from quiesce.participants.controller.steps import StepRollouts
 from quiesce.participants.controller.trajectory import Trajectory, trajectories, trajectory
 from quiesce.participants.data_plane.memory import MemoryDataPlane
-from quiesce.participants.data_plane.participant import (
+from quiesce.participants.data_plane.participant import DataPlanePart
+from quiesce.participants.data_plane.plane import (
     CAPTURE,
     TRAIN,
     Barrier,
     CaptureSink,
     DataPlane,
-    DataPlanePart,
     Row,
     check_row,
 )

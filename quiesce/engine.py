@@ -23,7 +23,7 @@ from quiesce.fsm.running.budget import Budget, now_s
 from quiesce.fsm.running.engine import KeptAnchors, Then
 from quiesce.fsm.running.hurry import HurryingEngine
 from quiesce.fsm.running.performing import AnchorSource
-from quiesce.participants.data_plane.participant import Barrier
+from quiesce.participants.data_plane.plane import Barrier
 from quiesce.preemption import Notice, Preemption, Watcher
 from quiesce.watch import Watch
 

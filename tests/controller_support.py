@@ -17,7 +17,7 @@ from quiesce.participants.controller.loader import ListLoader
 from quiesce.participants.controller.state import Found, Loaded
 from quiesce.participants.data_plane.barrier import AsyncBarrier
 from quiesce.participants.data_plane.memory import MemoryDataPlane
-from quiesce.participants.data_plane.participant import CAPTURE, TRAIN
+from quiesce.participants.data_plane.plane import CAPTURE, TRAIN
 from quiesce.participants.gym.protocol.placement import home
 from quiesce.participants.gym.protocol.wire import (
     NO_CONTINUATION,

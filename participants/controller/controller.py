@@ -27,7 +27,7 @@ from quiesce.participants.controller.rollout import MASKED, Rollout
 from quiesce.participants.controller.routing import Route, candidates
 from quiesce.participants.controller.training_rows import Rollbacks, assemble, marked, owned
 from quiesce.participants.controller.turns import live_turns, tokens_in
-from quiesce.participants.data_plane.participant import CAPTURE, TRAIN, Barrier, DataPlane
+from quiesce.participants.data_plane.plane import CAPTURE, TRAIN, Barrier, DataPlane
 from quiesce.participants.gym.protocol.merge import some
 from quiesce.participants.gym.protocol.placement import home
 from quiesce.participants.gym.protocol.wire import RunReply, RunRequest, explained

@@ -15,7 +15,7 @@ from quiesce.fsm.ports.outcome import Refused
 from quiesce.participants.controller.keeper import BookKeeper
 from quiesce.participants.controller.restoring import RESTORED
 from quiesce.participants.controller.rollout import Rollout
-from quiesce.participants.data_plane.participant import CAPTURE
+from quiesce.participants.data_plane.plane import CAPTURE
 from quiesce.participants.gym.protocol.branching import NOT_FORKABLE
 from quiesce.participants.gym.protocol.placement import service_of
 from quiesce.participants.gym.protocol.values import as_json

@@ -9,7 +9,7 @@ from typing import Any, TypeVar
 
 from attrs import frozen
 
-from quiesce.participants.data_plane.participant import Row
+from quiesce.participants.data_plane.plane import Row
 
 T = TypeVar("T")
 

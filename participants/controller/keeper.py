@@ -23,7 +23,7 @@ from quiesce.participants.controller.restoring import Books, balance
 from quiesce.participants.controller.rollout import Rollout
 from quiesce.participants.controller.state import Found, Loaded, Records, RlCut
 from quiesce.participants.controller.turns import live_turns, tokens_in
-from quiesce.participants.data_plane.participant import CAPTURE, TRAIN, Barrier, DataPlane
+from quiesce.participants.data_plane.plane import CAPTURE, TRAIN, Barrier, DataPlane
 from quiesce.participants.trouble import Trouble
 
 _log = logger("quiesce.controller")

@@ -12,7 +12,7 @@ from quiesce.fsm.ports.logs import logger
 from quiesce.participants.controller.anchors import SAME_NUMBER
 from quiesce.participants.controller.costs import RESTORE, STEP_MISMATCH, Costs
 from quiesce.participants.controller.state import Loaded
-from quiesce.participants.data_plane.participant import TRAIN, DataPlane, batches
+from quiesce.participants.data_plane.plane import TRAIN, DataPlane, batches
 from quiesce.participants.gym.protocol.wire import explained
 
 _log = logger("quiesce.controller")

@@ -13,7 +13,7 @@ from quiesce.participants.controller.training_rows import (
     marked,
     upgraded,
 )
-from quiesce.participants.data_plane.participant import CAPTURE, TRAIN, DataPlane, Row
+from quiesce.participants.data_plane.plane import CAPTURE, TRAIN, DataPlane, Row
 from quiesce.participants.gym.protocol.values import to_builtins
 from quiesce.participants.gym.protocol.wire import RunReply
 

@@ -20,7 +20,7 @@ from quiesce.participants.controller.join import OTHER_PROMPTS
 from quiesce.participants.controller.pumps import RolloutPump
 from quiesce.participants.controller.restoring import GAVE_UP, RESTORED
 from quiesce.participants.controller.training_rows import digest_by_value
-from quiesce.participants.data_plane.participant import Barrier, DataPlane
+from quiesce.participants.data_plane.plane import Barrier, DataPlane
 from quiesce.participants.gym.protocol.branching import NOT_FORKABLE
 from quiesce.participants.gym.protocol.values import as_json
 

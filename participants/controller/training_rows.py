@@ -10,7 +10,7 @@ from itertools import accumulate
 from typing import Any
 
 from quiesce.fsm.ports.outcome import BadValue
-from quiesce.participants.data_plane.participant import Row
+from quiesce.participants.data_plane.plane import Row
 from quiesce.participants.gym.protocol.loose_json import finite
 from quiesce.participants.gym.protocol.values import as_json
 from quiesce.participants.gym.protocol.weights import UNKNOWN_VERSION

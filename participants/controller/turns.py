@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Collection, Iterable, Sized
 
 from quiesce.participants.controller.rollout import Rollout
-from quiesce.participants.data_plane.participant import CAPTURE, DataPlane, batches
+from quiesce.participants.data_plane.plane import CAPTURE, DataPlane, batches
 from quiesce.participants.gym.protocol.wire import capture_key
 
 

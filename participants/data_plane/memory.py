@@ -1,33 +1,44 @@
-"""A data plane in memory: a first-class twin for tests, the demo, and trainers without Ray.
+"""A data plane in memory, for jobs on one machine and for tests.
 
-Faults, each for the next matching call only, so that a test says what breaks and when:
-`lose_next_tag()` leaves the next put half-born and raises, as if its writer had died before the
-tag; `fail(nth)` makes the nth call from now raise before it changes anything; `pause` (an
-awaitable factory) runs before every call: a slow plane without a clock.
+A test can inject a fault into one call with `lose_next_tag` or `fail`. The attribute `pause` is
+awaited before every call, which makes a slow plane without a clock.
 """
 
 from __future__ import annotations
 
 import copy
-from collections.abc import Awaitable, Callable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Hashable, Iterable, Mapping
 from typing import Any
 
-from attrs import define
+from attrs import field, frozen
 
-from quiesce.participants.data_plane.participant import CAPTURE, Row, Tag, check_row
+from quiesce.participants.data_plane.packed import (
+    PackedRow,
+    SharedPrefix,
+    check_packed,
+    pack_row,
+    unpack_row,
+)
+from quiesce.participants.data_plane.plane import CAPTURE, Row, Tag, check_row
+from quiesce.participants.data_plane.tokens import PrefixTree
 
 
-@define
+@frozen
 class _Stored:
-    row: dict[str, Any]
-    tag: dict[str, Any] | None = None  # the commit mark
+    row: PackedRow
+    tag: dict[str, Any] | None  # the commit mark
+    version: object = field(factory=object, eq=False)
 
 
 class MemoryDataPlane:
-    """A `DataPlane` in this process's memory. Rows are copied when they are stored and read."""
+    """A `DataPlane` in this process's memory. Rows are copied when they are stored and read.
+
+    It keeps numbers as packed arrays, and token ids that rows have in common only once.
+    """
 
     def __init__(self) -> None:
         self._partitions: dict[str, dict[str, _Stored]] = {}
+        self._tokens = PrefixTree()
         self.calls = 0
         self.pause: Callable[[], Awaitable[None]] | None = None
         self._fail_at = 0
@@ -53,27 +64,17 @@ class MemoryDataPlane:
     async def put_rows(self, partition: str, rows: Mapping[str, Row], tag: Tag) -> None:
         for key, row in rows.items():
             check_row(key, row)
-        stored = await self._called(partition)
-        mark = None if self._lose_tag else dict(tag)
-        for key, row in rows.items():
-            stored[key] = _Stored(copy.deepcopy(dict(row)), copy.deepcopy(mark))
-        if self._lose_tag:
-            self._lose_tag = False
-            raise OSError(f"the writer of {sorted(rows)} in {partition!r} died before the tag")
+        await self._put(partition, rows, tag)
 
     async def get_rows(self, partition: str, keys: Iterable[str]) -> dict[str, dict[str, Any]]:
-        stored = await self._called(partition)
-        result = {}
-        for key in keys:
-            if key not in stored or stored[key].tag is None:
-                raise KeyError(f"partition {partition!r} has no row {key!r}")
-            result[key] = copy.deepcopy(stored[key].row)
-        return result
+        return {key: unpack_row(row) for key, row in (await self._get(partition, keys)).items()}
 
     async def keys(self, partition: str) -> dict[str, dict[str, Any]]:
         stored = await self._called(partition)
         return {
-            key: copy.deepcopy(entry.tag) for key, entry in stored.items() if entry.tag is not None
+            key: copy.deepcopy(entry.tag) if entry.tag else {}
+            for key, entry in stored.items()
+            if entry.tag is not None
         }
 
     async def half_born(self, partition: str) -> list[str]:
@@ -84,6 +85,45 @@ class MemoryDataPlane:
         stored = await self._called(partition)
         for key in keys:
             stored.pop(key, None)
+
+    # -- PackedPlane ---------------------------------------------------------------------------
+
+    async def put_capture(self, key: str, row: PackedRow, base: SharedPrefix | None) -> None:  # noqa: ARG002
+        """Like `put`, for quiesce's own packed rows."""
+        await self.put_packed(CAPTURE, {key: row}, {})
+
+    async def put_packed(self, partition: str, rows: Mapping[str, PackedRow], tag: Tag) -> None:
+        """Like `put_rows`, for quiesce's own packed rows."""
+        for key, row in rows.items():
+            check_packed(key, row)
+        await self._put(partition, rows, tag)
+
+    async def get_packed(self, partition: str, keys: Iterable[str]) -> dict[str, PackedRow]:
+        """Like `get_rows`, but return the packed rows themselves, which must not be changed."""
+        return await self._get(partition, keys)
+
+    async def versions(self, partition: str) -> Mapping[str, Hashable]:
+        """Return a value for each committed key, which changes whenever its row or tag does."""
+        stored = await self._called(partition)
+        return {key: entry.version for key, entry in stored.items() if entry.tag is not None}
+
+    async def _put(self, partition: str, rows: Mapping[str, PackedRow], tag: Tag) -> None:
+        stored = await self._called(partition)
+        mark = None if self._lose_tag else copy.deepcopy(dict(tag))
+        for key, row in rows.items():
+            stored[key] = _Stored(pack_row(row, self._tokens), mark)
+        if self._lose_tag:
+            self._lose_tag = False
+            raise OSError(f"the writer of {sorted(rows)} in {partition!r} died before the tag")
+
+    async def _get(self, partition: str, keys: Iterable[str]) -> dict[str, PackedRow]:
+        stored = await self._called(partition)
+        result = {}
+        for key in keys:
+            if key not in stored or stored[key].tag is None:
+                raise KeyError(f"partition {partition!r} has no row {key!r}")
+            result[key] = stored[key].row
+        return result
 
     async def _called(self, partition: str) -> dict[str, _Stored]:
         if self.pause is not None:

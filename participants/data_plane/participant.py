@@ -1,19 +1,12 @@
-"""What quiesce needs of a data plane, and the participant that saves any of them.
-
-`memory_data_plane.MemoryDataPlane` is the twin in memory, `barrier.AsyncBarrier` the barrier,
-`transfer_queue` the real thing. Training rows live in partition `train` (key: the rollout, so
-that a repeat overwrites), token-capture rows in `capture` (key: `<capture key>/<model call>`,
-written once, never changed).
-"""
+"""The participant that saves the rows of any data plane, and restores them."""
 
 from __future__ import annotations
 
 import json
 from collections.abc import AsyncIterator, Iterable, Iterator, Mapping, Sequence
-from contextlib import AbstractAsyncContextManager
 from functools import partial
-from itertools import islice, repeat
-from typing import Any, Protocol, TypeVar
+from itertools import islice
+from typing import Any
 
 from attrs import frozen
 
@@ -21,6 +14,16 @@ from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import Refused, SnapshotRejected
 from quiesce.fsm.ports.participant import Attempt, Facts, Participant, Restore
 from quiesce.fsm.ports.store import Fence, PartWriter, SavedPart
+from quiesce.participants.data_plane.plane import (
+    BATCH_ROWS,
+    CAPTURE,
+    TRAIN,
+    DataPlane,
+    Row,
+    Tag,
+    batches,
+    check_row,
+)
 from quiesce.participants.data_plane.records import (
     Aside,
     Record,
@@ -30,110 +33,17 @@ from quiesce.participants.data_plane.records import (
     records_of,
 )
 
-TRAIN = "train"
-"""The partition of training rows, one for each finished rollout."""
-CAPTURE = "capture"
-"""The partition of token-capture rows, one for each model call."""
 TRAINING_ROW, CAPTURE_ROW = "training row", "capture row"  # in references between parts
 ROW_MISSING = "row_missing"
-BATCH_ROWS = 512  # rows per call: bounds memory, and a dead line's damage
 MAX_NAMES = 100  # in facts and messages
-MAX_DIMENSIONS = 64  # of a column: tensors have no more
 INSPECTED = "(the one inspected)"  # a part does not know its snapshot's id
 
-# A row: column name to a list of numbers, a number, or a text. Plain data, so that a policy
-# server needs no tensor library to capture a call.
-Row = Mapping[str, Any]
-"""A row maps each column's name to a number, a list of numbers, or a text."""
-Tag = Mapping[str, Any]
-T = TypeVar("T")
 
 _log = logger("quiesce.data_plane")
 _MOVED = (
     "rows came or went while they were saved: a writer did not drain, or changes rows outside "
     "the barrier"
 )
-
-
-class CaptureSink(Protocol):
-    """Where a policy server puts its token-capture rows."""
-
-    async def put(self, key: str, row: Row) -> None:
-        """Store a capture row. It must be readable by the time this returns."""
-
-
-class Barrier(Protocol):
-    """Admits either many changes to the data plane or one cut. `AsyncBarrier` implements it."""
-
-    def mutation(self, kind: str) -> AbstractAsyncContextManager[None]:
-        """Return a context for one change, which no cut may overlap. `kind` is its label."""
-
-    def cut(self) -> AbstractAsyncContextManager[None]:
-        """Return a context in which no mutation runs. Cuts do not nest."""
-
-    @property
-    def mutations(self) -> int:
-        """How many mutations have begun, which shows whether anything has changed."""
-
-
-class DataPlane(CaptureSink, Protocol):
-    """Stores rows by partition and key. A row counts as committed only once it has its tag.
-
-    Every method raises OSError or TimeoutError if I/O fails.
-    """
-
-    async def put_rows(self, partition: str, rows: Mapping[str, Row], tag: Tag) -> None:
-        """Store rows by key, and commit each with this tag.
-
-        Raises:
-            ValueError: A row is invalid. The message names its key and column.
-        """
-
-    async def get_rows(self, partition: str, keys: Iterable[str]) -> dict[str, dict[str, Any]]:
-        """Return these rows by key.
-
-        Raises:
-            KeyError: A row is missing. The message names its partition and key.
-        """
-
-    async def keys(self, partition: str) -> dict[str, dict[str, Any]]:
-        """Return the committed keys, each with its tag."""
-
-    async def half_born(self, partition: str) -> list[str]:
-        """Return the keys that have no tag because their writer died before committing them."""
-
-    async def clear(self, partition: str, keys: Iterable[str]) -> None:
-        """Delete these rows. A missing key is not an error."""
-
-
-def check_row(key: str, row: Row) -> None:
-    """Validate a row before any of it is written.
-
-    Raises:
-        ValueError: The key is not a non-empty text, the row has no columns, or a value is not a
-            number, a list of numbers or a text.
-    """
-    if not isinstance(key, str) or not key:
-        raise ValueError(f"a row's key must be a text that is not empty, not {key!r}")
-    if not row:
-        raise ValueError(f"row {key!r} has no column; put at least one")
-    for column, value in row.items():
-        if not isinstance(column, str) or not is_value(value):
-            raise ValueError(
-                f"row {key!r}, column {column!r}: expected a list of numbers, a number or a text, "
-                f"got {type(value).__name__}"
-            )
-
-
-def is_value(value: Any, dimensions: int = MAX_DIMENSIONS) -> bool:
-    if not isinstance(value, list | tuple):
-        return type(value) in (int, float, bool, str)
-    kinds = set(map(type, value))
-    if kinds <= {int, float, bool}:
-        return True
-    # Lists of lists (top-k log-probabilities) must be rectangular: tensors are.
-    rectangular = kinds <= {list, tuple} and len(set(map(len, value))) == 1
-    return rectangular and dimensions > 1 and all(map(is_value, value, repeat(dimensions - 1)))
 
 
 def row_missing(partition: str, key: str, wanted_by: str) -> Refused:
@@ -365,13 +275,6 @@ def _same(one: Listing, other: Listing) -> bool:
     except (ValueError, RuntimeError):
         pass
     return repr(one) == repr(other)
-
-
-def batches(keys: Iterable[str]) -> Iterator[list[str]]:
-    """At most BATCH_ROWS keys at a time."""
-    rest = iter(keys)
-    while batch := list(islice(rest, BATCH_ROWS)):
-        yield batch
 
 
 def snapshot_id(restore: Restore) -> str:

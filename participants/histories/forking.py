@@ -11,7 +11,7 @@ from typing import Any
 from attrs import evolve, field, frozen
 
 from quiesce.fsm.ports.outcome import Refused
-from quiesce.participants.data_plane.participant import Row
+from quiesce.participants.data_plane.plane import Row
 from quiesce.participants.gym.protocol.branching import NOT_FORKABLE
 from quiesce.participants.gym.protocol.loose_json import json_of, mapping
 from quiesce.participants.gym.protocol.reply import Reply, call_number

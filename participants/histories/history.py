@@ -8,7 +8,7 @@ from typing import Any, Literal
 
 from attrs import field, frozen
 
-from quiesce.participants.data_plane.participant import Row
+from quiesce.participants.data_plane.plane import Row
 from quiesce.participants.gym.protocol.ends import End, end_of
 from quiesce.participants.gym.protocol.wire import RunReply
 from quiesce.participants.replay.journal import Beginning, Entry, Record

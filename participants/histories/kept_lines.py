@@ -15,7 +15,7 @@ from typing import Any, Literal
 
 import msgspec
 
-from quiesce.participants.data_plane.participant import Row
+from quiesce.participants.data_plane.plane import Row
 from quiesce.participants.histories.conversation import tokens
 from quiesce.participants.histories.found import Found, Head, generated
 from quiesce.participants.histories.history import NO_JOURNAL, History

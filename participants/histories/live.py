@@ -8,7 +8,7 @@ from typing import Any, Protocol
 
 from attrs import evolve
 
-from quiesce.participants.data_plane.participant import CAPTURE, DataPlane, Row, batches
+from quiesce.participants.data_plane.plane import CAPTURE, DataPlane, Row, batches
 from quiesce.participants.gym.protocol.branching import Copy
 from quiesce.participants.gym.protocol.wire import RunRequest
 from quiesce.participants.histories.history import History, turns_of

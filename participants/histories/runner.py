@@ -12,7 +12,7 @@ from typing import Any
 
 from quiesce.fsm.ports.outcome import Refused
 from quiesce.fsm.ports.pause_block import enclosing_pause
-from quiesce.participants.data_plane.participant import CAPTURE, DataPlane, Row
+from quiesce.participants.data_plane.plane import CAPTURE, DataPlane, Row
 from quiesce.participants.gym.client.ray_handle import in_reach
 from quiesce.participants.gym.protocol.placement import home, service_of
 from quiesce.participants.gym.protocol.weights import pause_id

@@ -13,7 +13,7 @@ from typing import Any
 import torch
 
 from quiesce.fsm.ports.store import FileEntry, SavedPart
-from quiesce.participants.data_plane.participant import Row
+from quiesce.participants.data_plane.plane import Row
 from quiesce.participants.transfer_queue import columns
 from quiesce.participants.transfer_queue.contents import CHECKPOINT
 from quiesce.storage.parts.part import checked

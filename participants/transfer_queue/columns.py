@@ -26,12 +26,7 @@ from attrs import frozen
 from tensordict import TensorDict
 from tensordict.tensorclass import NonTensorStack
 
-from quiesce.participants.data_plane.participant import (
-    BATCH_ROWS,
-    Row,
-    Tag,
-    is_value,
-)
+from quiesce.participants.data_plane.plane import BATCH_ROWS, Row, Tag, is_value
 from quiesce.participants.data_plane.records import Record, TypedRecord, content_of
 
 SHAPE = "_quiesce"  # our entry in a tag

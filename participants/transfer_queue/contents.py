@@ -14,13 +14,8 @@ from attrs import asdict, frozen
 
 from quiesce.fsm.ports.outcome import SnapshotRejected
 from quiesce.fsm.ports.store import SavedPart
-from quiesce.participants.data_plane.participant import (
-    CAPTURE,
-    INSPECTED,
-    TRAIN,
-    Listing,
-    has_rows,
-)
+from quiesce.participants.data_plane.participant import INSPECTED, Listing, has_rows
+from quiesce.participants.data_plane.plane import CAPTURE, TRAIN
 from quiesce.participants.data_plane.records import read_saved
 
 DOCUMENT, CHECKPOINT = "transfer_queue", "checkpoint"

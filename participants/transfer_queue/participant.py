@@ -26,14 +26,8 @@ from quiesce.fsm.ports.outcome import Refused, Skip, SkipReason, SnapshotRejecte
 from quiesce.fsm.ports.participant import Attempt, Facts, Restore
 from quiesce.fsm.ports.store import PartWriter, SavedPart
 from quiesce.fsm.ports.strict import write
-from quiesce.participants.data_plane.participant import (
-    CAPTURE,
-    TRAIN,
-    DataPlanePart,
-    Listing,
-    Tag,
-    snapshot_id,
-)
+from quiesce.participants.data_plane.participant import DataPlanePart, Listing, snapshot_id
+from quiesce.participants.data_plane.plane import CAPTURE, TRAIN, Tag
 from quiesce.participants.data_plane.records import Record
 from quiesce.participants.transfer_queue import columns
 from quiesce.participants.transfer_queue.columns import Stored

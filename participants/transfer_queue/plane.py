@@ -17,14 +17,8 @@ import transfer_queue as tq
 import zmq
 from tensordict import TensorDict
 
-from quiesce.participants.data_plane.participant import (
-    CAPTURE,
-    Listing,
-    Row,
-    Tag,
-    batches,
-    check_row,
-)
+from quiesce.participants.data_plane.participant import Listing
+from quiesce.participants.data_plane.plane import CAPTURE, Row, Tag, batches, check_row
 from quiesce.participants.transfer_queue import columns
 from quiesce.participants.transfer_queue.columns import Group, Shape, Stored
 from quiesce.participants.transfer_queue.contents import Topology

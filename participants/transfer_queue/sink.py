@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
-from quiesce.participants.data_plane.participant import Row
+from quiesce.participants.data_plane.plane import Row
 from quiesce.participants.transfer_queue.cluster import connect
 from quiesce.participants.transfer_queue.plane import TransferQueuePlane
 

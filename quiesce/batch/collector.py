@@ -18,7 +18,7 @@ from quiesce.jobs.results import has_reward
 from quiesce.jobs.runtime import Runtime
 from quiesce.participants.controller import training_rows
 from quiesce.participants.controller.pumps import RolloutPump
-from quiesce.participants.data_plane.participant import TRAIN, Row
+from quiesce.participants.data_plane.plane import TRAIN, Row
 from quiesce.participants.gym.protocol.reply import Reply
 from quiesce.participants.gym.protocol.wire import UNREACHABLE, RunReply, RunRequest, explained
 from quiesce.participants.gym.servers.runs.calls import error_code_of

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, TypeVar
 from attrs import frozen
 
 from quiesce.fsm.ports.store import Fence
-from quiesce.participants.data_plane.participant import TRAIN, DataPlane
+from quiesce.participants.data_plane.plane import TRAIN, DataPlane
 from quiesce.storage.format import names
 
 if TYPE_CHECKING:

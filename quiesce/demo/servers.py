@@ -19,7 +19,7 @@ from starlette.types import ASGIApp
 
 from quiesce.demo.events import EventLog
 from quiesce.demo.options import PROGRAMS
-from quiesce.participants.data_plane.participant import CaptureSink
+from quiesce.participants.data_plane.plane import CaptureSink
 from quiesce.participants.gym.client.connections import Connections
 from quiesce.participants.gym.servers.serve import serve
 

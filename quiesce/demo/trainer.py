@@ -41,7 +41,7 @@ from quiesce.participants.controller.loader import ListLoader
 from quiesce.participants.controller.participant import Controller
 from quiesce.participants.controller.pumps import RolloutPump
 from quiesce.participants.data_plane.barrier import AsyncBarrier
-from quiesce.participants.data_plane.participant import CAPTURE, TRAIN, DataPlane
+from quiesce.participants.data_plane.plane import CAPTURE, TRAIN, DataPlane
 from quiesce.participants.gym.client.actor import NemoGymActor, start_actor
 from quiesce.participants.gym.client.client import GymServer
 from quiesce.participants.gym.client.ray_handle import in_reach

@@ -12,7 +12,8 @@ from attrs import evolve
 
 from quiesce.fsm.ports.store import SavedPart
 from quiesce.participants.controller.rollout import MASKED
-from quiesce.participants.data_plane.participant import CAPTURE, INSPECTED, TRAIN, Row
+from quiesce.participants.data_plane.participant import INSPECTED
+from quiesce.participants.data_plane.plane import CAPTURE, TRAIN, Row
 from quiesce.participants.data_plane.records import Record, content_of, records_of
 from quiesce.participants.gym.protocol.ends import OUTAGES, Outage
 from quiesce.participants.histories.found import Found, generated

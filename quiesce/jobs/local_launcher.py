@@ -27,7 +27,7 @@ from quiesce.fsm.ports.daemons import to_daemon
 from quiesce.fsm.ports.logs import logger
 from quiesce.jobs.errors import JobError
 from quiesce.jobs.servers import TRAINER, Context, Servers, ServerSpec, redirected
-from quiesce.participants.data_plane.participant import CaptureSink
+from quiesce.participants.data_plane.plane import CaptureSink
 from quiesce.participants.gym.client.actor import NemoGymActor
 from quiesce.participants.gym.client.client import GymServer
 from quiesce.participants.gym.client.connections import Connections

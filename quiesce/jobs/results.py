@@ -11,7 +11,7 @@ from attrs import evolve, field, frozen
 from quiesce.participants.controller import training_rows
 from quiesce.participants.controller.rollout import MASKED
 from quiesce.participants.controller.trajectory import Trajectory, trajectories
-from quiesce.participants.data_plane.participant import Row
+from quiesce.participants.data_plane.plane import Row
 from quiesce.participants.gym.protocol.wire import RunReply
 
 

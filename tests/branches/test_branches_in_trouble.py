@@ -10,7 +10,7 @@ import time
 
 import pytest
 
-from quiesce.participants.data_plane.participant import CAPTURE
+from quiesce.participants.data_plane.plane import CAPTURE
 from tests.branches.job import PARENT, Job
 from tests.branches.test_forks import REPLAYED, TASK, Drawing, job_with, members
 from tests.branches.test_going_back import Fixed

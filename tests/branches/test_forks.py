@@ -12,7 +12,7 @@ import pytest
 from attrs import evolve
 
 from quiesce import Refused, inspection, rollouts
-from quiesce.participants.data_plane.participant import CAPTURE
+from quiesce.participants.data_plane.plane import CAPTURE
 from quiesce.participants.gym.protocol import wire
 from tests.branches.job import PARENT, Job, consistent
 from tests.http_faults.job import MODEL_S

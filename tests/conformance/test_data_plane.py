@@ -9,7 +9,8 @@ from typing import Any
 from quiesce.fsm.ports.participant import Facts, Participant, Restore
 from quiesce.participants.data_plane.barrier import AsyncBarrier
 from quiesce.participants.data_plane.memory import MemoryDataPlane
-from quiesce.participants.data_plane.participant import TRAIN, DataPlanePart
+from quiesce.participants.data_plane.participant import DataPlanePart
+from quiesce.participants.data_plane.plane import TRAIN
 from quiesce.testing import IN_PROCESS, Conformance
 
 

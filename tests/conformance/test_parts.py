@@ -12,7 +12,7 @@ import pytest
 from quiesce.participants.controller.controller import RlController
 from quiesce.participants.data_plane.barrier import AsyncBarrier
 from quiesce.participants.data_plane.memory import MemoryDataPlane
-from quiesce.participants.data_plane.participant import CAPTURE, Row
+from quiesce.participants.data_plane.plane import CAPTURE, Row
 from quiesce.participants.testing.conformance.barrier import BarrierConformance
 from quiesce.participants.testing.conformance.data_plane import CaptureSinkConformance
 from quiesce.participants.testing.conformance.rl_state import RlStateConformance

@@ -17,7 +17,8 @@ from quiesce.fsm.running.engine import SnapshotEngine
 from quiesce.fsm.tables import hold
 from quiesce.participants.controller.participant import Controller
 from quiesce.participants.data_plane.memory import MemoryDataPlane
-from quiesce.participants.data_plane.participant import TRAIN, DataPlanePart
+from quiesce.participants.data_plane.participant import DataPlanePart
+from quiesce.participants.data_plane.plane import TRAIN
 from quiesce.participants.gym.participant import Gym
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.testing.virtual_time import run

@@ -18,7 +18,8 @@ from quiesce.participants.controller.participant import Controller
 from quiesce.participants.controller.pumps import RolloutPump
 from quiesce.participants.data_plane.barrier import AsyncBarrier
 from quiesce.participants.data_plane.memory import MemoryDataPlane
-from quiesce.participants.data_plane.participant import TRAIN, DataPlanePart
+from quiesce.participants.data_plane.participant import DataPlanePart
+from quiesce.participants.data_plane.plane import TRAIN
 from quiesce.participants.gym.client.actor import NemoGymActor
 from quiesce.participants.gym.client.client import GymServer
 from quiesce.participants.gym.participant import Gym

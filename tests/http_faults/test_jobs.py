@@ -14,7 +14,7 @@ import pytest
 from quiesce.fsm.ports.outcome import RestoreFailed, Saved
 from quiesce.fsm.tables import hold
 from quiesce.inspection import show, verify
-from quiesce.participants.data_plane.participant import CAPTURE
+from quiesce.participants.data_plane.plane import CAPTURE
 from tests.http_faults import scenarios
 from tests.http_faults.__main__ import once
 from tests.http_faults.faults import FAULTS

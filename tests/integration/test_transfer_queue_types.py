@@ -28,7 +28,8 @@ from tensordict.tensorclass import NonTensorStack  # noqa: E402
 
 from quiesce import Config, Engine, FolderStore  # noqa: E402
 from quiesce.fsm.ports.outcome import Skipped, SkipReason, SnapshotRejected  # noqa: E402
-from quiesce.participants.data_plane.participant import TRAIN, DataPlanePart  # noqa: E402
+from quiesce.participants.data_plane.participant import DataPlanePart  # noqa: E402
+from quiesce.participants.data_plane.plane import TRAIN  # noqa: E402
 from quiesce.participants.transfer_queue.participant import (  # noqa: E402
     TransferQueue,
     TransferQueueRows,

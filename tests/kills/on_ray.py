@@ -12,7 +12,7 @@ from typing import Any
 import ray
 
 from quiesce.demo.spec import write_whole
-from quiesce.participants.data_plane.participant import CAPTURE, TRAIN
+from quiesce.participants.data_plane.plane import CAPTURE, TRAIN
 from quiesce.participants.gym.client.actor import start_actor
 from quiesce.participants.transfer_queue.cluster import connect, start
 from quiesce.participants.transfer_queue.participant import TransferQueue

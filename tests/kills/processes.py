@@ -26,7 +26,8 @@ from quiesce.participants.controller.participant import Controller
 from quiesce.participants.controller.pumps import RolloutPump
 from quiesce.participants.data_plane.barrier import AsyncBarrier
 from quiesce.participants.data_plane.memory import MemoryDataPlane
-from quiesce.participants.data_plane.participant import DataPlane, DataPlanePart
+from quiesce.participants.data_plane.participant import DataPlanePart
+from quiesce.participants.data_plane.plane import DataPlane
 from quiesce.participants.gym.client.actor import NemoGymActor
 from quiesce.participants.gym.client.client import GymServer
 from quiesce.participants.gym.client.ray_handle import in_reach

@@ -16,7 +16,7 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, 
 from quiesce.fsm.ports.outcome import Unavailable
 from quiesce.participants.controller.rollout import HELD, UNFINISHED, Rollout
 from quiesce.participants.controller.training_rows import owner
-from quiesce.participants.data_plane.participant import CAPTURE, TRAIN
+from quiesce.participants.data_plane.plane import CAPTURE, TRAIN
 from quiesce.participants.gym.protocol.wire import RunReply, RunRequest
 from tests.controller_support import Saved, World, restore, world
 

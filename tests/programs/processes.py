@@ -24,7 +24,7 @@ from quiesce.gym import (
     receiving,
     serve,
 )
-from quiesce.participants.data_plane.participant import CAPTURE
+from quiesce.participants.data_plane.plane import CAPTURE
 from tests.kills.job import LOOK_EVERY_S
 from tests.kills.processes import TOKEN, JobFolder, begin
 from tests.programs import harnesses

@@ -9,7 +9,7 @@ import pytest
 from prometheus_client import CollectorRegistry
 
 from quiesce.metrics import Metrics
-from quiesce.participants.data_plane.participant import CAPTURE
+from quiesce.participants.data_plane.plane import CAPTURE
 from tests.branches.job import PARENT
 from tests.branches.job import Job as Forking
 from tests.crashes.whole import told

@@ -15,7 +15,7 @@ from starlette.requests import Request
 from quiesce.fsm.ports import strict
 from quiesce.fsm.ports.outcome import Refused
 from quiesce.participants.data_plane.memory import MemoryDataPlane
-from quiesce.participants.data_plane.participant import CAPTURE, MAX_DIMENSIONS
+from quiesce.participants.data_plane.plane import CAPTURE, MAX_DIMENSIONS
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.protocol.loose_json import json_of
 from quiesce.participants.gym.servers.http import asgi, limits

@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable
 
 import pytest
 
-from quiesce.participants.data_plane.participant import Barrier
+from quiesce.participants.data_plane.plane import Barrier
 from quiesce.participants.testing.conformance.coroutines import in_loop
 
 LIMIT_S = 10.0

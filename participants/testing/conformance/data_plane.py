@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from quiesce.participants.data_plane.participant import (
+from quiesce.participants.data_plane.plane import (
     BATCH_ROWS,
     CAPTURE,
     TRAIN,

@@ -8,7 +8,7 @@ from typing import Any
 
 import httpx
 
-from quiesce.participants.data_plane.participant import CaptureSink
+from quiesce.participants.data_plane.plane import CaptureSink
 from quiesce.participants.gym.servers.agent.server import AgentServer, Loop
 from quiesce.participants.gym.servers.http.asgi import App
 from quiesce.participants.gym.servers.policy.server import PolicyServer

@@ -13,7 +13,7 @@ from attrs import frozen
 from quiesce.demo import evidence
 from quiesce.inspection import verify
 from quiesce.participants.controller.training_rows import digest
-from quiesce.participants.data_plane.participant import CAPTURE
+from quiesce.participants.data_plane.plane import CAPTURE
 from quiesce.storage.folder.reader import read_manifest
 from tests.crashes.parity.job import LearningJob, Plan
 from tests.crashes.parity.played import Call

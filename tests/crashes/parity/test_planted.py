@@ -11,7 +11,8 @@ from quiesce.participants.controller.controller import RlController
 from quiesce.participants.controller.join import GymPart
 from quiesce.participants.controller.loader import ListLoader
 from quiesce.participants.controller.recovery_ledger import Ledger
-from quiesce.participants.data_plane.participant import TRAIN, DataPlanePart
+from quiesce.participants.data_plane.participant import DataPlanePart
+from quiesce.participants.data_plane.plane import TRAIN
 from tests.crashes.parity.learners import PLANS
 from tests.crashes.parity.played import Dice
 from tests.crashes.parity.runs import Crash, run

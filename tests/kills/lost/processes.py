@@ -45,7 +45,7 @@ from quiesce.participants.controller.loader import ListLoader
 from quiesce.participants.controller.participant import Controller
 from quiesce.participants.controller.pumps import RolloutPump
 from quiesce.participants.data_plane.barrier import AsyncBarrier
-from quiesce.participants.data_plane.participant import CAPTURE, TRAIN
+from quiesce.participants.data_plane.plane import CAPTURE, TRAIN
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.protocol.placement import service_of
 from quiesce.participants.gym.servers.policy.formats.reply_format import Generation

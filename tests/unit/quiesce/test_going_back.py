@@ -24,7 +24,8 @@ from quiesce import (
 from quiesce.fsm.ports.store import Wanted
 from quiesce.participants.controller.state import Found
 from quiesce.participants.data_plane.memory import MemoryDataPlane
-from quiesce.participants.data_plane.participant import CAPTURE, TRAIN, DataPlanePart
+from quiesce.participants.data_plane.participant import DataPlanePart
+from quiesce.participants.data_plane.plane import CAPTURE, TRAIN
 from quiesce.participants.testing.memory import Fault, MemoryParticipant
 from quiesce.storage.format import names
 from quiesce.storage.format.lineage import Left, Record, eligible, left_behind

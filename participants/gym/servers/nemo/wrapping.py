@@ -10,7 +10,7 @@ import httpx
 
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.secrets import hidden_from_children
-from quiesce.participants.data_plane.participant import CaptureSink
+from quiesce.participants.data_plane.plane import CaptureSink
 from quiesce.participants.gym.servers.agent.server import AgentServer
 from quiesce.participants.gym.servers.http.asgi import App, is_loopback
 from quiesce.participants.gym.servers.http.pages import SameOrigin

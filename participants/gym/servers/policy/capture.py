@@ -17,7 +17,7 @@ from attrs import evolve
 
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import Refused
-from quiesce.participants.data_plane.participant import CaptureSink, Row
+from quiesce.participants.data_plane.plane import CaptureSink, Row
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.protocol.loose_json import json_of, mapping
 from quiesce.participants.gym.protocol.offload import offload_if_long

@@ -18,7 +18,7 @@ from starlette.responses import Response
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import Refused
 from quiesce.fsm.ports.spelling import check_choice
-from quiesce.participants.data_plane.participant import CaptureSink
+from quiesce.participants.data_plane.plane import CaptureSink
 from quiesce.participants.gym.protocol import recovery, weights, wire
 from quiesce.participants.gym.protocol.deltas import DeltaReceiver
 from quiesce.participants.gym.protocol.loose_json import mapping

@@ -17,7 +17,7 @@ from starlette.responses import Response
 from starlette.routing import Route
 
 from quiesce.fsm.ports.outcome import Refused
-from quiesce.participants.data_plane.participant import CaptureSink, Row
+from quiesce.participants.data_plane.plane import CaptureSink, Row
 from quiesce.participants.gym.client.connections import Connections
 from quiesce.participants.gym.client.urls import base_url
 from quiesce.participants.gym.protocol import wire

@@ -9,7 +9,7 @@ import pytest
 
 from quiesce import Anchor, Config, Engine, MemoryParticipant, MemoryStore, Saved, SnapshotRejected
 from quiesce.controller import Controller, DataPlanePart
-from quiesce.participants.data_plane.participant import TRAIN
+from quiesce.participants.data_plane.plane import TRAIN
 from quiesce.storage.memory.store import MemoryDisk
 from tests.unit.participants.controller.test_participant import GymPart
 from tests.unit.participants.controller.test_steps import asked, begin, tasks

@@ -19,7 +19,7 @@ from quiesce.participants.controller.pumps import RolloutPump
 from quiesce.participants.controller.restoring import GAVE_UP
 from quiesce.participants.data_plane.barrier import AsyncBarrier
 from quiesce.participants.data_plane.memory import MemoryDataPlane
-from quiesce.participants.data_plane.participant import TRAIN
+from quiesce.participants.data_plane.plane import TRAIN
 from quiesce.participants.gym.client.actor import NemoGymActor
 from quiesce.participants.gym.client.client import GymServer
 from tests.waiting import hung_up, settle

@@ -15,7 +15,7 @@ from quiesce.participants.controller.controller import RlController
 from quiesce.participants.controller.join import CAPTURE_MISSING
 from quiesce.participants.controller.restoring import GAVE_UP
 from quiesce.participants.controller.state import Found
-from quiesce.participants.data_plane.participant import CAPTURE, TRAIN
+from quiesce.participants.data_plane.plane import CAPTURE, TRAIN
 from tests.controller_support import World, play, restore, send_all, settle, world
 
 

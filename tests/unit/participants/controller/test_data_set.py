@@ -11,7 +11,7 @@ import pytest
 from quiesce.fsm.ports.outcome import Saved, SnapshotRejected
 from quiesce.participants.controller.data_set import SAMPLE_ROWS, column_digests
 from quiesce.participants.controller.loader import ListLoader, Place
-from quiesce.participants.data_plane.participant import CAPTURE, TRAIN
+from quiesce.participants.data_plane.plane import CAPTURE, TRAIN
 from quiesce.storage.memory.store import MemoryDisk
 from tests.controller_support import play, send_all
 from tests.unit.participants.controller.test_participant import Trainer, started

@@ -29,7 +29,8 @@ from quiesce.fsm.running.engine import SnapshotEngine
 from quiesce.participants.controller.participant import Controller
 from quiesce.participants.controller.pumps import RolloutPump
 from quiesce.participants.controller.state import Found, Loaded, Records, RlCut
-from quiesce.participants.data_plane.participant import CAPTURE, TRAIN, DataPlanePart
+from quiesce.participants.data_plane.participant import DataPlanePart
+from quiesce.participants.data_plane.plane import CAPTURE, TRAIN
 from quiesce.storage.memory.store import MemoryDisk, MemoryStore
 from tests.controller_support import FakeGym, Run, World, play, send_all, settle, world
 

@@ -21,7 +21,7 @@ from quiesce.participants.controller.pumps import (
 )
 from quiesce.participants.controller.restoring import GAVE_UP
 from quiesce.participants.controller.state import Found
-from quiesce.participants.data_plane.participant import CAPTURE, TRAIN
+from quiesce.participants.data_plane.plane import CAPTURE, TRAIN
 from quiesce.participants.gym.protocol.wire import RunReply, RunRequest
 from tests.controller_support import World, answer_oddly, restore, settle, until, world
 

@@ -14,7 +14,7 @@ from quiesce.fsm.ports.store import Fence
 from quiesce.participants.controller.steps import StepRollouts
 from quiesce.participants.data_plane.barrier import AsyncBarrier
 from quiesce.participants.data_plane.memory import MemoryDataPlane
-from quiesce.participants.data_plane.participant import TRAIN
+from quiesce.participants.data_plane.plane import TRAIN
 from tests.controller_support import (
     FakeGym,
     Saved,

@@ -14,7 +14,7 @@ from quiesce.fsm.ports.outcome import Refused
 from quiesce.participants.controller.loader import ListLoader
 from quiesce.participants.controller.pumps import BAD_TASK, MAX_BAD_TASKS
 from quiesce.participants.controller.restoring import GAVE_UP
-from quiesce.participants.data_plane.participant import TRAIN
+from quiesce.participants.data_plane.plane import TRAIN
 from quiesce.participants.gym.protocol import wire
 from tests.controller_support import World, settle, until, world
 from tests.unit.participants.controller.test_answers import Server, http, job, play, result

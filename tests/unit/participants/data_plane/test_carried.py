@@ -7,7 +7,8 @@ from typing import Any
 
 from quiesce import Attempt, Config, Engine, FolderStore, Participant, Restore
 from quiesce.participants.data_plane.memory import MemoryDataPlane
-from quiesce.participants.data_plane.participant import CAPTURE, TRAIN, DataPlanePart
+from quiesce.participants.data_plane.participant import DataPlanePart
+from quiesce.participants.data_plane.plane import CAPTURE, TRAIN
 
 COUNT = 200  # rows of 1 kB: more than is written anew each time
 

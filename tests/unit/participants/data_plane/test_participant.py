@@ -10,13 +10,8 @@ import pytest
 from quiesce import Config, Engine
 from quiesce.fsm.ports.outcome import Refused, SnapshotRejected
 from quiesce.participants.data_plane.memory import MemoryDataPlane
-from quiesce.participants.data_plane.participant import (
-    BATCH_ROWS,
-    CAPTURE,
-    MAX_NAMES,
-    TRAIN,
-    DataPlanePart,
-)
+from quiesce.participants.data_plane.participant import MAX_NAMES, DataPlanePart
+from quiesce.participants.data_plane.plane import BATCH_ROWS, CAPTURE, TRAIN
 from quiesce.storage.memory.store import MemoryStore
 from tests.saving import attempt, newest, save
 

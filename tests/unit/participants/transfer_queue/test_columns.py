@@ -12,7 +12,7 @@ pytest.importorskip("tensordict")
 from tensordict import TensorDict  # noqa: E402
 from tensordict.tensorclass import NonTensorStack  # noqa: E402
 
-from quiesce.participants.data_plane.participant import BATCH_ROWS  # noqa: E402
+from quiesce.participants.data_plane.plane import BATCH_ROWS  # noqa: E402
 from quiesce.participants.data_plane.records import Record  # noqa: E402
 from quiesce.participants.gym.protocol.loose_json import json_of  # noqa: E402
 from quiesce.participants.gym.servers.policy.capture import row_of  # noqa: E402

@@ -22,7 +22,7 @@ from quiesce.demo.loop import play
 from quiesce.demo.scripted import Scripted
 from quiesce.fsm.ports.outcome import SnapshotRejected
 from quiesce.participants.data_plane.memory import MemoryDataPlane
-from quiesce.participants.data_plane.participant import TRAIN
+from quiesce.participants.data_plane.plane import TRAIN
 from quiesce.participants.gym.protocol import wire
 from quiesce.storage.folder.store import FolderStore
 from tests import folders

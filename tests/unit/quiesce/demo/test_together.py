@@ -19,7 +19,7 @@ from quiesce.demo.sabotage import double_effect
 from quiesce.demo.scripted import Scripted
 from quiesce.fsm.ports.strict import read, write
 from quiesce.participants.data_plane.memory import MemoryDataPlane
-from quiesce.participants.data_plane.participant import CAPTURE
+from quiesce.participants.data_plane.plane import CAPTURE
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.servers.agent.server import AgentServer
 from quiesce.participants.gym.servers.policy.server import PolicyServer

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from quiesce.fsm.ports.outcome import Restored, RestoreFailed, Saved, SnapshotRejected
-from quiesce.participants.data_plane.participant import TRAIN
+from quiesce.participants.data_plane.plane import TRAIN
 from tests.cluster import ROLLOUTS, TURNS, Cluster, Names, replicas
 from tests.gym_world import until
 

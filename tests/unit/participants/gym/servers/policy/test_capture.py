@@ -9,7 +9,7 @@ from typing import Any
 import httpx
 import pytest
 
-from quiesce.participants.data_plane.participant import check_row
+from quiesce.participants.data_plane.plane import check_row
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.servers.http import sse
 from quiesce.participants.gym.servers.policy.asking import ModelRequest, asked_for

@@ -11,7 +11,7 @@ import httpx
 import pytest
 
 from quiesce.participants.data_plane.memory import MemoryDataPlane
-from quiesce.participants.data_plane.participant import CAPTURE
+from quiesce.participants.data_plane.plane import CAPTURE
 from quiesce.participants.gym.servers.policy.sink import PATH, HttpSink, receiver, receiving
 
 TOKEN = "secret"

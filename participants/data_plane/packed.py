@@ -1,0 +1,169 @@
+"""Packed rows, and how they get into and out of any data plane.
+
+A packed row is a row in which a list of numbers may be an `array` or `TokenSpans`. Users' code gets
+plain rows, unless its class has the packed method too. Nobody may change a packed row or its
+values, because they are shared without a copy.
+"""
+
+from __future__ import annotations
+
+import copy
+from array import array
+from collections.abc import Hashable, Iterable, Mapping, Sequence
+from itertools import accumulate, pairwise
+from typing import Any, NamedTuple, Protocol, cast
+
+from quiesce.participants.data_plane.plane import CaptureSink, DataPlane, Row, Tag, check_row
+from quiesce.participants.data_plane.tokens import TOKEN_BYTES, TOKEN_TYPE, PrefixTree, TokenSpans
+
+PackedRow = Mapping[str, Any]
+PACKED_TYPES = (array, TokenSpans)
+PROMPT, GENERATED = "prompt_token_ids", "token_ids"
+MIN_PACKED = 16  # Shorter lists are smaller and faster as they are.
+
+_PLAIN_METHODS = ("put", "put_rows", "get_rows")
+
+
+class SharedPrefix(NamedTuple):
+    """A prompt's first `length` ids are those of the prompt and generated ids in capture row `key`.
+
+    That row is an earlier one in the same history.
+    """
+
+    key: str
+    length: int
+
+
+class PackedSink(Protocol):
+    """A `CaptureSink` that also takes packed rows."""
+
+    async def put_capture(self, key: str, row: PackedRow, base: SharedPrefix | None) -> None:
+        """Like `put`. The row has its whole prompt, so `base` is only a hint."""
+
+
+class PackedPlane(PackedSink, Protocol):
+    """A `DataPlane` that also takes and returns packed rows."""
+
+    async def put_packed(self, partition: str, rows: Mapping[str, PackedRow], tag: Tag) -> None:
+        """Like `put_rows`."""
+
+    async def get_packed(self, partition: str, keys: Iterable[str]) -> dict[str, PackedRow]:
+        """Like `get_rows`."""
+
+    async def versions(self, partition: str) -> Mapping[str, Hashable]:
+        """Return a value for each committed key, which changes whenever its row or tag does."""
+
+
+def offers(plane: object, method: str) -> bool:
+    """Return whether this packed method exists, and would bypass no override of a plain one."""
+    for names in (getattr(plane, "__dict__", {}), *map(vars, type(plane).__mro__)):
+        if method in names:
+            return True
+        if any(name in names for name in _PLAIN_METHODS):
+            return False
+    return False
+
+
+async def put_capture(
+    sink: CaptureSink, key: str, row: PackedRow, base: SharedPrefix | None = None
+) -> None:
+    if offers(sink, "put_capture"):
+        await cast("PackedSink", sink).put_capture(key, row, base)
+    else:
+        await sink.put(key, unpack_row(row))
+
+
+async def put_packed(
+    plane: DataPlane, partition: str, rows: Mapping[str, PackedRow], tag: Tag
+) -> None:
+    if offers(plane, "put_packed"):
+        await cast("PackedPlane", plane).put_packed(partition, rows, tag)
+    else:
+        await plane.put_rows(partition, {key: unpack_row(row) for key, row in rows.items()}, tag)
+
+
+async def get_packed(plane: DataPlane, partition: str, keys: Iterable[str]) -> dict[str, PackedRow]:
+    if offers(plane, "get_packed"):
+        return await cast("PackedPlane", plane).get_packed(partition, keys)
+    return dict(await plane.get_rows(partition, keys))
+
+
+def check_packed(key: str, row: PackedRow) -> None:
+    """Like `check_row`."""
+    check_row(key, {name: 0 if type(it) in PACKED_TYPES else it for name, it in row.items()})
+
+
+def unpack_row(row: PackedRow) -> dict[str, Any]:
+    """Return a copy of the row that has lists in place of its packed values."""
+    return {name: unpack(value) for name, value in row.items()}
+
+
+def unpack(value: Any) -> Any:
+    return value.tolist() if isinstance(value, PACKED_TYPES) else _copied(value)
+
+
+def pack_row(row: Row, tree: PrefixTree) -> dict[str, Any]:
+    """Return a packed copy of a plain or packed row, which shares token ids through `tree`."""
+    packed = {name: pack(value) for name, value in row.items()}
+    for value in packed.values():
+        if type(value) is TokenSpans:
+            tree.adopt(value)
+    return packed | _shared_tokens(packed, tree)
+
+
+def pack(value: Any) -> Any:
+    """Return a copy of a value. A long list becomes an array if that keeps its items' types."""
+    if type(value) is array:
+        return value[:] if len(value) >= MIN_PACKED else value.tolist()
+    if type(value) is list and len(value) >= MIN_PACKED:
+        kinds = set(map(type, value))
+        for code in (TOKEN_TYPE, "q") if kinds == {int} else "d" if kinds == {float} else ():
+            try:
+                return array(code, value)
+            except OverflowError:
+                continue
+    return _copied(value)
+
+
+def _copied(value: Any) -> Any:
+    kind = type(value)
+    if kind in (str, int, float, bool, TokenSpans):
+        return value
+    if kind is list and not (value and isinstance(value[0], list | tuple)):
+        return value[:]
+    return copy.deepcopy(value)
+
+
+def _shared_tokens(row: PackedRow, tree: PrefixTree) -> dict[str, TokenSpans]:
+    """Return the token columns as spans, or nothing if they are not arrays of token ids.
+
+    Each choice is added behind its prompt, because that is how the next prompt repeats it. A wrong
+    guess about which prompt that is costs only space.
+    """
+    if type(row.get(PROMPT)) is not array:
+        return {}
+    if not (prompts := _split(row[PROMPT], row.get("prompt_lengths"))):
+        return {}
+    choices = _split(row.get(GENERATED), row.get("choice_lengths"))
+    if not choices or len(prompts) not in (1, len(choices)):
+        return {PROMPT: TokenSpans.joined([tree.add(prompt) for prompt in prompts])}
+    heads, tails = [], []
+    for number, choice in enumerate(choices):
+        prompt = prompts[number % len(prompts)]
+        sequence, length = tree.add(prompt + choice), len(prompt) // TOKEN_BYTES
+        heads.append(sequence.between(0, length))
+        tails.append(sequence.between(length, len(sequence)))
+    return {PROMPT: TokenSpans.joined(heads[: len(prompts)]), GENERATED: TokenSpans.joined(tails)}
+
+
+def _split(ids: Any, lengths: Any) -> list[bytes]:
+    """Cut token ids into these lengths, or leave them whole if the lengths do not fit."""
+    if type(ids) is list and all(type(one) is int and 0 <= one < 2**31 for one in ids):
+        ids = array(TOKEN_TYPE, ids)
+    if type(ids) is not array or ids.typecode != TOKEN_TYPE:
+        return []
+    counts = isinstance(lengths, Sequence) and all(type(n) is int and n >= 0 for n in lengths)
+    if not (counts and sum(lengths) == len(ids)):
+        return [ids.tobytes()]
+    view = memoryview(ids)
+    return [view[start:stop].tobytes() for start, stop in pairwise(accumulate(lengths, initial=0))]

@@ -1,0 +1,113 @@
+"""What quiesce needs of a data plane.
+
+Training rows are in the partition `train`, by rollout, so that a repeat overwrites. Token-capture
+rows are in `capture`, under the key `<capture key>/<model call>`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import AbstractAsyncContextManager
+from itertools import islice, repeat
+from typing import Any, Protocol
+
+TRAIN = "train"
+"""The partition of training rows, one for each finished rollout."""
+CAPTURE = "capture"
+"""The partition of token-capture rows, one for each model call."""
+BATCH_ROWS = 512  # rows per call: bounds memory, and a dead line's damage
+MAX_DIMENSIONS = 64  # of a column: tensors have no more
+
+# A row: column name to a list of numbers, a number, or a text. Plain data, so that a policy
+# server needs no tensor library to capture a call.
+Row = Mapping[str, Any]
+"""A row maps each column's name to a number, a list of numbers, or a text."""
+Tag = Mapping[str, Any]
+
+
+class CaptureSink(Protocol):
+    """Where a policy server puts its token-capture rows."""
+
+    async def put(self, key: str, row: Row) -> None:
+        """Store a capture row. It must be readable by the time this returns."""
+
+
+class Barrier(Protocol):
+    """Admits either many changes to the data plane or one cut. `AsyncBarrier` implements it."""
+
+    def mutation(self, kind: str) -> AbstractAsyncContextManager[None]:
+        """Return a context for one change, which no cut may overlap. `kind` is its label."""
+
+    def cut(self) -> AbstractAsyncContextManager[None]:
+        """Return a context in which no mutation runs. Cuts do not nest."""
+
+    @property
+    def mutations(self) -> int:
+        """How many mutations have begun, which shows whether anything has changed."""
+
+
+class DataPlane(CaptureSink, Protocol):
+    """Stores rows by partition and key. A row counts as committed only once it has its tag.
+
+    Every method raises OSError or TimeoutError if I/O fails.
+    """
+
+    async def put_rows(self, partition: str, rows: Mapping[str, Row], tag: Tag) -> None:
+        """Store rows by key, and commit each with this tag.
+
+        Raises:
+            ValueError: A row is invalid. The message names its key and column.
+        """
+
+    async def get_rows(self, partition: str, keys: Iterable[str]) -> dict[str, dict[str, Any]]:
+        """Return these rows by key.
+
+        Raises:
+            KeyError: A row is missing. The message names its partition and key.
+        """
+
+    async def keys(self, partition: str) -> dict[str, dict[str, Any]]:
+        """Return the committed keys, each with its tag."""
+
+    async def half_born(self, partition: str) -> list[str]:
+        """Return the keys that have no tag because their writer died before committing them."""
+
+    async def clear(self, partition: str, keys: Iterable[str]) -> None:
+        """Delete these rows. A missing key is not an error."""
+
+
+def check_row(key: str, row: Row) -> None:
+    """Validate a row before any of it is written.
+
+    Raises:
+        ValueError: The key is not a non-empty text, the row has no columns, or a value is not a
+            number, a list of numbers or a text.
+    """
+    if not isinstance(key, str) or not key:
+        raise ValueError(f"a row's key must be a text that is not empty, not {key!r}")
+    if not row:
+        raise ValueError(f"row {key!r} has no column; put at least one")
+    for column, value in row.items():
+        if not isinstance(column, str) or not is_value(value):
+            raise ValueError(
+                f"row {key!r}, column {column!r}: expected a list of numbers, a number or a text, "
+                f"got {type(value).__name__}"
+            )
+
+
+def is_value(value: Any, dimensions: int = MAX_DIMENSIONS) -> bool:
+    if not isinstance(value, list | tuple):
+        return type(value) in (int, float, bool, str)
+    kinds = set(map(type, value))
+    if kinds <= {int, float, bool}:
+        return True
+    # Lists of lists (top-k log-probabilities) must be rectangular: tensors are.
+    rectangular = kinds <= {list, tuple} and len(set(map(len, value))) == 1
+    return rectangular and dimensions > 1 and all(map(is_value, value, repeat(dimensions - 1)))
+
+
+def batches(keys: Iterable[str]) -> Iterator[list[str]]:
+    """At most BATCH_ROWS keys at a time."""
+    rest = iter(keys)
+    while batch := list(islice(rest, BATCH_ROWS)):
+        yield batch
