@@ -11,6 +11,7 @@ from attrs import field, frozen
 from quiesce.participants.data_plane.plane import Row
 from quiesce.participants.gym.protocol.ends import End, end_of
 from quiesce.participants.gym.protocol.wire import RunReply
+from quiesce.participants.replay.excerpts import without_excerpts
 from quiesce.participants.replay.journal import Beginning, Entry, Record
 from quiesce.participants.replay.records import journal_of
 from quiesce.participants.replay.texts import Patcher
@@ -90,4 +91,5 @@ def requests_of(journal: Record) -> Iterator[tuple[Entry, str | None]]:
     ValueError."""
     bodies = Patcher()
     for entry in journal.entries:
-        yield entry, bodies.text(entry.number, entry.request) if entry.request else None
+        patch = without_excerpts(entry.request)
+        yield entry, bodies.text(entry.number, patch) if patch else None

@@ -127,7 +127,7 @@ def _decoded(line: bytes, kind: type[_Figures]) -> _Figures:
 def _replies(journal: dict[str, Any]) -> Iterator[dict[str, Any]]:
     """Of its model calls, those that have a prompt's ids."""
     for entry in journal["entries"]:
-        if entry["call"] and PROMPT in (entry["outcome"] or {}).get("body", ""):
+        if entry.get("call") and PROMPT in (entry.get("outcome") or {}).get("body", ""):
             yield entry["outcome"]
 
 

@@ -145,6 +145,6 @@ class Runner:
         if reply is None or reply.journal is None:
             keys = [k for k in await self._plane.keys(CAPTURE) if k.startswith(f"{rollout_id}/")]
         else:  # also of calls that its loop gave up
-            calls = filter(None, (entry["call"] for entry in reply.journal["entries"]))
+            calls = filter(None, (entry.get("call") for entry in reply.journal["entries"]))
             keys = [f"{rollout_id}/{call}" for call in calls]
         await self._plane.clear(CAPTURE, keys)

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import itertools
 import os
-from collections.abc import Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Generic, NamedTuple, Self, TypeVar
 
 from attrs import evolve, field, frozen
@@ -17,6 +17,7 @@ from attrs import evolve, field, frozen
 from quiesce.participants.gym.protocol.credentials import without_credentials
 from quiesce.participants.gym.protocol.growing import kept_of
 from quiesce.participants.gym.protocol.reply import Reply, call_id, call_number
+from quiesce.participants.replay.excerpts import ReplyPatcher, RequestPatch, with_excerpts
 from quiesce.participants.replay.texts import Patch
 from quiesce.participants.replay.untracked import untrack
 
@@ -25,6 +26,7 @@ REPLY, TIMER, JOB_EVENT, WAKE_UP = "reply", "timer", "job", "wake_up"  # kinds o
 SEED_BYTES = 32
 SHARED = "shared-"  # in the key of a row that a fork copied from its parent: `child/shared-3`
 GIVEN = "x-quiesce-given", "yes"  # the header of a reply that was given in place of the model's
+MAX_QUOTED_CALLS = 16  # the latest calls, whose replies a request is compared with
 _VERSIONS = itertools.count()
 T = TypeVar("T")
 
@@ -64,7 +66,7 @@ class Entry:
     abandoned: bool = False
     no_turn: bool = False
     asked: str = ""
-    request: Patch = ()
+    request: RequestPatch = ()
 
     @property
     def committed(self) -> bool:
@@ -213,16 +215,21 @@ class Resumption(NamedTuple):
 @frozen
 class Record(History[Entry]):
     """Of a journal. task: as JSON; empty if it was not recorded, and in every part but the first.
-    forks, resumptions: the oldest first."""
+    forks, resumptions: the oldest first. earlier: of a part, the entries before it, whose replies
+    it may quote."""
 
     addresses: tuple[Address, ...] = ()
     task: str = ""
     forks: tuple[Fork, ...] = ()
     resumptions: tuple[Resumption, ...] = ()
+    earlier: tuple[Entry, ...] = field(default=(), eq=False, repr=False)
 
     def since(self, before: Self) -> Self | None:
         part = super().since(before)
-        return None if part is None else evolve(part, task="" if before.task else self.task)
+        if part is None:
+            return None
+        task = "" if before.task else self.task
+        return evolve(part, task=task, earlier=self.entries[: part.kept[0]])
 
     def then(self, part: Self) -> Self:
         whole, task = super().then(part), self.task or part.task
@@ -259,6 +266,7 @@ class Journal:
         self.left = len(self._entries)  # entries that the loop has not asked for again
         last = next((entry.call for entry in reversed(self._entries) if entry.call), "call-0")
         self._calls = call_number(last)
+        self._patchers: dict[str, ReplyPatcher] = {}  # by server
 
     # -- calls ---------------------------------------------------------------------------------
 
@@ -286,10 +294,18 @@ class Journal:
         self._calls += model
         number = len(self._entries) + 1
         call = call_id(self._calls) if model else None
-        entry = Entry(number, server, method, route, digest, call, request=request)
+        patch = with_excerpts(request, _replies_of(self._since_last_turn()))
+        entry = Entry(number, server, method, route, digest, call, request=patch)
         self._entries.append(entry)
         self.version = next(_VERSIONS)
         return entry
+
+    def _since_last_turn(self) -> Iterator[Entry]:
+        """Yield the latest entries, newest first, up to and including the last turn."""
+        for entry in reversed(self._entries[-MAX_QUOTED_CALLS:]):
+            yield entry
+            if entry.committed:
+                return
 
     def _claim(self, *kind: str) -> Entry:
         entry = self._entries[self.issued]
@@ -319,10 +335,22 @@ class Journal:
         """Record the outcome of a call that was issued. What the loop was told already stays."""
         known = self.entry(entry.number)
         if known.outcome is None:
-            known = evolve(known, outcome=outcome, attempt_index=attempt_index, row=row)
-            if known.committed and row is None:
-                known = evolve(known, no_turn=True)
-        self._put(evolve(known, revision=revision))
+            if isinstance(outcome, Reply):
+                outcome = self._patcher_of(known.server).patch(known.number, outcome)
+            no_turn = known.no_turn or (known.call is not None and outcome.good and row is None)
+            known = evolve(
+                known, outcome=outcome, attempt_index=attempt_index, row=row, revision=revision,
+                no_turn=no_turn,
+            )  # fmt: skip
+        else:
+            known = evolve(known, revision=revision)
+        self._put(known)
+
+    def _patcher_of(self, server: str) -> ReplyPatcher:
+        if server not in self._patchers:
+            earlier = _replies_of(entry for entry in self._entries if entry.server == server)
+            self._patchers[server] = ReplyPatcher(list(earlier))
+        return self._patchers[server]
 
     def abandon(self, entry: Entry) -> None:
         """The loop stopped waiting for this call."""
@@ -423,6 +451,10 @@ class Journal:
             if entry.committed:
                 self._before.append(entry)
         return self._before, [e for e in self._entries[self._looked_at :] if e.committed]
+
+
+def _replies_of(entries: Iterable[Entry]) -> Iterator[tuple[int, Reply]]:
+    return ((entry.number, entry.outcome) for entry in entries if isinstance(entry.outcome, Reply))
 
 
 def _last_known(turns: list[Entry]) -> Entry | None:

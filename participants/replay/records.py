@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import base64
+from collections.abc import Container, Mapping, Sequence
 from typing import Annotated, Any
 
 import msgspec
-from msgspec import Meta, Struct, structs
+from msgspec import Meta, Struct
 
 from quiesce.participants.gym.protocol.credentials import without_credentials
 from quiesce.participants.gym.protocol.reply import Reply
+from quiesce.participants.replay.excerpts import Excerpt, PatchedReply, Piece, body_bytes
 from quiesce.participants.replay.journal import (
     Address,
     Beginning,
@@ -22,20 +24,23 @@ from quiesce.participants.replay.journal import (
     Resumption,
 )
 
-VERSION = 2  # of a journal's form; 1 did not say in which order replies came
+VERSION = 3
+# Version 1 did not say in which order replies came. Version 2 is version 3 without excerpts.
+READABLE_VERSIONS = (2, VERSION)
 OLDER_FORM = (
-    f"this release reads journals of version {VERSION}, and this one is of another: restore it "
-    "with the release that wrote it, or start from the trainer's checkpoint"
+    f"this release reads journals of versions 2 to {VERSION}, and this one is of another: "
+    "restore it with the release that wrote it, or start from the trainer's checkpoint"
 )
+_Range = tuple[int, int, int]  # an `Excerpt`: the call's number, start and end
 
 
 def record_of(record: Record) -> dict[str, Any]:
     """A journal as JSON-able data, for `own_line`."""
-    begun = record.beginning
+    begun, entries = record.beginning, record.earlier + record.entries
     return {
         "version": VERSION,
         "beginning": [begun.seed, begun.at_us, begun.wall_us],
-        "entries": [_entry_record(entry) for entry in record.entries],
+        "entries": [_entry_record(entry, entries) for entry in record.entries],
         "events": [(e.kind, e.number, e.issued, e.at_us, e.wall_us) for e in record.events],
         "reads": {name: (reads.looks, reads.ticks) for name, reads in record.reads.items()},
         "addresses": [tuple(address) for address in record.addresses],
@@ -45,48 +50,77 @@ def record_of(record: Record) -> dict[str, Any]:
     }
 
 
-def _entry_record(entry: Entry) -> dict[str, Any]:
-    return {
+def _entry_record(entry: Entry, entries: Sequence[Entry]) -> dict[str, Any]:
+    """Leave out what has its default value. entries: all that an excerpt may refer to."""
+    record: dict[str, Any] = {
         "server": entry.server,
         "method": entry.method,
         "route": entry.route,
         "digest": entry.digest,
-        "call": entry.call,
-        "attempt_index": entry.attempt_index,
-        "row": entry.row,
-        "revision": entry.revision,
-        "abandoned": entry.abandoned,
-        "outcome": _outcome_record(entry.outcome),
-        **({"no_turn": True} if entry.no_turn else {}),
-        **({"asked": entry.asked} if entry.asked else {}),
-        **({"request": entry.request} if entry.request else {}),
     }
+    for name in ("call", "attempt_index", "abandoned", "no_turn", "asked"):
+        if value := getattr(entry, name):
+            record[name] = value
+    if entry.row is not None:
+        record["row"] = entry.row
+    if entry.revision is not None:
+        record["revision"] = entry.revision
+    if entry.outcome is not None:
+        record["outcome"] = _outcome_record(entry.outcome, entries)
+    if entry.request:
+        record["request"] = [
+            _piece_record(item, entries) if isinstance(item, Excerpt) else item
+            for item in entry.request
+        ]
+    return record
 
 
-def _outcome_record(outcome: Reply | Failure | None) -> dict[str, Any] | None:
-    if outcome is None:
-        return None
+def _outcome_record(outcome: Reply | Failure, entries: Sequence[Entry]) -> dict[str, Any]:
     if isinstance(outcome, Failure):
         return {"error": outcome.kind, "message": outcome.message}
     record: dict[str, Any] = {"status": outcome.status, "headers": outcome.headers}
     try:
-        record["body"] = outcome.body.decode()
+        if isinstance(outcome, PatchedReply):
+            record["pieces"] = [_piece_record(piece, entries) for piece in outcome.pieces]
+        else:
+            record["body"] = outcome.body.decode()
     except UnicodeDecodeError:
         record["body_base64"] = base64.b64encode(outcome.body).decode()
     return record
 
 
-def journal_of(data: Any, kept: tuple[int, int] = (0, 0)) -> Record:
-    """The reverse of `record_of`. kept: as in `Record`. Raises ValueError naming what is wrong."""
-    if data.get("version") != VERSION:
+def _piece_record(piece: Piece, entries: Sequence[Entry]) -> str | _Range:
+    if isinstance(piece, bytes):
+        return piece.decode()
+    if piece.number <= len(entries) and entries[piece.number - 1].outcome is piece.reply:
+        return piece.number, piece.start, piece.end
+    return piece.read().decode()  # the journal was cut, and no longer has that reply
+
+
+def journal_of(
+    data: Any, kept: tuple[int, int] = (0, 0), earlier: tuple[Entry, ...] = ()
+) -> Record:
+    """The reverse of `record_of`.
+
+    Args:
+        data: A journal, or a part of one.
+        kept: For a part, as in `Record`.
+        earlier: For a part, the entries of the parts before it.
+
+    Raises:
+        ValueError: The data is damaged, or has a version that this release does not read.
+    """
+    if data.get("version") not in READABLE_VERSIONS:
         raise ValueError(OLDER_FORM)
     try:
-        saved = msgspec.convert(data, _Journal)
+        saved, earlier = msgspec.convert(data, _Journal), earlier[: kept[0]]
         seed, at_us, wall_us = saved.beginning
         bytes.fromhex(seed)
+        entries = dict(enumerate(saved.entries, kept[0] + 1))
+        outcomes = _Outcomes(earlier, entries)
         return Record(
             Beginning(seed, at_us, wall_us),
-            tuple([entry.made(at) for at, entry in enumerate(saved.entries, kept[0] + 1)]),
+            tuple([entry.made(number, outcomes) for number, entry in entries.items()]),
             tuple([Event(*event) for event in saved.events]),
             {name: Reads(*reads) for name, reads in saved.reads.items()},
             kept,
@@ -94,9 +128,41 @@ def journal_of(data: Any, kept: tuple[int, int] = (0, 0)) -> Record:
             saved.task,
             saved.forks,
             saved.resumptions,
+            earlier,
         )
     except (msgspec.ValidationError, ValueError) as problem:
         raise ValueError(f"a journal: {problem}") from None
+
+
+class _Outcomes:
+    """The outcomes of a part of a journal, with their excerpts resolved."""
+
+    def __init__(self, earlier: Sequence[Entry], entries: Mapping[int, _Entry]) -> None:
+        self._earlier, self._made = earlier, dict[int, Reply | Failure]()
+        waiting = {number: entry.outcome for number, entry in entries.items() if entry.outcome}
+        # A reply may quote that of a later call, which was answered first.
+        while waiting:
+            count = len(waiting)
+            for number, outcome in list(waiting.items()):
+                if not any(_quotes(piece, waiting) for piece in outcome.pieces or ()):
+                    self._made[number] = waiting.pop(number).made(self)
+            if len(waiting) == count:
+                raise ValueError(f"the reply to call {min(waiting)} quotes a circle of replies")
+
+    def get(self, number: int) -> Reply | Failure | None:
+        if 0 < number <= len(self._earlier):
+            return self._earlier[number - 1].outcome
+        return self._made.get(number)
+
+    def excerpt(self, number: int, start: int, end: int) -> Excerpt:
+        reply = self.get(number)
+        if not (isinstance(reply, Reply) and 0 <= start < end <= body_bytes(reply)):
+            raise ValueError(f"bytes {start} to {end} of the reply to call {number} are missing")
+        return Excerpt(number, reply, start, end)
+
+
+def _quotes(piece: str | _Range, numbers: Container[int]) -> bool:
+    return isinstance(piece, tuple) and piece[0] in numbers
 
 
 class _Outcome(Struct, gc=False):
@@ -108,8 +174,9 @@ class _Outcome(Struct, gc=False):
     headers: tuple[tuple[str, str], ...] | None = None
     body: str | None = None
     body_base64: str | None = None
+    pieces: list[str | _Range] | None = None
 
-    def made(self) -> Reply | Failure:
+    def made(self, outcomes: _Outcomes) -> Reply | Failure:
         if self.error is not None and self.message is not None:
             return Failure(self.error, self.message)
         if self.status is None or self.headers is None:
@@ -119,6 +186,12 @@ class _Outcome(Struct, gc=False):
         if self.body_base64 is not None:
             body = base64.b64decode(self.body_base64, validate=True)
             return Reply(self.status, self.headers, body)
+        if self.pieces is not None:
+            pieces = (
+                piece.encode() if isinstance(piece, str) else outcomes.excerpt(*piece)
+                for piece in self.pieces
+            )
+            return PatchedReply(self.status, self.headers, pieces)
         raise ValueError("a reply has no body")
 
 
@@ -129,21 +202,24 @@ class _Entry(Struct, gc=False):
     method: str
     route: str
     digest: str
-    call: Annotated[str, Meta(pattern=r"\Acall-[0-9]+\Z")] | None
-    attempt_index: int
-    row: str | None
-    revision: int | None
-    abandoned: bool
-    outcome: _Outcome | None
+    call: Annotated[str, Meta(pattern=r"\Acall-[0-9]+\Z")] | None = None
+    attempt_index: int = 0
+    row: str | None = None
+    revision: int | None = None
+    abandoned: bool = False
+    outcome: _Outcome | None = None
     no_turn: bool = False
     asked: str = ""
-    request: tuple[int | str, ...] = ()
+    request: tuple[int | str | _Range, ...] = ()
 
-    def made(self, number: int) -> Entry:
-        fields = structs.asdict(self)
-        fields["route"] = without_credentials(self.route)  # earlier releases kept them
-        fields["outcome"] = None if self.outcome is None else self.outcome.made()
-        return Entry(number, **fields)
+    def made(self, number: int, outcomes: _Outcomes) -> Entry:
+        route = without_credentials(self.route)  # earlier releases kept them
+        request = [outcomes.excerpt(*it) if isinstance(it, tuple) else it for it in self.request]
+        return Entry(
+            number, self.server, self.method, route, self.digest, self.call, outcomes.get(number),
+            self.attempt_index, self.row, self.revision, self.abandoned, self.no_turn, self.asked,
+            tuple(request),
+        )  # fmt: skip
 
 
 class _Journal(Struct, gc=False):

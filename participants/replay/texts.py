@@ -2,18 +2,23 @@
 
 Each model call sends the whole conversation again, so whole bodies would grow with the square of
 the turns. A `Patch` is the number of an earlier text, or 0, and then its pieces: a string stands
-for itself, and two numbers for that slice of the earlier text.
+for itself, and two numbers for that slice of the earlier text. `find_repeats` looks for earlier
+bytes anywhere in a text.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections import deque
+from collections.abc import Callable, Iterator, Sequence
+from typing import NamedTuple
 
 Patch = tuple[int | str, ...]
 
 PROBE_CHARS = 48  # a shorter match is not worth its two numbers
 SPLITS = 2  # finds what a sliding window kept, and the tools between messages and a changed seed
 BASES = 4  # conversations that a loop can interleave without repeating them
+MAX_REPEATS = 64  # in one text; each costs a search through all sources
+PROBE_PLACES = (0.38, 0.62)  # as shares of a range; not its middle, where two equal parts meet
 
 
 class Patcher:
@@ -23,8 +28,14 @@ class Patcher:
         self._bases: dict[int, str] = {}  # by number, the oldest first
 
     def patch(self, number: int, text: str) -> Patch:
-        tried = [(base, *_pieces(old, 0, text, SPLITS)) for base, old in self._bases.items()]
-        patch = min([(0, text), *tried], key=_new_chars)
+        patch: Patch = (0, text)
+        saved_chars = 0
+        for base, old in sorted(self._bases.items(), key=lambda item: -len(item[1])):
+            if min(len(old), len(text)) < max(saved_chars + 1, PROBE_CHARS):
+                break  # neither this base nor a shorter one can save more
+            tried = (base, *_pieces(old, 0, text, SPLITS))
+            if (saves_chars := len(text) - _new_chars(tried)) > saved_chars:
+                patch, saved_chars = tried, saves_chars
         self._remember(number, text, patch)
         return patch
 
@@ -89,12 +100,96 @@ def _common_tail(one: str, other: str) -> int:
 
 
 def _longest(most: int, alike: Callable[[int, int], bool]) -> int:
-    """By bisection, so that characters are compared in C; 0 for a match that is too short to
-    matter. alike: is this range the same?"""
+    """As `_match_length`, but 0 for a match that is too short to matter."""
     if most < PROBE_CHARS or not alike(0, PROBE_CHARS):
         return 0
-    least = PROBE_CHARS
+    return _match_length(PROBE_CHARS, most, alike)
+
+
+def _match_length(least: int, most: int, alike: Callable[[int, int], bool]) -> int:
+    """Bisect, so that characters are compared in C. alike: is this range the same?"""
     while least < most:
         middle = (least + most + 1) // 2
         least, most = (middle, most) if alike(least, middle) else (least, middle - 1)
     return least
+
+
+class Repeat(NamedTuple):
+    """`text[at : at + size]` equals `sources[source][start : start + size]`."""
+
+    at: int
+    size: int
+    source: int
+    start: int
+
+
+def find_repeats(
+    text: bytes, sources: Sequence[bytes], min_bytes: int, *, anchor: bytes = b""
+) -> list[Repeat]:
+    """Return parts of `text` that are also in a source, in order and without overlaps.
+
+    It probes only a few places, so it finds what makes up much of the text and may miss the rest.
+    No repeat splits a character of UTF-8.
+
+    Args:
+        text: The new text.
+        sources: The earlier texts.
+        min_bytes: The size of the smallest repeat to return.
+        anchor: Bytes with which repeats tend to begin. Those are found however small their share.
+    """
+    found, gaps = list[Repeat](), deque([(0, len(text))] if sources else [])
+    while gaps and len(found) < MAX_REPEATS:
+        start, end = gaps.popleft()
+        for at in _probes(text, start, end, anchor) if end - start >= min_bytes else ():
+            repeat = _longest_repeat(text, sources, start, at, end)
+            if repeat.size >= min_bytes:
+                found.append(repeat)
+                gaps += (start, repeat.at), (repeat.at + repeat.size, end)
+                break
+    return sorted(found)
+
+
+def _probes(text: bytes, start: int, end: int, anchor: bytes) -> Iterator[int]:
+    last = end - PROBE_CHARS
+    if anchor and start <= (at := text.find(anchor, start, end)) <= last:
+        yield at
+    # A probe that misses reads all sources, which a small gap in a long text is not worth.
+    if start <= last and 8 * (end - start) >= len(text):
+        yield from (start + int(share * (last - start)) for share in PROBE_PLACES)
+
+
+def _longest_repeat(text: bytes, sources: Sequence[bytes], start: int, at: int, end: int) -> Repeat:
+    """Return the longest repeat in `text[start:end]` around the probe at `at`; it may be empty."""
+    probe, best = text[at : at + PROBE_CHARS], Repeat(at, 0, 0, 0)
+    for index, source in enumerate(sources):
+        if (found := source.find(probe)) >= 0:
+            first, last = _extended(text, memoryview(source), found, (start, at, end))
+            if last - first >= best.size:
+                best = Repeat(first, last - first, index, found + first - at)
+    return best
+
+
+def _extended(
+    text: bytes, source: memoryview, found: int, gap: tuple[int, int, int]
+) -> tuple[int, int]:
+    """Return the range of `text` to which a probe extends, which the source has at `found`."""
+    start, at, end = gap
+    first = at - _match_length(
+        0,
+        min(at - start, found),
+        lambda a, b: text.startswith(source[found - b : found - a], at - b),
+    )
+    last = at + _match_length(
+        PROBE_CHARS,
+        min(end - at, len(source) - found),
+        lambda a, b: text.startswith(source[found + a : found + b], at + a),
+    )
+    while first < last and _is_inside_character(text, first):
+        first += 1
+    while first < last and _is_inside_character(text, last):
+        last -= 1
+    return first, last
+
+
+def _is_inside_character(text: bytes, at: int) -> bool:
+    return at < len(text) and text[at] & 0xC0 == 0x80

@@ -14,7 +14,7 @@ ROWS = (
               "reply = correction.applied(reply)", "pass",
               "W15: a loop hears nothing of a try that was given up",
               f"{HEARD}::test_a_lost_call_is_sent_again_on_a_new_connection"),
-    Safeguard("participants/replay/records.py", "if entry.no_turn else", "if False else",
+    Safeguard("participants/replay/records.py", '"abandoned", "no_turn",', '"abandoned",',
               "W35: what was no turn is none after a restore",
               f"{HEARD}::test_a_loop_is_restored_after_calls_that_are_no_turns"),
     Safeguard(f"{POLICY}/refusals.py", "refused and not self._answered", "refused",

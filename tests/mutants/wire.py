@@ -45,7 +45,7 @@ ROWS = (
               "await _outcome(bound)",
               "W18: a replay does not run a step again",
               f"{OF_STEPS}::test_a_step_is_done_once_and_gives_the_same_again"),
-    Safeguard(RECORDS, 'if data.get("version") != VERSION:', "if False:",
+    Safeguard(RECORDS, 'if data.get("version") not in READABLE_VERSIONS:', "if False:",
               "W19: a journal of another version is refused",
               f"{OF_VERSIONS}::test_a_journal_of_another_version_is_refused"),
     Safeguard(MCP, "refusal)\n        return False", "refusal)\n        return True",

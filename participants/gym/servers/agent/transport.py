@@ -25,6 +25,7 @@ from quiesce.participants.gym.servers.agent.streams import response_of
 from quiesce.participants.gym.servers.hold.state import GateView
 from quiesce.participants.gym.servers.runs.neighbours import Neighbours
 from quiesce.participants.replay.context import CURRENT, JOB
+from quiesce.participants.replay.excerpts import without_excerpts
 from quiesce.participants.replay.journal import STEP, Entry, Failure, ReplayMismatch
 from quiesce.participants.replay.steps import outside
 from quiesce.participants.replay.texts import Patch, Patcher
@@ -103,14 +104,14 @@ class JournalTransport(httpx.AsyncBaseTransport):
             raise httpx.TransportError(str(refusal), request=request) from None
 
     def _patch_of(self, body: bytes) -> Patch:
-        """A replayed call has its patch, on which later ones build."""
+        """Return the patch of a new call. A replayed call has one, on which later ones build."""
         journal = self._run.journal
         number = journal.issued + 1
         if not journal.left:
             return self._bodies.patch(number, recorded_body(body)) if self.records_requests else ()
         if patch := journal.entry(number).request:
-            self._bodies.text(number, patch)
-        return patch
+            self._bodies.text(number, without_excerpts(patch))
+        return ()
 
     # -- steps ---------------------------------------------------------------------------------
 

@@ -31,7 +31,7 @@ from quiesce.participants.gym.servers.runs.known import (
     SavedRun,
     continuation_of,
 )
-from quiesce.participants.replay.journal import Journal, Record
+from quiesce.participants.replay.journal import Entry, Journal, Record
 from quiesce.participants.replay.records import OLDER_FORM, journal_of, record_of
 from quiesce.storage.format import jsontext
 
@@ -43,6 +43,9 @@ class _SavedJournal:
     lineage: int
     task_digest: str
     journal: dict[str, Any]
+
+
+_Line = tuple[int, _SavedJournal, tuple[int, int]]  # the part's number, the line, `Record.kept`
 
 
 class AgentPart(LastSeen):
@@ -216,13 +219,32 @@ def _saved_runs(read: Read) -> Iterator[tuple[wire.Continuation, SavedRun]]:
 
 
 def _journals(read: Read) -> Iterator[tuple[str, int, _SavedJournal, Record]]:
+    """Decode the parts in their order, because each may quote the replies of those before it."""
+    latest: dict[str, tuple[Entry, ...]] = {}
+    for number, saved, kept in _in_order(_journal_lines(read)):
+        part = journal_of(saved.journal, kept, latest.get(saved.rollout_id, ()))
+        latest[saved.rollout_id] = part.earlier + part.entries
+        yield saved.rollout_id, number, saved, part
+
+
+def _in_order(lines: Iterable[_Line]) -> Iterator[_Line]:
+    """Yield first parts at once, so that most lines are not held in memory, and then the rest."""
+    later = list[_Line]()
+    for line in lines:
+        if line[0]:
+            later.append(line)
+        else:
+            yield line
+    yield from sorted(later, key=lambda line: line[0])
+
+
+def _journal_lines(read: Read) -> Iterator[_Line]:
     for number, record in enumerate(read("journals"), start=1):
         where = f"journals.jsonl:{number}"
         if not isinstance(record, dict) or "journal" not in record:
             raise ValueError(f"{where}: {OLDER_FORM}")
         line, part, (entries, events) = part_in(record, 2)
-        saved = strict.read(_SavedJournal, line, where)
-        yield saved.rollout_id, part, saved, journal_of(saved.journal, (entries, events))
+        yield part, strict.read(_SavedJournal, line, where), (entries, events)
 
 
 def _results(records: Iterable[Any]) -> Iterator[KeptResult]:

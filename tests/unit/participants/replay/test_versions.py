@@ -1,4 +1,4 @@
-"""A journal is read only in the version that this release writes (W19)."""
+"""A journal is read only in the versions that this release knows (W19)."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from quiesce.participants.replay.records import VERSION, journal_of
 EMPTY = {"beginning": ["00", 0, 0], "entries": [], "events": [], "reads": {}}
 
 
-@pytest.mark.parametrize("version", [VERSION - 1, VERSION + 1])
+@pytest.mark.parametrize("version", [1, VERSION + 1])
 def test_a_journal_of_another_version_is_refused(version: int) -> None:
     assert journal_of({**EMPTY, "version": VERSION}).entries == ()
     with pytest.raises(ValueError, match="restore it with the release that wrote it"):
