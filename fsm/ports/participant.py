@@ -152,6 +152,13 @@ class Attempt(Context):
         """Return a writer for this participant's folder in the snapshot. Use it in `async with`."""
         return self._open_draft().part(self.participant)
 
+    def precopy_part(self) -> PartWriter:
+        """Like `part`, for the hook `precopy`, and only for `keyed` records.
+
+        The part will not have to write those again unless their versions change.
+        """
+        return self._open_draft().precopy(self.participant)
+
     def note(self, files: Iterable[FileEntry]) -> None:
         """Register the files that another process wrote into this participant's folder."""
         self._open_draft().note(tuple(files))

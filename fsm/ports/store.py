@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
-from typing import Any, Protocol, Self
+from typing import Any, NamedTuple, Protocol, Self
 
 from attrs import field, frozen
 
@@ -67,6 +67,29 @@ class Wanted:
 NEWEST = Wanted()
 
 
+class Location(NamedTuple):
+    """Where a record's line is: its file's path below the snapshot, and its bytes in that file."""
+
+    path: str
+    offset: int
+    length: int
+
+
+@frozen
+class RestoredRecords:
+    """Keyed records of the restored snapshot, which the next one can share (F8.7).
+
+    Attributes:
+        saved: The part that they were read from.
+        name: Their name in it.
+        records: By key, the version that equals the saved record, and its location.
+    """
+
+    saved: SavedPart
+    name: str
+    records: Mapping[str, tuple[Any, Location]]
+
+
 class PartWriter(Protocol):
     """One participant's folder while it is written; files are hashed as they are written,
     fsynced on leaving the context. An error inside leaves a part that will not be sealed."""
@@ -78,11 +101,12 @@ class PartWriter(Protocol):
         JSON would lose something of (S12)."""
 
     def keyed(
-        self, name: str, versions: Mapping[str, Any]
+        self, name: str, versions: Mapping[str, Any], restored: RestoredRecords | None = None
     ) -> tuple[list[str], Callable[[str, Any], None]]:
         """As `records`, of which only those are written that changed since the last snapshot.
 
         versions: of all that belong to this one, by key; equal only as long as the record is.
+        restored: what need not be written either, in the first save after a restore.
         Returns the keys of those to write, and the function that appends one, by its key.
         """
 
@@ -108,6 +132,12 @@ class Draft(Protocol):
         """The unpublished folder's name below the root: what a Gym server is told to write into."""
 
     def part(self, folder: str) -> PartWriter: ...
+    def precopy(self, folder: str) -> PartWriter:
+        """Return a writer whose `keyed` records the part will not have to write again.
+
+        It adds nothing to the snapshot, so a failure in it does not abort the save.
+        """
+
     def note(self, files: tuple[FileEntry, ...]) -> None:
         """Enter files that a server wrote itself, with the digests it computed (F2)."""
 
@@ -125,6 +155,9 @@ class SavedPart(Protocol):
 
     def records(self, name: str) -> Iterator[Any]:
         """Iterate over the records that were written under this name."""
+
+    def located(self, name: str) -> Iterator[tuple[Any, Location]]:
+        """Like `records`, each with its location."""
 
     def document(self, name: str) -> Any:
         """Return the value that was written as `<name>.json`."""

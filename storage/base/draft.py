@@ -36,6 +36,9 @@ class BaseDraft(ABC):
     def part(self, folder: str) -> PartWriter: ...
 
     @abstractmethod
+    def precopy(self, folder: str) -> PartWriter: ...
+
+    @abstractmethod
     def found(self) -> dict[str, int]:
         """The files that are really there: {path: size in bytes}."""
 

@@ -284,6 +284,19 @@ def chunks_of(name: str, directory_fd: int | None = None) -> Iterator[bytes]:
                 yield chunk
 
 
+def open_file(name: str, directory_fd: int) -> int:
+    """Return a descriptor for reading. It does not follow a link."""
+    with step("read", name):
+        return os.open(name, _READ, dir_fd=directory_fd)
+
+
+def is_own_file(fd: int, size_bytes: int) -> bool:
+    """Return whether this is a file of that size whose mode this process may set."""
+    status = os.fstat(fd)
+    is_own = status.st_uid == os.geteuid()
+    return is_own and stat.S_ISREG(status.st_mode) and status.st_size == size_bytes
+
+
 def read_file(path: Path | str, limit_bytes: int, directory_fd: int | None = None) -> bytes:
     """The content of a small file. Raises OSError(EFBIG) above `limit_bytes`."""
     data = bytearray()

@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 from collections.abc import Callable, Mapping, MutableSet
 from pathlib import Path
 from typing import Any, Self
 
 from quiesce.fsm.ports.daemons import DAEMONS, to_daemon
-from quiesce.fsm.ports.store import Fence, FileEntry
+from quiesce.fsm.ports.store import Fence, FileEntry, RestoredRecords
 from quiesce.storage.base.draft import BaseDraft
 from quiesce.storage.disk import durable, tree
+from quiesce.storage.disk.parallel import run_all
 from quiesce.storage.format import names
 from quiesce.storage.format.jsontext import line
 from quiesce.storage.parts.log import Log, Writing
@@ -32,6 +34,7 @@ class FolderDraft(BaseDraft):
         super().__init__(fence)
         self.root, self.parts, self.logs = root, parts, logs
         self.carried: set[str] = set()
+        self.compacted: set[str] = set()
 
     @property
     def path(self) -> Path:
@@ -39,6 +42,9 @@ class FolderDraft(BaseDraft):
 
     def part(self, folder: str) -> FolderPart:
         return FolderPart(self, folder)
+
+    def precopy(self, folder: str) -> FolderPart:
+        return _FolderPrecopy(self, folder)
 
     def found(self) -> dict[str, int]:
         return tree.files_below(self.path)
@@ -60,26 +66,42 @@ class FolderPart(PartFolder):
     def __init__(self, draft: FolderDraft, part: str) -> None:
         super().__init__(draft.root, draft.name, part)
         self._draft = draft
-        self._writing: list[tuple[Log, Writing]] = []
+        self._logs: list[Log] = []
+        self._writing: dict[Log, Writing] = {}
         self._given_up = False
 
     def keyed(
-        self, name: str, versions: Mapping[str, Any]
+        self, name: str, versions: Mapping[str, Any], restored: RestoredRecords | None = None
     ) -> tuple[list[str], Callable[[str, Any], None]]:
-        if len(self._writing) == MAX_LOGS:
-            append = self.records(name)
-            return list(versions), lambda _, record: append(record)
+        if len(self._logs) == MAX_LOGS:
+            return self._unshared(name, versions)
         self._draft.carried.add(place := f"{self._part}/{name}")
-        log = self._draft.logs.setdefault(place, Log(name))
-        writing = log.writing(self.unnamed())
-        self._writing.append((log, writing))
-        if self._given_up:  # meanwhile: who gives up sets the word before it looks
-            writing.drop()
+        self._logs.append(log := self._draft.logs.setdefault(place, Log(name)))
+        if self._given_up:  # The log may belong to the next writer by now.
+            raise OSError(errno.ECANCELED, "this part was given up", place)
+        if restored is not None:
+            log.continue_from(restored)
 
         def write(key: str, record: Any) -> None:
+            writing = self._writing.get(log) or self._begin_segment(log)
             writing.add(key, versions[key], line(record, f"{name}.jsonl"))
 
-        return log.stale(versions, compact=True), write
+        # After a precopy, compaction can wait for the next one, and stays out of the pause.
+        compact = place not in self._draft.compacted
+        self._draft.compacted.add(place)
+        return log.stale(versions, compact=compact), write
+
+    def _unshared(
+        self, name: str, versions: Mapping[str, Any]
+    ) -> tuple[list[str], Callable[[str, Any], None]]:
+        append = self.records(name)
+        return list(versions), lambda _, record: append(record)
+
+    def _begin_segment(self, log: Log) -> Writing:
+        self._writing[log] = writing = log.writing(self.unnamed())
+        if self._given_up:  # meanwhile: who gives up sets the word before it looks
+            writing.drop()
+        return writing
 
     async def __aenter__(self) -> Self:
         self._draft.begin_part(self._part)
@@ -109,26 +131,52 @@ class FolderPart(PartFolder):
             raise
 
     def finish(self) -> tuple[FileEntry, ...]:
-        for log, writing in self._writing:
-            writing.end()
+        self._end_segments()
+        for log in self._logs:
             log.carry(self)
         files = super().finish()
-        for log, _ in self._writing:
+        for log in self._logs:
             log.forget_if_small()
-        self._writing.clear()  # files are closed with the last reference to them
+        self._logs.clear()
         return files
 
-    def _give_up(self, why: str) -> None:
-        """A thread may still write: it ends with its next record."""
-        self._given_up = True
-        self._draft.fail(why)
-        forgotten = [log.forget() for log, _ in self._writing]
-        # The event loop must not wait for a disk that hangs, not even to close a file.
-        asyncio.get_running_loop().run_in_executor(DAEMONS, self._close, forgotten)
+    def _end_segments(self) -> None:
+        run_all([writing.end for writing in self._writing.values()])
+        self._writing.clear()  # files are closed with the last reference to them
 
-    def _close(self, forgotten: list[object]) -> None:
-        forgotten.clear()
-        for _, writing in self._writing:
+    def _give_up(self, why: str) -> None:
+        self._draft.fail(why)
+        self._abandon()
+
+    def _abandon(self) -> None:
+        """Stop sharing these logs. A thread that still writes to one ends with its next record."""
+        self._given_up = True
+        abandoned = self._logs[:]
+        for log in abandoned:
+            self._draft.logs.pop(f"{self._part}/{log.name}", None)
+        # The event loop must not wait for a disk that hangs, not even to close a file.
+        asyncio.get_running_loop().run_in_executor(DAEMONS, self._close, abandoned)
+
+    def _close(self, abandoned: list[Log]) -> None:
+        for writing in list(self._writing.values()):
             writing.drop()
-        self._writing.clear()
         self.drop()
+        self._writing.clear()
+        for log in abandoned:
+            log.forget()
+
+
+class _FolderPrecopy(FolderPart):
+    """Writes segments for the logs, and leaves it to the part to link them."""
+
+    def _unshared(self, *_: Any) -> tuple[list[str], Callable[[str, Any], None]]:
+        return [], lambda *_: None
+
+    def finish(self) -> tuple[FileEntry, ...]:
+        self._end_segments()
+        self._logs.clear()
+        self.drop()
+        return ()
+
+    def _give_up(self, _: str) -> None:
+        self._abandon()

@@ -9,7 +9,7 @@ from errno import ENOENT
 from pathlib import Path
 from typing import Any, Self
 
-from quiesce.fsm.ports.store import Fence, FileEntry
+from quiesce.fsm.ports.store import Fence, FileEntry, RestoredRecords
 from quiesce.storage.base.draft import BaseDraft
 from quiesce.storage.format import names
 from quiesce.storage.format.jsontext import appender, line
@@ -32,6 +32,9 @@ class MemoryDraft(BaseDraft):
 
     def part(self, folder: str) -> MemoryPart:
         return MemoryPart(folder, self, self._faults)
+
+    def precopy(self, folder: str) -> MemoryPart:
+        return _MemoryPrecopy(folder, self, self._faults)
 
     def found(self) -> dict[str, int]:
         if self.name not in self._drafts:
@@ -63,7 +66,10 @@ class MemoryPart:
         return appender(self._create(f"{name}.jsonl").extend, f"{name}.jsonl")
 
     def keyed(
-        self, name: str, versions: Mapping[str, Any]
+        self,
+        name: str,
+        versions: Mapping[str, Any],
+        restored: RestoredRecords | None = None,  # noqa: ARG002
     ) -> tuple[list[str], Callable[[str, Any], None]]:
         """Everything is written: in memory there is nothing to be carried."""
         write = self.records(name)
@@ -98,6 +104,16 @@ class MemoryPart:
         if path in self._open or path in self._draft.content:
             raise FileExistsError(path)
         return self._open.setdefault(path, bytearray())
+
+
+class _MemoryPrecopy(MemoryPart):
+    """Asks for no records, because the part writes all of them anyway."""
+
+    def keyed(self, *_: Any, **__: Any) -> tuple[list[str], Callable[[str, Any], None]]:
+        return [], lambda *_: None
+
+    async def __aexit__(self, *_: object) -> None:
+        self._draft.end_part(self._folder)
 
 
 def _no_path(folder: str) -> OSError:

@@ -18,12 +18,13 @@ from typing import Any
 
 from attrs import define, field
 
-from quiesce.fsm.ports.store import FileEntry
+from quiesce.fsm.ports.outcome import SnapshotRejected
+from quiesce.fsm.ports.store import FileEntry, RestoredRecords
 from quiesce.storage.disk import durable
 from quiesce.storage.disk.cancellable import CancellableLock
 from quiesce.storage.format import names
 from quiesce.storage.parts.new_file import NewFile
-from quiesce.storage.parts.part import PartFolder
+from quiesce.storage.parts.part import PartFolder, SavedFolder
 
 SMALL_BYTES = 1 << 17  # so few are written anew each time, as one plain file
 MAX_SEGMENTS = 8
@@ -146,6 +147,34 @@ class Log:
                 going.add(segment.number)
                 smaller_bytes += segment.entry.size_bytes
         return frozenset(going)
+
+    def continue_from(self, restored: RestoredRecords) -> None:
+        """Let an empty log share the segments of the restored snapshot (F8.7).
+
+        If they cannot be used, it stays empty, and the records are written again.
+        """
+        if self._segments or not isinstance(restored.saved, SavedFolder):
+            return
+        segments: dict[str, _Segment] = {}
+        try:
+            for file, dead in restored.saved.segments(restored.name).items():
+                fd, entry = restored.saved.open_file(file)
+                self._number += 1
+                segment = _Segment(self._number, fd, entry, dead, sum(dead.values()), linked=True)
+                if not durable.is_own_file(fd, entry.size_bytes):
+                    return
+                segments[entry.path] = segment
+        except (OSError, SnapshotRejected):
+            return
+        live_bytes = {path: one.entry.size_bytes - one.dead_bytes for path, one in segments.items()}
+        used = [segment for path, segment in segments.items() if live_bytes[path]]
+        for _, location in restored.records.values():
+            live_bytes[location.path] -= location.length
+        if any(live_bytes.values()):  # A line without a key could never be marked as dead.
+            return
+        self._segments = used
+        for key, (version, (path, offset, length)) in restored.records.items():
+            self._at[key], self._versions[key] = (segments[path], offset, length), version
 
     def writing(self, fd: int) -> Writing:
         """A new segment. fd: of an unnamed file."""

@@ -18,7 +18,7 @@ from typing import Any, NoReturn, Self
 from attrs import evolve, frozen
 
 from quiesce.fsm.ports.outcome import SnapshotRejected
-from quiesce.fsm.ports.store import FileEntry
+from quiesce.fsm.ports.store import FileEntry, Location
 from quiesce.fsm.ports.strict import BadInput, read
 from quiesce.storage.disk import durable, tree
 from quiesce.storage.disk.cancellable import CancellableLock
@@ -270,19 +270,38 @@ class SavedFolder:
     def records(self, name: str) -> Iterator[Any]:
         """The records called `name`, one by one: of `<name>.jsonl`, or of the segments that their
         index names (F8)."""
+        return (record for record, _ in self.located(name))
+
+    def located(self, name: str) -> Iterator[tuple[Any, Location]]:
+        """Like `records`, each with its location."""
+        for file, dead in self.segments(name).items():
+            yield from self._records(file, dead)
+
+    def segments(self, name: str) -> dict[str, dict[int, int]]:
+        """Return the files that hold these records, each with its dead lines' lengths by offset."""
         if f"{self._part}/{names.index_of(name)}" not in self._entries:
-            yield from self._records(f"{name}.jsonl")
-            return
-        for number, data in enumerate(list(self._records(names.index_of(name))), start=1):
+            return {f"{name}.jsonl": {}}
+        found = {}
+        for number, (data, _) in enumerate(list(self._records(names.index_of(name))), start=1):
             try:
                 segment = read(Segment, data, f"line {number}")
             except BadInput as error:
                 where = f"{self._part}/{names.index_of(name)}"
                 raise SnapshotRejected(self._snapshot, where, str(error)) from error
             file = name[: name.rfind("/") + 1] + segment.file  # it lies beside its index
-            yield from self._records(file, dict(segment.dead))
+            found[file] = dict(segment.dead)
+        return found
 
-    def _records(self, file: str, dead: Mapping[int, int] | None = None) -> Iterator[Any]:
+    def open_file(self, file: str) -> tuple[int, FileEntry]:
+        """Return a descriptor for reading one of the part's files, and its entry."""
+        entry = self._entry(file)
+        *folders, name = entry.path.split("/")
+        with durable.opened(durable.open_below(self._root, (self._snapshot, *folders))) as folder:
+            return durable.open_file(name, folder), entry
+
+    def _records(
+        self, file: str, dead: Mapping[int, int] | None = None
+    ) -> Iterator[tuple[Any, Location]]:
         """dead: lines that do not count any more, by their place: how long they are."""
         entry, offset, left = self._entry(file), 0, dict(dead or {})
         for number, text in enumerate(_lines(self._content(entry)), start=1):
@@ -290,7 +309,8 @@ class SavedFolder:
             if left and left.pop(begin, None) == offset - begin:
                 continue
             try:
-                yield loads(text)  # our own writing: the digest vouches for its form
+                # We wrote it, and the digest vouches for its form.
+                yield loads(text), Location(entry.path, begin, offset - begin)
             except (ValueError, RecursionError) as error:
                 raise SnapshotRejected(
                     self._snapshot, f"{entry.path}:{number}", str(error)
