@@ -3,6 +3,7 @@
 Each is built on protocols. Implement them in your trainer, or use the implementations here.
 """
 
+from quiesce.participants.controller.arrays import packed_batch, padded_batch
 from quiesce.participants.controller.controller import RlController
 from quiesce.participants.controller.loader import ListLoader, Loader
 from quiesce.participants.controller.participant import Controller
@@ -45,6 +46,8 @@ __all__ = [
     "Trajectory",
     "Watched",
     "check_row",
+    "packed_batch",
+    "padded_batch",
     "trajectories",
     "trajectory",
 ]

@@ -17,6 +17,7 @@ from typing import Any
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import InvariantError, Refused, Unavailable
 from quiesce.participants.controller import restoring
+from quiesce.participants.controller.arrays import with_arrays
 from quiesce.participants.controller.costs import UNUSED
 from quiesce.participants.controller.forking import Forking
 from quiesce.participants.controller.gym_calls import GymCalls, answer_of
@@ -27,6 +28,7 @@ from quiesce.participants.controller.rollout import MASKED, Rollout
 from quiesce.participants.controller.routing import Route, candidates
 from quiesce.participants.controller.training_rows import Rollbacks, assemble, marked, owned
 from quiesce.participants.controller.turns import live_turns, tokens_in
+from quiesce.participants.data_plane.packed import PackedRow, get_packed, unpack_row
 from quiesce.participants.data_plane.plane import CAPTURE, TRAIN, Barrier, DataPlane
 from quiesce.participants.gym.protocol.merge import some
 from quiesce.participants.gym.protocol.placement import home
@@ -357,16 +359,26 @@ class RlController(Forking):
                 self.ledger.claim(slot, name)
             return names
 
-    async def rows(self, step: int) -> dict[str, dict[str, Any]]:
+    async def rows(self, step: int, *, arrays: bool = False) -> dict[str, dict[str, Any]]:
         """Return the training rows of a claimed step by rollout id, ordered by group.
+
+        Args:
+            step: The training step.
+            arrays: Return NumPy arrays in place of lists. Use it for long rollouts, whose column
+                `prompt_token_ids` is very large as a list.
 
         Raises:
             Refused: A restore happened meanwhile. The code is `restored`.
         """
+        convert = with_arrays if arrays else unpack_row
+        return {name: convert(row) for name, row in (await self.packed_rows(step)).items()}
+
+    async def packed_rows(self, step: int) -> dict[str, PackedRow]:
+        """Like `rows`, but return them as the data plane holds them. They must not be changed."""
         incarnation = self.incarnation
         groups = self.replay.of_step(step) or ()
         keys = [entry.row_key for group in groups for entry in self.ledger.group(group)]
-        rows = await self.plane.get_rows(TRAIN, keys)
+        rows = await get_packed(self.plane, TRAIN, keys)
         if incarnation != self.incarnation:
             raise restoring.too_late(step)
         # A row that was finished before a restore does not know of that restore yet.

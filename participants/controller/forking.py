@@ -15,6 +15,7 @@ from quiesce.fsm.ports.outcome import Refused
 from quiesce.participants.controller.keeper import BookKeeper
 from quiesce.participants.controller.restoring import RESTORED
 from quiesce.participants.controller.rollout import Rollout
+from quiesce.participants.data_plane.packed import put_packed, with_packed_lists
 from quiesce.participants.data_plane.plane import CAPTURE
 from quiesce.participants.gym.protocol.branching import NOT_FORKABLE
 from quiesce.participants.gym.protocol.placement import service_of
@@ -24,7 +25,13 @@ from quiesce.participants.gym.servers.policy.formats.reply_format import Action
 from quiesce.participants.histories.forking import ForkPoint, actions_for
 from quiesce.participants.histories.history import History
 from quiesce.participants.histories.kept import KeptRollouts
-from quiesce.participants.histories.live import TIMEOUT_S, Forks, history_of, rows_at_hand
+from quiesce.participants.histories.live import (
+    TIMEOUT_S,
+    Forks,
+    history_of,
+    rows_at_hand,
+    with_plain_rows,
+)
 
 _log = logger("quiesce.controller")
 
@@ -85,6 +92,9 @@ class Forking(BookKeeper):
         Raises:
             Refused: No server has this rollout. The code is `unknown_rollout`.
         """
+        return with_plain_rows(await self._packed_history(rollout_id))
+
+    async def _packed_history(self, rollout_id: str) -> History:
         entry = self.ledger.get(rollout_id)
         history = await history_of(cast("Forks", self.gym), self.plane, rollout_id)
         return evolve(history, prompt=None if entry is None else entry.prompt)
@@ -115,9 +125,10 @@ class Forking(BookKeeper):
         if len(actions) <= self.max_masked:
             raise ValueError(f"a group needs more than max_masked={self.max_masked} forks")
         incarnation, servers = self.incarnation, await self.agents()
-        history = await self.history(parent) if isinstance(parent, str) else parent
+        history = await self._packed_history(parent) if isinstance(parent, str) else parent
         point = ForkPoint.of(history, turn, actions)
         prompt = self._prompt_of(history, point)
+        shared = {key: with_packed_lists(history.rows[key]) for key in point.rows}
         async with self._forking:
             group = self.forks.next_name(prompt)
             names = [f"{group}_g{index}" for index in range(len(actions))]
@@ -129,9 +140,9 @@ class Forking(BookKeeper):
             async with self.change("draw", incarnation) as slot:
                 if slot is None:
                     raise Refused(RESTORED, f"{point.parent} is not forked: the job was restored")
-                copies = (point.copies(name, history.rows).items() for name in names)
+                copies = (point.copies(name, shared).items() for name in names)
                 if rows := dict(chain.from_iterable(copies)):
-                    await self.plane.put_rows(CAPTURE, rows, {})
+                    await put_packed(self.plane, CAPTURE, rows, {})
                 turns = range(self.forks.made, self.forks.made + len(names))
                 self.ledger.reserve(slot, group, prompt, [servers[n % len(servers)] for n in turns])
                 self.forks.add(group, point)

@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
+from array import array
 from collections.abc import Iterator, Sequence
-from itertools import islice
+from itertools import accumulate, islice, pairwise
 from typing import Any, TypeVar
 
 from attrs import frozen
 
+from quiesce.participants.data_plane.packed import PROMPT
 from quiesce.participants.data_plane.plane import Row
+from quiesce.participants.data_plane.tokens import TokenSpans
 
 T = TypeVar("T")
 
@@ -29,8 +33,8 @@ class Generation:
     """
 
     call: int
-    prompt_ids: list[int]
-    ids: list[int] | None
+    prompt_ids: Sequence[int]
+    ids: Sequence[int] | None
     logprobs: list[float] | None
     versions: list[int]
     images: list[int]
@@ -43,6 +47,7 @@ def generations_of(row: Row) -> Iterator[Generation]:
     Raises:
         ValueError: The columns do not fit together.
     """
+    row = {name: _listed(value) if name != PROMPT else value for name, value in row.items()}
     turns = row["turns"]
     # Rows of earlier releases have no counts, so each of their calls must have one of each.
     choice_counts = row.get("choice_counts", [1] * turns)
@@ -51,8 +56,9 @@ def generations_of(row: Row) -> Iterator[Generation]:
     if (sum(choice_counts), sum(prompt_counts)) != (len(lengths), len(row["prompt_lengths"])):
         raise ValueError("not one prompt and one choice for each of its calls")
     missing = [text.split() for text in json.loads(row.get("missing", "[]")) or [""] * turns]
-    prompts = _split(_split(row["prompt_token_ids"], row["prompt_lengths"]), prompt_counts)
-    ids = _split(_split(row["token_ids"], lengths), choice_counts)
+    prompt_ids, generated = _token_columns(row)
+    prompts = _split(_slices(prompt_ids, row["prompt_lengths"]), prompt_counts)
+    ids = _split(_slices(generated, lengths), choice_counts)
     logprobs = _split(row["logprobs"], _logprob_counts(row, ids, missing))
     images = _split(row.get("image_indices", ()), row.get("image_counts", [0] * turns))
     versions, experts = _versions(row, ids), iter(json.loads(row.get("routed_experts", "[]")))
@@ -97,8 +103,25 @@ def _versions(row: Row, ids: Sequence[Sequence[Sequence[int]]]) -> Iterator[int]
         yield from [int(version)] * length
 
 
+def _listed(value: Any) -> Any:
+    return value.tolist() if hasattr(value, "tolist") else value
+
+
+def _token_columns(row: Row) -> tuple[Sequence[int], Sequence[int]]:
+    """Return the prompts and the generated ids as one type, so that their slices compare equal."""
+    prompts, generated = row[PROMPT], row["token_ids"]
+    if isinstance(prompts, TokenSpans | array):
+        with contextlib.suppress(TypeError, OverflowError):
+            packed = prompts.toarray() if isinstance(prompts, TokenSpans) else prompts
+            return packed, array(packed.typecode, generated)
+    return list(_listed(prompts)), list(generated)
+
+
 def _split(values: Sequence[T], lengths: Sequence[int]) -> list[list[T]]:
+    return list(map(list, _slices(values, lengths)))
+
+
+def _slices(values: Sequence[T], lengths: Sequence[int]) -> list[Sequence[T]]:
     if sum(lengths) != len(values):
         raise ValueError(f"a column has {len(values)} values where {sum(lengths)} are expected")
-    rest = iter(values)
-    return [list(islice(rest, length)) for length in lengths]
+    return [values[start:stop] for start, stop in pairwise(accumulate(lengths, initial=0))]

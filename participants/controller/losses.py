@@ -12,6 +12,7 @@ from quiesce.fsm.ports.logs import logger
 from quiesce.participants.controller.anchors import SAME_NUMBER
 from quiesce.participants.controller.costs import RESTORE, STEP_MISMATCH, Costs
 from quiesce.participants.controller.state import Loaded
+from quiesce.participants.data_plane.packed import get_packed
 from quiesce.participants.data_plane.plane import TRAIN, DataPlane, batches
 from quiesce.participants.gym.protocol.wire import explained
 
@@ -86,7 +87,7 @@ async def _work_in(plane: DataPlane, keys: Sequence[str]) -> Work:
     turns = tokens = 0
     try:
         for batch in batches(keys):
-            for row in (await plane.get_rows(TRAIN, batch)).values():
+            for row in (await get_packed(plane, TRAIN, batch)).values():
                 count, ids = row.get("turns"), row.get("token_ids")
                 turns += count if type(count) is int else 1
                 tokens += len(ids) if isinstance(ids, Sized) else 0

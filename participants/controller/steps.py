@@ -176,7 +176,9 @@ class StepRollouts:
         )
         self._pump = RolloutPump(self.rl, concurrency=concurrency, max_open_groups=1)
 
-    async def play(self, step: int, tasks: Sequence[Task]) -> list[dict[str, Any]]:
+    async def play(
+        self, step: int, tasks: Sequence[Task], *, arrays: bool = False
+    ) -> list[dict[str, Any]]:
         """Run a step's rollouts, and return their training rows.
 
         After a cancellation, a timeout or a refusal, call it again with the same tasks. It keeps
@@ -187,6 +189,7 @@ class StepRollouts:
                 so it is 1 after `Anchor(0, ...)`.
             tasks: The step's tasks. If a snapshot has rollouts of other tasks for this step, they
                 are dropped with a warning.
+            arrays: As for `RlController.rows`.
 
         Returns:
             `group_size` rows for each task, in the order of the tasks. With `max_masked`, a row
@@ -198,6 +201,12 @@ class StepRollouts:
             Refused: A rollout started over too often, or its result cannot be sent. The code is
                 `gave_up`.
         """
+        names = await self._play(step, tasks)
+        rows = await (self.rl.rows(step, arrays=True) if arrays else self.rl.rows(step))
+        return [rows[name] for name in names]
+
+    async def _play(self, step: int, tasks: Sequence[Task]) -> list[str]:
+        """Run and claim a step's rollouts. Return their ids, in the order of the tasks."""
         if enclosing_pause() is not None:
             _log.warning(
                 "Step %d waits until the block of paused() has ended. To evaluate inside the "
@@ -225,8 +234,7 @@ class StepRollouts:
                 f"step {step}: {why}. Play the step again when that is repaired: it keeps what is "
                 "finished",
             )
-        rows = await self.rl.rows(step)
-        return [rows[entry.rollout_id] for group in groups for entry in self.rl.ledger.group(group)]
+        return [entry.rollout_id for group in groups for entry in self.rl.ledger.group(group)]
 
     def _groups(self) -> dict[int, str]:
         """By prompt, the group that it was drawn for and that was not given up."""

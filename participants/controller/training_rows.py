@@ -5,11 +5,13 @@ from __future__ import annotations
 import hashlib
 import json
 import re
+from array import array
 from collections.abc import Iterable, Mapping, Sequence
 from itertools import accumulate
-from typing import Any
+from typing import Any, TypeVar
 
 from quiesce.fsm.ports.outcome import BadValue
+from quiesce.participants.data_plane.packed import PACKED_TYPES, concatenate
 from quiesce.participants.data_plane.plane import Row
 from quiesce.participants.gym.protocol.loose_json import finite
 from quiesce.participants.gym.protocol.values import as_json
@@ -21,6 +23,8 @@ _CAPTURE = re.compile(r"(?P<rollout>.+?)(-a[0-9]+)?/[^/]+")
 _IMAGE_COLUMNS = ("image_ids", "new_images")  # of a capture row
 
 Rollbacks = Sequence[Sequence[int]]
+F = TypeVar("F")
+PACKED_ASSEMBLERS: list[object] = []
 
 
 def owner(capture_row: str) -> str:
@@ -77,6 +81,13 @@ def upgraded(call: Row) -> Row:
     }
 
 
+def takes_packed_rows(function: F) -> F:
+    """Mark an `assemble` function that needs no plain lists in its capture rows."""
+    PACKED_ASSEMBLERS.append(function)
+    return function
+
+
+@takes_packed_rows
 def assemble(calls: Sequence[Row], reply: RunReply) -> dict[str, Any]:
     """Return the training row of a rollout, with the columns that docs/reference/rows.md lists.
 
@@ -144,7 +155,7 @@ def marked(row: Row, rollbacks: Rollbacks) -> dict[str, Any]:
         rollbacks: The incarnation of each restore, and the version of its checkpoint.
     """
     versions = row.get("policy_version")
-    if not isinstance(versions, list) or "choice_lengths" not in row:
+    if not isinstance(versions, list | array) or "choice_lengths" not in row:
         return dict(row)
     incarnations = row.get("incarnation") or [0] * len(versions)
     lost = [
@@ -161,8 +172,8 @@ def _may_exceed(label: int, version: int) -> bool:
 def _joined(values: Sequence[Any]) -> Any:
     if isinstance(values[0], str):
         return json.dumps(values)
-    if isinstance(values[0], list | tuple):
-        return [item for value in values for item in value]
+    if isinstance(values[0], (list, tuple, *PACKED_TYPES)):
+        return concatenate(values)
     return list(values)
 
 

@@ -167,7 +167,7 @@ def _joined(chain: Chain, row: Mapping[str, Any], *, need_logprobs: bool) -> Tra
         end = _length(one)
     last, images = chain[-1], json.loads(row["images"]) if chain[-1].images else []
     return Trajectory(
-        prompt_ids=last.prompt_ids[:start],
+        prompt_ids=list(last.prompt_ids[:start]),
         completion_ids=[*last.prompt_ids[start:], *(last.ids or ())],
         logprobs=logprobs,
         mask=mask,

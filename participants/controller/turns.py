@@ -6,6 +6,7 @@ from collections import Counter
 from collections.abc import Collection, Iterable, Sized
 
 from quiesce.participants.controller.rollout import Rollout
+from quiesce.participants.data_plane.packed import get_packed
 from quiesce.participants.data_plane.plane import CAPTURE, DataPlane, batches
 from quiesce.participants.gym.protocol.wire import capture_key
 
@@ -26,7 +27,7 @@ async def tokens_in(plane: DataPlane, keys: Collection[str]) -> int:
     tokens = 0
     try:
         for some in batches(keys):
-            rows = await plane.get_rows(CAPTURE, some)
+            rows = await get_packed(plane, CAPTURE, some)
             generated = (row.get("token_ids") for row in rows.values())
             tokens += sum(len(ids) for ids in generated if isinstance(ids, Sized))
     except (KeyError, ValueError, OSError, TimeoutError):

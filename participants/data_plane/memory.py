@@ -102,9 +102,9 @@ class MemoryDataPlane:
         """Like `get_rows`, but return the packed rows themselves, which must not be changed."""
         return await self._get(partition, keys)
 
-    async def versions(self, partition: str) -> Mapping[str, Hashable]:
+    async def row_versions(self, partition: str) -> Mapping[str, Hashable]:
         """Return a value for each committed key, which changes whenever its row or tag does."""
-        stored = await self._called(partition)
+        stored = self._partitions.get(partition, {})
         return {key: entry.version for key, entry in stored.items() if entry.tag is not None}
 
     async def _put(self, partition: str, rows: Mapping[str, PackedRow], tag: Tag) -> None:

@@ -7,6 +7,7 @@ values, because they are shared without a copy.
 
 from __future__ import annotations
 
+import contextlib
 import copy
 from array import array
 from collections.abc import Hashable, Iterable, Mapping, Sequence
@@ -50,7 +51,7 @@ class PackedPlane(PackedSink, Protocol):
     async def get_packed(self, partition: str, keys: Iterable[str]) -> dict[str, PackedRow]:
         """Like `get_rows`."""
 
-    async def versions(self, partition: str) -> Mapping[str, Hashable]:
+    async def row_versions(self, partition: str) -> Mapping[str, Hashable]:
         """Return a value for each committed key, which changes whenever its row or tag does."""
 
 
@@ -104,15 +105,17 @@ def unpack(value: Any) -> Any:
 
 def pack_row(row: Row, tree: PrefixTree) -> dict[str, Any]:
     """Return a packed copy of a plain or packed row, which shares token ids through `tree`."""
-    packed = {name: pack(value) for name, value in row.items()}
-    for value in packed.values():
-        if type(value) is TokenSpans:
-            tree.adopt(value)
+    packed = with_packed_lists(row)
+    tree.adopt(packed.values())
     return packed | _shared_tokens(packed, tree)
 
 
-def pack(value: Any) -> Any:
-    """Return a copy of a value. A long list becomes an array if that keeps its items' types."""
+def with_packed_lists(row: Row) -> dict[str, Any]:
+    """Return a copy of the row in which long lists are arrays, if that keeps their items' types."""
+    return {name: _packed(value) for name, value in row.items()}
+
+
+def _packed(value: Any) -> Any:
     if type(value) is array:
         return value[:] if len(value) >= MIN_PACKED else value.tolist()
     if type(value) is list and len(value) >= MIN_PACKED:
@@ -123,6 +126,30 @@ def pack(value: Any) -> Any:
             except OverflowError:
                 continue
     return _copied(value)
+
+
+def as_tokens(ids: Any) -> TokenSpans | None:
+    """Return a column as token spans, or None if it does not hold token ids."""
+    if type(ids) is TokenSpans:
+        return ids
+    whole = _split(ids, None)
+    return PrefixTree().add(whole[0]) if whole else None
+
+
+def concatenate(values: Sequence[Any]) -> Any:
+    """Join lists of numbers. The result is packed if some are, and the others fit their type."""
+    if all(type(value) is TokenSpans for value in values):
+        return TokenSpans.joined(values)
+    parts = [value.toarray() if type(value) is TokenSpans else value for value in values]
+    codes = {part.typecode for part in parts if type(part) is array}
+    kinds = {type(item) for part in parts if type(part) is not array for item in part}
+    if len(codes) == 1 and kinds <= {float if "d" in codes else int}:
+        joined: array[Any] = array(codes.pop())
+        with contextlib.suppress(OverflowError):
+            for part in parts:
+                joined.extend(part)
+            return joined
+    return [item for part in parts for item in part]
 
 
 def _copied(value: Any) -> Any:

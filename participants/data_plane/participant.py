@@ -3,36 +3,53 @@
 from __future__ import annotations
 
 import json
-from collections.abc import AsyncIterator, Iterable, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Hashable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from itertools import islice
-from typing import Any
+from typing import Any, TypeVar, cast
 
-from attrs import frozen
+from attrs import field, frozen
 
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import Refused, SnapshotRejected
 from quiesce.fsm.ports.participant import Attempt, Facts, Participant, Restore
-from quiesce.fsm.ports.store import Fence, PartWriter, SavedPart
+from quiesce.fsm.ports.store import Fence, Location, PartWriter, RestoredRecords, SavedPart
+from quiesce.participants.data_plane.encoding import chunks_of, encode_chunk
+from quiesce.participants.data_plane.packed import (
+    PackedPlane,
+    PackedRow,
+    check_packed,
+    get_packed,
+    offers,
+    pack_row,
+    put_packed,
+)
 from quiesce.participants.data_plane.plane import (
     BATCH_ROWS,
     CAPTURE,
     TRAIN,
     DataPlane,
-    Row,
     Tag,
     batches,
-    check_row,
 )
 from quiesce.participants.data_plane.records import (
+    TOKENS,
     Aside,
     Record,
+    SavedRows,
     TypedRecord,
     content_of,
-    keys_in,
-    records_of,
+    data_of,
 )
+from quiesce.participants.data_plane.references import ChunkReferences
+from quiesce.participants.data_plane.tokens import Chunk, PrefixTree
 
+T = TypeVar("T")
+Versions = Mapping[str, Mapping[str, Hashable]]  # by partition and key
+
+PARTITIONS = TRAIN, CAPTURE
+PRECOPY_ROUNDS = 3
+FEW_ROWS = 128  # A precopy of so few is too short for many more to arrive meanwhile.
 TRAINING_ROW, CAPTURE_ROW = "training row", "capture row"  # in references between parts
 ROW_MISSING = "row_missing"
 MAX_NAMES = 100  # in facts and messages
@@ -53,10 +70,17 @@ def row_missing(partition: str, key: str, wanted_by: str) -> Refused:
 
 @frozen
 class Listing:
-    """What a data plane holds, by partition: tags by key, and keys without the commit mark."""
+    """What a data plane holds, by partition.
+
+    Attributes:
+        tags: By key.
+        half_born: The keys without the commit mark.
+        versions: By key, if the plane has them. None is newer than its tag in `tags`.
+    """
 
     tags: Mapping[str, Mapping[str, Tag]]
     half_born: Mapping[str, tuple[str, ...]]
+    versions: Versions | None = field(default=None, eq=False, repr=False)
 
     @property
     def train(self) -> Mapping[str, Tag]:
@@ -82,6 +106,9 @@ class Listing:
 class DataPlanePart(Participant):
     """The participant that saves the rows of any `DataPlane` as JSONL, and restores them.
 
+    Snapshots store each token once. If the plane has `row_versions`, as `MemoryDataPlane` does,
+    rows are written before the pause, and snapshots share those that have not changed.
+
     A subclass with a better way to store rows overrides `_write`, `_load` and `_list`.
 
     A save reports the facts `train_rows`, `capture_rows`, `half_born` (at most 100 uncommitted
@@ -100,6 +127,18 @@ class DataPlanePart(Participant):
         self.plane = plane
         self._loading: Fence | None = None  # the restore that began to fill the plane
         self._aside: Aside | None = None
+        self._tokens = PrefixTree()  # for the rows of a plane that shares no tokens itself
+        self._references = ChunkReferences()
+        self._restored: dict[str, RestoredRecords] = {}
+
+    async def precopy(self, attempt: Attempt) -> None:
+        """Write the rows that have changed, and again if many more may have changed meanwhile."""
+        for _ in range(PRECOPY_ROUNDS if self._precopies else 0):
+            held = await self._list()
+            async with attempt.precopy_part() as part:
+                stale = await self._write_changes(attempt, part, held, self._read_remaining)
+            if stale <= FEW_ROWS:
+                break
 
     async def cut(self, attempt: Attempt) -> Facts:
         """Every training row that the ledger names has to be there: the trainer's next step needs
@@ -146,9 +185,10 @@ class DataPlanePart(Participant):
             )
             self._aside = await self._put_aside(restore, held)
             await self._empty(held)
-        self._loading = restore.fence
-        await self._load(restore)
+        self._loading, self._references, self._restored = restore.fence, ChunkReferences(), {}
+        locations = await self._load(restore)
         held = await self._list()
+        self._note_restored(restore, locations, held)
         if restore.snapshot is not None:
             said = restore.snapshot.facts.get(self.name, {})
             check_counts(restore.snapshot.id, said, held.counts())
@@ -180,7 +220,7 @@ class DataPlanePart(Participant):
         is not touched."""
         if self._loading == restore.fence:
             await self._empty(await self._list())
-            self._loading = None
+            self._loading, self._references, self._restored = None, ChunkReferences(), {}
         if self._aside is not None:
             self._aside.rewind()
             while batch := await restore.in_thread(self._aside.read):
@@ -191,57 +231,138 @@ class DataPlanePart(Participant):
     @classmethod
     def inspect(cls, saved: SavedPart) -> Mapping[str, Any]:
         """Row counts, every record read."""
-        train, capture = (keys_in(saved, partition, INSPECTED) for partition in (TRAIN, CAPTURE))
+        train, capture = map(SavedRows(saved, INSPECTED).keys, PARTITIONS)
         counts = {"train_rows": len(train), "capture_rows": len(capture)}
         return counts | {"_has": has_rows(train, capture)}
 
     # -- how rows are kept ---------------------------------------------------------------------
 
-    async def _write(self, attempt: Attempt, part: PartWriter, held: Listing) -> None:
-        named = attempt.facts.get("gym", {}).get("_rows", {}).values()
-        written = frozenset(key for keys in named for key in keys)
-        for partition, tags in ((TRAIN, held.train), (CAPTURE, held.capture)):
-            # A capture row that a history names never changes again. Of others nobody knows.
-            carried = written if partition == CAPTURE else frozenset[str]()
-            versions = {key: "" if key in carried else object() for key in tags}
-            stale, write = await attempt.in_thread(partial(part.keyed, partition, versions))
-            async for rows in self._read(partition, stale):
-                await attempt.in_thread(partial(self._write_rows, write, rows, tags))
+    @property
+    def _precopies(self) -> bool:
+        """Without versions, nobody could tell in the cut whether a precopied row still holds."""
+        return offers(self.plane, "row_versions")
 
-    async def _load(self, restore: Restore) -> None:
-        saved = restore.saved()
-        for partition in (TRAIN, CAPTURE):
-            records = records_of(saved, partition, snapshot_id(restore))
-            while some := await restore.in_thread(partial(_next, records)):
-                await self._put(restore, partition, some)
+    async def _write(self, attempt: Attempt, part: PartWriter, held: Listing) -> None:
+        await self._write_changes(attempt, part, held, self._read)
+
+    async def _write_changes(
+        self,
+        attempt: Attempt,
+        part: PartWriter,
+        held: Listing,
+        read: Callable[[str, Iterable[str]], AsyncIterator[Mapping[str, Any]]],
+    ) -> int:
+        """Write the rows and chunks that no segment has yet. Return how many rows were due."""
+        restored, self._restored = self._restored, {}
+        references, due = self._references, 0
+        for partition in PARTITIONS:
+            tags, versions = held.tags.get(partition, {}), self._versions(attempt, held, partition)
+            keyed = partial(part.keyed, partition, versions, restored.get(partition))
+            stale, write = await attempt.in_thread(keyed)
+            stale += references.retain(partition, versions).difference(stale)
+            due += len(stale)
+            async for rows in read(partition, stale):
+                written = await attempt.in_thread(partial(self._write_rows, write, rows, tags))
+                references.update(partition, written)
+        await attempt.in_thread(partial(_write_chunks, part, dict(references.chunks), restored))
+        return due
+
+    def _versions(self, attempt: Attempt, held: Listing, partition: str) -> Mapping[str, Hashable]:
+        tags = held.tags.get(partition, {})
+        if held.versions is not None:
+            known = held.versions.get(partition, {})
+        elif partition == CAPTURE:
+            # A capture row that a history names never changes again. Any other row may.
+            named = attempt.facts.get("gym", {}).get("_rows", {}).values()
+            known = {key: self._references for keys in named for key in keys}
+        else:
+            known = {}
+        if known.keys() == tags.keys():
+            return known
+        return {key: known[key] if key in known else object() for key in tags}
+
+    def _write_rows(
+        self, write: Callable[[str, Any], None], rows: Mapping[str, Any], tags: Mapping[str, Tag]
+    ) -> dict[str, list[Chunk]]:
+        """Return the chunks that each row refers to."""
+        chunks = {}
+        for key, row in rows.items():
+            record = self._written(key, tags[key], row)
+            write(key, data_of(record))
+            chunks[key] = chunks_of(record.packed)
+        return chunks
+
+    async def _load(self, restore: Restore) -> dict[str, dict[str, Location]]:
+        """Fill the plane. Return the locations of the records that the next snapshot may share."""
+        saved = SavedRows(restore.saved(), snapshot_id(restore))
+        locations: dict[str, dict[str, Location]] = {partition: {} for partition in PARTITIONS}
+        for partition in PARTITIONS:
+            located = saved.located(partition)
+            while some := await restore.in_thread(partial(_next, located)):
+                records = [record for record, _ in some]
+                await self._put(restore, partition, records)
+                locations[partition] |= {record.key: location for record, location in some}
+                self._references.update(partition, {it.key: chunks_of(it.packed) for it in records})
+                for record in records:
+                    self._tokens.adopt(record.packed.values())
+        # The rows of earlier releases hold whole prompts, so they are worth writing again.
+        return {**locations, TOKENS: saved.chunk_locations} if saved.has(TOKENS) else {}
+
+    def _note_restored(
+        self, restore: Restore, locations: Mapping[str, Mapping[str, Location]], held: Listing
+    ) -> None:
+        if held.versions is None:
+            locations = {name: found for name, found in locations.items() if name == TOKENS}
+        for name, found in locations.items():
+            versions = (held.versions or {}).get(name, {})
+            records = {key: (versions.get(key), location) for key, location in found.items()}
+            self._restored[name] = RestoredRecords(restore.saved(), name, records)
 
     async def _read(self, partition: str, keys: Iterable[str]) -> AsyncIterator[Mapping[str, Any]]:
         """Rows of the plane, some at a time, as `_written` wants them."""
         for some in batches(keys):
-            yield await self.plane.get_rows(partition, some)
+            yield await get_packed(self.plane, partition, some)
 
-    def _written(self, key: str, tag: Tag, row: Any) -> dict[str, Any]:
-        """A `Record` as data."""
-        return {"key": key, "tag": json.dumps(dict(tag)), "row": json.dumps(dict(row))}
+    async def _read_remaining(
+        self, partition: str, keys: Iterable[str]
+    ) -> AsyncIterator[Mapping[str, Any]]:
+        """Like `_read`, but skip the rows that finished rollouts take with them meanwhile."""
+        left = dict.fromkeys(keys)
+        while left:
+            try:
+                async for rows in self._read(partition, list(left)):
+                    yield rows
+                    for key in rows:
+                        del left[key]
+                return
+            except KeyError:
+                present, before = await self.plane.keys(partition), len(left)
+                left = {key: None for key in left if key in present}
+                if len(left) == before:
+                    return
 
-    def _write_rows(self, write: Any, rows: Mapping[str, Any], tags: Mapping[str, Tag]) -> None:
-        for key, row in rows.items():
-            write(key, self._written(key, tags[key], row))
+    def _written(self, key: str, tag: Tag, row: Any) -> Record:
+        is_packed = offers(self.plane, "get_packed")
+        return Record.of(key, tag, row if is_packed else pack_row(row, self._tokens))
 
     async def _put(self, restore: Restore, partition: str, records: Sequence[Record]) -> None:
         """Put back what `_written` gave."""
         try:
             for tag, rows in (await restore.in_thread(partial(_by_tag, records))).items():
-                await self.plane.put_rows(partition, rows, json.loads(tag))
+                await put_packed(self.plane, partition, rows, json.loads(tag))
         except ValueError as error:  # it was saved from a plane that takes more than this one
             where = f"{partition}.jsonl"
             raise SnapshotRejected(snapshot_id(restore), where, str(error)) from error
 
     async def _list(self) -> Listing:
-        both = (TRAIN, CAPTURE)
+        versions = None
+        if offers(self.plane, "row_versions"):
+            plane = cast("PackedPlane", self.plane)
+            versions = {name: await plane.row_versions(name) for name in PARTITIONS}
         return Listing(
-            tags={name: await self.plane.keys(name) for name in both},
-            half_born={name: tuple(await self.plane.half_born(name)) for name in both},
+            tags={name: await self.plane.keys(name) for name in PARTITIONS},
+            half_born={name: tuple(await self.plane.half_born(name)) for name in PARTITIONS},
+            versions=versions,
         )
 
     async def _put_aside(self, restore: Restore, held: Listing) -> Aside:
@@ -294,17 +415,26 @@ def has_rows(train: Iterable[str], capture: Iterable[str]) -> dict[str, list[str
     return {TRAINING_ROW: list(train), CAPTURE_ROW: list(capture)}
 
 
-def _next(records: Iterator[Record]) -> list[Record]:
+def _write_chunks(
+    part: PartWriter, chunks: Mapping[str, Chunk], restored: Mapping[str, RestoredRecords]
+) -> None:
+    # A chunk's id is a digest of its content, so it needs no version.
+    stale, write = part.keyed(TOKENS, dict.fromkeys(chunks), restored.get(TOKENS))
+    for chunk_id in stale:
+        write(chunk_id, encode_chunk(chunks[chunk_id]))
+
+
+def _next(records: Iterator[T]) -> list[T]:
     return list(islice(records, BATCH_ROWS))
 
 
-def _by_tag(records: Iterable[Record]) -> dict[str, dict[str, Row]]:
+def _by_tag(records: Iterable[Record]) -> dict[str, dict[str, PackedRow]]:
     """Rows by tag: what one `put_rows` can put. Raises ValueError for what is not plain data."""
-    by_tag: dict[str, dict[str, Row]] = {}
+    by_tag: dict[str, dict[str, PackedRow]] = {}
     for record in records:
         if isinstance(record, TypedRecord) and record.pickled:
             raise ValueError(f"row {record.key!r} holds objects that only TransferQueue keeps")
         _, row = content_of(record)
-        check_row(record.key, row)
+        check_packed(record.key, row)
         by_tag.setdefault(record.tag, {})[record.key] = row
     return by_tag

@@ -4,26 +4,45 @@ from __future__ import annotations
 
 import json
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
+from functools import cached_property
 from typing import Any, TypeVar
 
-from attrs import frozen
+from attrs import field, fields, frozen
 
 from quiesce.fsm.ports.outcome import SnapshotRejected
-from quiesce.fsm.ports.store import SavedPart
+from quiesce.fsm.ports.store import Location, SavedPart
 from quiesce.fsm.ports.strict import BadInput, read
+from quiesce.participants.data_plane import encoding
+from quiesce.participants.data_plane.packed import PackedRow
+from quiesce.participants.data_plane.plane import Tag
+from quiesce.participants.data_plane.tokens import Chunk
 
 T = TypeVar("T")
+
+TOKENS = "tokens"  # the name of the records that hold the chunks
+_PACKED = "packed"
 
 
 @frozen
 class Record:
-    """One row in the part. tag and row are JSON texts of their own: a log-probability may be
-    -Infinity, for which strict JSON has no form."""
+    """One row in the part.
+
+    Attributes:
+        tag: A JSON text, like `row`.
+        row: A JSON text of its own, because a logprob may be -Infinity, which strict JSON lacks.
+        packed: The columns that are arrays or token spans. They are null in `row`.
+    """
 
     key: str
     tag: str
     row: str
+    packed: dict[str, Any] = field(factory=dict, kw_only=True)
+
+    @staticmethod
+    def of(key: str, tag: Tag, row: PackedRow) -> Record:
+        plain, packed = encoding.split_row(row)
+        return Record(key, json.dumps(dict(tag)), json.dumps(plain), packed=packed)
 
 
 @frozen
@@ -39,15 +58,63 @@ class TypedRecord(Record):
     pickled: str
 
 
+class SavedRows:
+    """Reads the rows of a saved part. Its methods raise `SnapshotRejected` for invalid files."""
+
+    def __init__(self, saved: SavedPart, snapshot: str) -> None:
+        self.saved, self._snapshot = saved, snapshot
+        self.chunk_locations: dict[str, Location] = {}
+
+    def has(self, name: str) -> bool:
+        """Return whether the part has these records. Earlier releases wrote no `TOKENS`."""
+        files = (f"/{name}.jsonl", f"/{name}.index.jsonl")
+        return any(entry.path.endswith(files) for entry in self.saved.files())
+
+    def records(self, partition: str) -> Iterator[Record]:
+        return (record for record, _ in self.located(partition))
+
+    def located(self, partition: str) -> Iterator[tuple[Record, Location]]:
+        for number, (data, location) in enumerate(self.saved.located(partition), 1):
+            what = f"{partition}.jsonl, line {number}"
+            chunks = self._chunks if isinstance(data, dict) and _PACKED in data else {}
+            yield _record(data, chunks, what, self._snapshot), location
+
+    def keys(self, partition: str) -> list[str]:
+        """Read every record, and return the keys. Whether the values fit is up to the plane."""
+        keys = list[str]()
+        for record in self.records(partition):
+            try:
+                content_of(record)
+            except ValueError as error:
+                raise SnapshotRejected(self._snapshot, f"{partition}.jsonl", str(error)) from error
+            keys.append(record.key)
+        return keys
+
+    @cached_property
+    def _chunks(self) -> dict[str, Chunk]:
+        def records() -> Iterator[Any]:
+            for data, location in self.saved.located(TOKENS):
+                yield data
+                self.chunk_locations[data["id"]] = location  # It has been validated by now.
+
+        try:
+            return encoding.decode_chunks(records())
+        except ValueError as error:
+            raise SnapshotRejected(self._snapshot, f"{TOKENS}.jsonl", str(error)) from error
+
+
 class Aside:
     """Rows that are out of the plane for the time of a restore, in a temporary file: a rollback
     puts them back. Keys without the commit mark are not kept: nobody reads them."""
 
     def __init__(self) -> None:
         self._file = tempfile.TemporaryFile("w+", encoding="utf-8")  # noqa: SIM115  closed by close()
+        self._chunks: dict[str, Chunk] = {}
 
-    def write(self, partition: str, records: list[dict[str, Any]]) -> None:
-        self._file.write(json.dumps([partition, records]) + "\n")
+    def write(self, partition: str, records: list[Record]) -> None:
+        for record in records:
+            encoding.with_ancestors(encoding.chunks_of(record.packed), self._chunks)
+        self._file.write(json.dumps([partition, list(map(data_of, records))]) + "\n")
 
     def rewind(self) -> None:
         self._file.seek(0)
@@ -57,7 +124,7 @@ class Aside:
         if not (line := self._file.readline()):
             return None
         partition, records = json.loads(line)
-        return partition, [_record(data, "a row put aside", "(none)") for data in records]
+        return partition, [_record(it, self._chunks, "a row put aside", "(none)") for it in records]
 
     def close(self) -> None:
         self._file.close()
@@ -65,34 +132,32 @@ class Aside:
     __del__ = close  # a process that hands its restore over hears no more of it (R8)
 
 
-def records_of(saved: SavedPart, partition: str, snapshot: str) -> Iterator[Record]:
-    for number, data in enumerate(saved.records(partition), 1):
-        yield _record(data, f"{partition}.jsonl, line {number}", snapshot)
-
-
-def keys_in(saved: SavedPart, partition: str, snapshot: str) -> list[str]:
-    """Of every record, each read. Whether its values fit is for the plane to say."""
-    keys = list[str]()
-    for record in records_of(saved, partition, snapshot):
-        try:
-            content_of(record)
-        except ValueError as error:
-            raise SnapshotRejected(snapshot, f"{partition}.jsonl", str(error)) from error
-        keys.append(record.key)
-    return keys
+def data_of(record: Record) -> dict[str, Any]:
+    """Return the record's line as a JSON value."""
+    data = {one.name: getattr(record, one.name) for one in fields(type(record))}
+    if packed := data.pop(_PACKED):
+        data[_PACKED] = encoding.encode_columns(packed)
+    return data
 
 
 def content_of(record: Record) -> tuple[dict[str, Any], dict[str, Any]]:
-    """Tag and row as data. Raises ValueError for texts that we never wrote."""
+    """Return the tag and the packed row. Raises ValueError for texts that we never wrote."""
     tag, row = json.loads(record.tag), json.loads(record.row)
     if not isinstance(tag, dict) or not isinstance(row, dict):
         raise ValueError(f"row {record.key!r}: neither row nor tag may be anything but a mapping")
-    return tag, row
+    return tag, row | record.packed
 
 
-def _record(data: Any, what: str, snapshot: str) -> Record:
-    typed = isinstance(data, dict) and "kinds" in data
-    return read_saved(TypedRecord if typed else Record, data, what, snapshot)
+def _record(data: Any, chunks: Mapping[str, Chunk], what: str, snapshot: str) -> Record:
+    if not isinstance(data, dict):
+        return read_saved(Record, data, what, snapshot)
+    packed, data[_PACKED] = data.get(_PACKED), {}
+    record = read_saved(TypedRecord if "kinds" in data else Record, data, what, snapshot)
+    try:
+        record.packed.update({} if packed is None else encoding.decode_columns(packed, chunks))
+    except ValueError as error:
+        raise SnapshotRejected(snapshot, what, str(error)) from error
+    return record
 
 
 def read_saved(kind: type[T], data: Any, what: str, snapshot: str) -> T:

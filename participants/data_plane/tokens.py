@@ -80,6 +80,13 @@ class TokenSpans(Sequence[int]):
     def tolist(self) -> list[int]:
         return self.toarray().tolist()
 
+    def __array__(self, dtype: Any = None, copy: bool | None = None) -> Any:
+        import numpy as np
+
+        if copy is False:
+            raise ValueError("Token spans cannot become an array without a copy.")
+        return np.frombuffer(self.tobytes(), TOKEN_TYPE).astype(dtype or "int64")
+
     def __len__(self) -> int:
         return self._length
 
@@ -148,9 +155,9 @@ class PrefixTree:
             chunk, offset = child, offset + _shared_bytes(child.data, data, offset)
         return TokenSpans([] if chunk is None else [Span(chunk, 0, offset // TOKEN_BYTES)])
 
-    def adopt(self, tokens: TokenSpans) -> None:
-        """Let later sequences share the chunks of `tokens`, which another tree has made."""
-        for span in tokens.spans:
+    def adopt(self, values: Iterable[object]) -> None:
+        """Let later sequences share the chunks of the `TokenSpans` among these values."""
+        for span in [span for it in values if type(it) is TokenSpans for span in it.spans]:
             chunk: Chunk | None = span.chunk
             while chunk is not None:
                 key = _key(chunk.parent, chunk.start, chunk.data[:TOKEN_BYTES])

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
 from attrs import frozen
@@ -55,7 +55,10 @@ class Found:
 def generated(*rows: Mapping[str, Any]) -> int | None:
     """How many tokens the model generated, by capture or training rows; None if they have none."""
     columns = [row.get("token_ids") for row in rows]
-    return sum(len(ids) for ids in columns if isinstance(ids, list)) or None
+    return (
+        sum(len(ids) for ids in columns if isinstance(ids, Sequence) and type(ids) is not str)
+        or None
+    )
 
 
 def names_of(head: Head) -> tuple[str, str, str]:

@@ -1,7 +1,7 @@
 """A finished run as one line of JSON (docs/reference/history-formats.md has the format).
 
 The token ids of each call's prompt repeat those of the call before, in its capture row and often in
-its reply. They are kept as patches, or a line would grow with the square of the turns.
+its reply. They are kept once, or a line would grow with the square of the turns.
 """
 
 from __future__ import annotations
@@ -15,7 +15,10 @@ from typing import Any, Literal
 
 import msgspec
 
+from quiesce.participants.data_plane import encoding
+from quiesce.participants.data_plane.packed import PROMPT, pack_row, unpack_row
 from quiesce.participants.data_plane.plane import Row
+from quiesce.participants.data_plane.tokens import Chunk, PrefixTree
 from quiesce.participants.histories.conversation import tokens
 from quiesce.participants.histories.found import Found, Head, generated
 from quiesce.participants.histories.history import NO_JOURNAL, History
@@ -24,12 +27,12 @@ from quiesce.participants.replay.records import journal_of, record_of
 from quiesce.participants.replay.texts import Patch, Patcher
 from quiesce.storage.format import jsontext
 
-VERSION = 1
-PROMPT = "prompt_token_ids"
+VERSION = 2
+READABLE_VERSIONS = 1, VERSION
 _IN_REPLY = re.compile(rf'("{PROMPT}": ?\[)([0-9, ]*)\]')
 # How `line_of` begins a line: looking for a rollout needs no more of it.
 _HEAD = re.compile(
-    rb'\{"version":%d,"rollout_id":"([\w.-]+)","incarnation":(\d{1,18}),"run":(\d{1,18}),' % VERSION
+    rb'\{"version":[12],"rollout_id":"([\w.-]+)","incarnation":(\d{1,18}),"run":(\d{1,18}),'
 )
 Depth = Literal["figures", "journal", "rows"]  # how much of a line is read; each has those before
 
@@ -37,7 +40,8 @@ Depth = Literal["figures", "journal", "rows"]  # how much of a line is read; eac
 class _Row(msgspec.Struct):
     key: str
     columns: dict[str, Any]
-    prompt: Patch
+    prompt: Patch = ()  # Version 1 has the prompt's ids here, as a patch of their JSON text.
+    packed: dict[str, Any] = {}
 
 
 class _Figures(msgspec.Struct):
@@ -59,6 +63,7 @@ class _WithJournal(_Figures):
 
 class _WithRows(_WithJournal):
     rows: list[_Row]
+    chunks: list[Any] = []
 
 
 _KINDS: Mapping[Depth, type[_Figures]] = {
@@ -83,7 +88,7 @@ def line_of(history: History, incarnation: int) -> bytes:
         "result": history.result,
         "journal": journal,
         "reply_prompts": [] if journal is None else _take_prompts(journal),
-        "rows": list(_packed(history.rows)),
+        **_encode_rows(history.rows),
     }
     return json.dumps(record, separators=(",", ":")).encode() + b"\n"
 
@@ -103,7 +108,7 @@ def found_in(line: bytes, source: str, depth: Depth) -> Found:
     history = History(
         rollout_id=kept.rollout_id, run=kept.run, prompt=kept.prompt, agent=kept.agent,
         journal=journal, finished=True, result=kept.result, error=kept.error,
-        rows=dict(_unpacked(kept.rows)) if isinstance(kept, _WithRows) else {},
+        rows=dict(_decode_rows(kept)) if isinstance(kept, _WithRows) else {},
     )  # fmt: skip
     return Found(
         history=history, state="finished", source=source, incarnation=kept.incarnation,
@@ -119,8 +124,8 @@ def _decoded(line: bytes, kind: type[_Figures]) -> _Figures:
     record = jsontext.loads(line)
     if not isinstance(record, dict) or "version" not in record:
         raise ValueError("not a kept rollout")
-    if (version := record["version"]) != VERSION:
-        raise ValueError(f"it has version {version!r:.20}, and this release reads {VERSION}")
+    if (version := record["version"]) not in READABLE_VERSIONS:
+        raise ValueError(f"it has version {version!r:.20}, and this release reads up to {VERSION}")
     return msgspec.convert(record, kind)
 
 
@@ -156,18 +161,18 @@ def _journal(kept: _WithJournal) -> Record:
     return journal_of(kept.journal)
 
 
-def _packed(rows: Mapping[str, Row]) -> Iterator[dict[str, Any]]:
-    prompts = Patcher()
-    for number, (key, row) in enumerate(rows.items(), start=1):
-        columns = {name: value for name, value in row.items() if name != PROMPT}
-        # Several times as fast as `json`, and the trainer's threads wait meanwhile.
-        ids = msgspec.json.encode(row[PROMPT]).decode() if PROMPT in row else ""
-        yield {"key": key, "columns": columns, "prompt": prompts.patch(number, ids) if ids else ()}
+def _encode_rows(rows: Mapping[str, Row]) -> dict[str, Any]:
+    tree, chunks, records = PrefixTree(), dict[str, Chunk](), []
+    for key, row in rows.items():
+        columns, packed = encoding.split_row(pack_row(row, tree))
+        encoding.with_ancestors(encoding.chunks_of(packed), chunks)
+        records.append({"key": key, "columns": columns, "packed": encoding.encode_columns(packed)})
+    return {"rows": records, "chunks": list(map(encoding.encode_chunk, chunks.values()))}
 
 
-def _unpacked(rows: list[_Row]) -> Iterator[tuple[str, Row]]:
-    prompts = Patcher()
-    for number, row in enumerate(rows, start=1):
+def _decode_rows(kept: _WithRows) -> Iterator[tuple[str, Row]]:
+    prompts, chunks = Patcher(), encoding.decode_chunks(kept.chunks)
+    for number, row in enumerate(kept.rows, start=1):
         if row.prompt:
             row.columns[PROMPT] = msgspec.json.decode(prompts.text(number, row.prompt))
-        yield row.key, row.columns
+        yield row.key, row.columns | unpack_row(encoding.decode_columns(row.packed, chunks))

@@ -8,6 +8,7 @@ from typing import Any, Protocol
 
 from attrs import evolve
 
+from quiesce.participants.data_plane.packed import get_packed, unpack_row
 from quiesce.participants.data_plane.plane import CAPTURE, DataPlane, Row, batches
 from quiesce.participants.gym.protocol.branching import Copy
 from quiesce.participants.gym.protocol.wire import RunRequest
@@ -27,7 +28,8 @@ class Forks(Protocol):
 
 async def history_of(gym: Forks, plane: DataPlane, rollout_id: str) -> History:
     """It goes on meanwhile. Sessions come first: one that is behind the journal can be brought up
-    to it, and one that is ahead is of no use. Raises Refused(unknown_rollout)."""
+    to it, and one that is ahead is of no use. Its rows are packed. Raises
+    Refused(unknown_rollout)."""
     sessions = await gym.sessions(rollout_id, TIMEOUT_S)
     copy = await gym.lookup(rollout_id, TIMEOUT_S)
     if copy.reply is not None:
@@ -39,10 +41,15 @@ async def history_of(gym: Forks, plane: DataPlane, rollout_id: str) -> History:
     return evolve(history, sessions=sessions, rows=await rows_at_hand(plane, keys))
 
 
+def with_plain_rows(history: History) -> History:
+    """Return the history as users get it."""
+    return evolve(history, rows={key: unpack_row(row) for key, row in history.rows.items()})
+
+
 async def rows_at_hand(plane: DataPlane, keys: Iterable[str]) -> dict[str, Row]:
-    """A rollout that finishes takes its capture rows with it."""
+    """Return the packed rows that are left. A rollout that finishes takes its rows with it."""
     rows: dict[str, Row] = {}
     for some in batches(list(keys)):
         with contextlib.suppress(KeyError):
-            rows |= await plane.get_rows(CAPTURE, some)
+            rows |= await get_packed(plane, CAPTURE, some)
     return rows

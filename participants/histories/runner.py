@@ -21,7 +21,7 @@ from quiesce.participants.gym.servers.policy.formats.reply_format import Action
 from quiesce.participants.histories.forking import ForkPoint, actions_for
 from quiesce.participants.histories.history import History
 from quiesce.participants.histories.kept import KeptRollouts
-from quiesce.participants.histories.live import TIMEOUT_S, history_of, rows_at_hand
+from quiesce.participants.histories.live import TIMEOUT_S, history_of, rows_at_hand, with_plain_rows
 from quiesce.participants.replay.journal import SHARED
 
 _OF_A_FORK = re.compile(r"\.f[0-9a-f]{10}$")
@@ -69,7 +69,7 @@ class Runner:
         Raises:
             Refused: No server has this rollout. The code is `unknown_rollout`.
         """
-        return await history_of(self._gym, self._plane, rollout_id)
+        return with_plain_rows(await history_of(self._gym, self._plane, rollout_id))
 
     async def fork(
         self,
@@ -128,7 +128,7 @@ class Runner:
         history = History.of_reply(reply, rows={**shared, **own}, sessions=sessions)
         if self._kept is not None:
             await self._kept.keep(history, self.incarnation)
-        return history
+        return with_plain_rows(history)
 
     async def _server_for(self, rollout_id: str) -> str:
         servers = await self._gym.agents()

@@ -26,6 +26,7 @@ from attrs import frozen
 from tensordict import TensorDict
 from tensordict.tensorclass import NonTensorStack
 
+from quiesce.participants.data_plane.packed import unpack_row
 from quiesce.participants.data_plane.plane import BATCH_ROWS, Row, Tag, is_value
 from quiesce.participants.data_plane.records import Record, TypedRecord, content_of
 
@@ -149,8 +150,8 @@ def cells_of(column: Any) -> list[Any]:
     return list(cells)
 
 
-def written(key: str, tag: Tag, row: Stored) -> dict[str, Any]:
-    """A `Record` as data, or a `TypedRecord` where lists of numbers would lose something."""
+def written(key: str, tag: Tag, row: Stored) -> Record:
+    """A `Record`, or a `TypedRecord` where lists of numbers would lose something."""
     said, kinds, odd = dict[str, Any](), dict[str, str](), dict[str, Any]()
     for name, cell in row.cells.items():
         if (kind := _said_as(cell)) is None:
@@ -161,14 +162,14 @@ def written(key: str, tag: Tag, row: Stored) -> dict[str, Any]:
             kinds[name] = kind
     odd_tag = {name: value for name, value in tag.items() if not _is_json({name: value})}
     plain_tag = {name: value for name, value in tag.items() if name not in odd_tag}
-    record = {"key": key, "tag": json.dumps(plain_tag), "row": json.dumps(said)}
+    texts = key, json.dumps(plain_tag), json.dumps(said)
     if not (kinds or row.others or odd or odd_tag):
-        return record
+        return Record(*texts)
     pickled = io.BytesIO()
     if odd or odd_tag:
         _Pickler(pickled).dump((odd_tag, odd))
     text = base64.b64encode(pickled.getvalue()).decode()
-    return record | {"kinds": kinds, "others": sorted(row.others), "pickled": text}
+    return TypedRecord(*texts, kinds, sorted(row.others), text)
 
 
 class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]  # it has no types
@@ -181,7 +182,8 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]  # it has no types
 def read(record: Record) -> tuple[dict[str, Any], Stored]:
     """Tag and row of what `written` gave. It may unpickle: check the record's file before. Raises
     ValueError for what is neither."""
-    tag, row = content_of(record)
+    tag, packed = content_of(record)
+    row = unpack_row(packed)
     if not isinstance(record, TypedRecord):
         return tag, Stored({name: _made(record.key, name, value) for name, value in row.items()})
     kinds = record.kinds

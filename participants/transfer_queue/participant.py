@@ -24,7 +24,7 @@ from attrs import asdict
 
 from quiesce.fsm.ports.outcome import Refused, Skip, SkipReason, SnapshotRejected
 from quiesce.fsm.ports.participant import Attempt, Facts, Restore
-from quiesce.fsm.ports.store import PartWriter, SavedPart
+from quiesce.fsm.ports.store import Location, PartWriter, SavedPart
 from quiesce.fsm.ports.strict import write
 from quiesce.participants.data_plane.participant import DataPlanePart, Listing, snapshot_id
 from quiesce.participants.data_plane.plane import CAPTURE, TRAIN, Tag
@@ -61,7 +61,7 @@ class _OnTransferQueue(DataPlanePart):
         async for rows in self.plane.stored(partition, keys):
             yield rows
 
-    def _written(self, key: str, tag: Tag, row: Stored) -> dict[str, Any]:
+    def _written(self, key: str, tag: Tag, row: Stored) -> Record:
         return columns.written(key, tag, row)
 
     async def _put(self, restore: Restore, partition: str, records: Sequence[Record]) -> None:
@@ -113,7 +113,7 @@ class TransferQueue(_OnTransferQueue):
         self._must_fit(read_contents(restore.saved(), snapshot_id(restore)).topology)
         return await super().restore(restore)
 
-    async def _load(self, restore: Restore) -> None:
+    async def _load(self, restore: Restore) -> dict[str, dict[str, Location]]:
         saved = restore.saved()
         contents = read_contents(saved, snapshot_id(restore))
         # Its files are pickles, and it was a while ago that the store verified them.
@@ -129,6 +129,7 @@ class TransferQueue(_OnTransferQueue):
         if not self.keep_cursors:
             await self.plane.serve_again()
         self._spoilt = False
+        return {}
 
     async def rollback(self, restore: Restore) -> None:
         """Empty what was loaded. After a load that failed or still runs nothing is certain."""
@@ -170,10 +171,10 @@ class TransferQueueRows(_OnTransferQueue):
     partitions that are not ours, which somebody else may read by cursor.
     """
 
-    async def _load(self, restore: Restore) -> None:
+    async def _load(self, restore: Restore) -> dict[str, dict[str, Location]]:
         # Rows may hold pickles, and it was a while ago that the store verified them.
         await restore.in_thread(partial(_read_to_the_end, restore.saved()))
-        await super()._load(restore)
+        return await super()._load(restore)
 
     async def _list(self) -> Listing:
         held = await self.plane.listing()

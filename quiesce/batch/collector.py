@@ -200,6 +200,7 @@ def _cannot_start(problem: str, answer: Reply | None) -> str:
     return f"No rollout can start, because the model server answered {answer.status}: {body}"
 
 
+@training_rows.takes_packed_rows
 def _result_row(_: Sequence[Row], reply: RunReply) -> dict[str, Any]:
     counts: Mapping[str, Any] = tokens(History.of_reply(reply))
     row = {

@@ -12,24 +12,24 @@ from attrs import evolve
 
 from quiesce.fsm.ports.store import SavedPart
 from quiesce.participants.controller.rollout import MASKED
+from quiesce.participants.data_plane.packed import unpack_row
 from quiesce.participants.data_plane.participant import INSPECTED
 from quiesce.participants.data_plane.plane import CAPTURE, TRAIN, Row
-from quiesce.participants.data_plane.records import Record, content_of, records_of
+from quiesce.participants.data_plane.records import Record, SavedRows, content_of
 from quiesce.participants.gym.protocol.ends import OUTAGES, Outage
 from quiesce.participants.histories.found import Found, generated
 from quiesce.participants.transfer_queue.contents import CHECKPOINT
-from quiesce.storage.format import names
 
 
 def training_rows(plane: SavedPart) -> Iterator[tuple[str, Row]]:
-    """By rollout."""
+    """Yield the packed rows, by rollout."""
     return ((record.key, content_of(record)[1]) for record in _records(plane, TRAIN))
 
 
 def capture_rows(plane: SavedPart, keys: Collection[str]) -> dict[str, Row]:
     """Those of these keys that are there."""
     records = _records(plane, CAPTURE) if keys else ()
-    return {record.key: content_of(record)[1] for record in records if record.key in keys}
+    return {it.key: unpack_row(content_of(it)[1]) for it in records if it.key in keys}
 
 
 def pickled_capture_rows(plane: SavedPart, keys: Collection[str]) -> dict[str, Row]:
@@ -61,6 +61,6 @@ def _result(row: Row) -> Any:
 
 
 def _records(plane: SavedPart, partition: str) -> Iterator[Record]:
-    files = (entry.path.partition("/")[2] for entry in plane.files())
-    if partition in map(names.records_in, files):
-        yield from records_of(plane, partition, INSPECTED)
+    saved = SavedRows(plane, INSPECTED)
+    if saved.has(partition):
+        yield from saved.records(partition)

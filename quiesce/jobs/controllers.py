@@ -74,7 +74,8 @@ class Steps(StepRollouts):
     rl: JobController
 
     async def groups(self, step: int, tasks: Sequence[Task]) -> list[Group]:
-        rows = await self.play(step, tasks)
+        names = await self._play(step, tasks)
+        rows = list(map((await self.rl.packed_rows(step)).__getitem__, names))
         prompts = dict.fromkeys(row["prompt"] for row in rows)
         return groups_of(rows, dict(zip(prompts, tasks, strict=True)))
 

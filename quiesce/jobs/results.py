@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping, Sequence
+from functools import cached_property
 from typing import Any
 
 from attrs import evolve, field, frozen
@@ -11,6 +12,7 @@ from attrs import evolve, field, frozen
 from quiesce.participants.controller import training_rows
 from quiesce.participants.controller.rollout import MASKED
 from quiesce.participants.controller.trajectory import Trajectory, trajectories
+from quiesce.participants.data_plane.packed import PackedRow, unpack_row
 from quiesce.participants.data_plane.plane import Row
 from quiesce.participants.gym.protocol.wire import RunReply
 
@@ -23,17 +25,25 @@ class Rollout:
         id: Such as "p7_g2". `quiesce rollout` and `Job.fork` take it.
         task: The task that it played.
         result: What the agent returned.
-        row: Its training row, with the columns that docs/reference/rows.md lists.
+        packed_row: Its training row in the compact form that quiesce keeps. Do not change it.
     """
 
     id: str
     task: Mapping[str, Any] = field(repr=False)
     result: Any = field(repr=False)
-    row: Row = field(repr=False)
+    packed_row: PackedRow = field(repr=False, alias="row", eq=unpack_row)
 
     @classmethod
     def of(cls, row: Row, task: Mapping[str, Any]) -> Rollout:
         return cls(row["rollout"], task, json.loads(row["result"]), row)
+
+    @cached_property
+    def row(self) -> dict[str, Any]:
+        """Its training row as plain lists, with the columns that docs/reference/rows.md lists.
+
+        It holds every call's whole prompt, so prefer `trajectories` or a batch for long rollouts.
+        """
+        return unpack_row(self.packed_row)
 
     @property
     def reward(self) -> float:
@@ -42,26 +52,26 @@ class Rollout:
         Raises:
             ValueError: The agent returned neither.
         """
-        if "reward" not in self.row:
+        if "reward" not in self.packed_row:
             raise ValueError(
                 f"{self.id} has no reward. Have the agent return a number, or a dict with 'reward'."
             )
-        return float(self.row["reward"])
+        return float(self.packed_row["reward"])
 
     @property
     def turns(self) -> int:
         """The number of its model calls."""
-        return int(self.row["turns"])
+        return int(self.packed_row["turns"])
 
     @property
     def trajectories(self) -> list[Trajectory]:
         """Its token sequences, with masks, logprobs and weight versions. Most rollouts have one."""
-        return trajectories(self.row)
+        return trajectories(self.packed_row)
 
     @property
     def rolled_back(self) -> bool:
         """Whether some of its turns were sampled from weights that a crash has lost."""
-        return any(self.row.get("rolled_back", ()))
+        return any(self.packed_row.get("rolled_back", ()))
 
 
 Group = list[Rollout]
@@ -76,6 +86,7 @@ def groups_of(rows: Sequence[Row], tasks: Mapping[int, Mapping[str, Any]]) -> li
     return list(groups.values())
 
 
+@training_rows.takes_packed_rows
 def assemble(calls: Sequence[Row], reply: RunReply) -> dict[str, Any]:
     """Return the training row of a rollout. Trainers that score whole groups need no reward."""
     if has_reward(reply.result):

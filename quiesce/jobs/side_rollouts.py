@@ -16,6 +16,8 @@ from quiesce.jobs.errors import JobError
 from quiesce.jobs.results import Group, Rollout, assemble
 from quiesce.participants.controller.steps import Task
 from quiesce.participants.controller.training_rows import Rollbacks, marked, upgraded
+from quiesce.participants.data_plane.packed import pack_row
+from quiesce.participants.data_plane.tokens import PrefixTree
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.protocol.branching import NOT_FORKABLE
 from quiesce.participants.gym.protocol.ends import OUTAGES
@@ -112,7 +114,9 @@ class SideRollouts:
             rows=tuple(keys), turns=len(keys), replayed=0,
             resumptions=wire.resumptions_by_kind(history.journal.resumptions),
         )  # fmt: skip
-        row = assemble([upgraded(history.rows[key]) for key in keys], reply) | {"rollout": name}
+        tree = PrefixTree()
+        calls = [pack_row(upgraded(history.rows[key]), tree) for key in keys]
+        row = assemble(calls, reply) | {"rollout": name}
         if history.parent is not None:
             shared = [int(key.startswith(f"{name}/{SHARED}")) for key in keys]
             row |= {"parent": history.parent, "shared": shared}

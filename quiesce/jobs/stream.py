@@ -145,7 +145,7 @@ class Stream:
             return None
         await self.rl.claim(step, batch)
         self._step = step
-        rows = list((await self.rl.rows(step)).values())
+        rows = list((await self.rl.packed_rows(step)).values())
         return groups_of(rows, {row["prompt"]: self._loader.task(row["prompt"]) for row in rows})
 
     async def saved(self, step: int) -> None:

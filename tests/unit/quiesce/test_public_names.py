@@ -23,7 +23,7 @@ PUBLIC = {
     "quiesce.controller": (
         "Barrier CAPTURE CaptureSink Controller DataPlane DataPlanePart Found ListLoader Loaded "
         "Loader MemoryDataPlane Records RlController RlCut RlState RolloutPump Row StepRollouts "
-        "TRAIN Trajectory Watched check_row trajectories trajectory"
+        "TRAIN Trajectory Watched check_row trajectories trajectory packed_batch padded_batch"
     ),
     "quiesce.gym": (
         "AgentServer Finished Gym GymServer HttpSink NemoGymActor PolicyServer ProgramServer "

@@ -46,7 +46,7 @@ class Plane(MemoryDataPlane):
 
 
 def row(value: int) -> dict[str, Any]:
-    return {"token_ids": [value] * 250}
+    return {"logprobs": [value + 0.1] * 125}
 
 
 async def test_rows_come_back_whatever_became_of_them_between_snapshots(tmp_path):

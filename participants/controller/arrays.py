@@ -1,0 +1,180 @@
+"""Training rows and batches as NumPy arrays, which `torch.from_numpy` takes without a copy."""
+
+from __future__ import annotations
+
+from array import array
+from collections.abc import Iterable, Iterator
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple, Protocol
+
+from quiesce.fsm.ports.extras import missing_extra
+from quiesce.fsm.ports.spelling import check_choice
+from quiesce.participants.controller.trajectory import Trajectory, trajectories
+from quiesce.participants.data_plane.packed import PROMPT, PackedRow, as_tokens
+from quiesce.participants.data_plane.plane import Row
+from quiesce.participants.data_plane.tokens import TokenSpans
+from quiesce.participants.gym.protocol.weights import UNKNOWN_VERSION
+
+if TYPE_CHECKING:
+    from numpy.typing import NDArray
+
+    Array = NDArray[Any]
+
+Side = Literal["right", "left"]
+
+# The arrays that have one item for each token: their type, and the value where none applies.
+_PER_TOKEN = {
+    "input_ids": ("int64", 0),
+    "position_ids": ("int64", 0),
+    "loss_mask": ("int64", 0),
+    "logprobs": ("float32", 0.0),
+    "policy_versions": ("int64", UNKNOWN_VERSION),
+    "calls": ("int64", -1),
+}
+
+
+class HasRow(Protocol):
+    """A `Rollout`."""
+
+    @property
+    def packed_row(self) -> PackedRow: ...
+
+
+class _Sequence(NamedTuple):
+    tokens: dict[str, Array]
+    length: int
+    prompt_length: int
+    row_index: int
+    reward: float
+
+
+def padded_batch(
+    rows: Iterable[Row | HasRow],
+    *,
+    pad_id: int = 0,
+    side: Side = "right",
+    length: int | None = None,
+    need_logprobs: bool = True,
+) -> dict[str, Array]:
+    """Return the `trajectories` of these rows as arrays with one line for each sequence.
+
+    Args:
+        rows: Training rows, or the rollouts of a `Job`.
+        pad_id: The token id of the padding.
+        side: Where the padding goes.
+        length: The length of each line. The default is that of the longest sequence.
+        need_logprobs: As for `trajectories`.
+
+    Returns:
+        The arrays that docs/reference/rows.md lists, by name.
+
+    Raises:
+        ValueError: A sequence is longer than `length`, or a row cannot be trained on.
+    """
+    check_choice("side", side, Side)
+    np, sequences = _numpy(), list(_sequences(rows, need_logprobs))
+    longest = max((one.length for one in sequences), default=0)
+    width = longest if length is None else length
+    if width < longest:
+        raise ValueError(
+            f"A sequence has {longest} tokens, and length is {length}. Pass a larger length, or "
+            "leave out its row. Sequences are never truncated."
+        )
+    shape = len(sequences), width
+    batch = {name: np.full(shape, fill, kind) for name, (kind, fill) in _PER_TOKEN.items()}
+    batch["input_ids"][:] = pad_id
+    batch["attention_mask"] = np.zeros(shape, "int64")
+    for line, one in enumerate(sequences):
+        place = slice(0, one.length) if side == "right" else slice(width - one.length, width)
+        batch["attention_mask"][line, place] = 1
+        for name in _PER_TOKEN:
+            batch[name][line, place] = one.tokens.pop(name)
+    return batch | _per_sequence(sequences)
+
+
+def packed_batch(rows: Iterable[Row | HasRow], *, need_logprobs: bool = True) -> dict[str, Array]:
+    """Return the `trajectories` of these rows as flat arrays, one sequence after another.
+
+    Sequence `i` is `cu_seqlens[i]:cu_seqlens[i + 1]`, as variable-length attention expects.
+
+    Args:
+        rows: Training rows, or the rollouts of a `Job`.
+        need_logprobs: As for `trajectories`.
+
+    Returns:
+        The arrays that docs/reference/rows.md lists, by name.
+
+    Raises:
+        ValueError: A row cannot be trained on.
+    """
+    np, sequences = _numpy(), list(_sequences(rows, need_logprobs))
+    batch = {
+        name: np.concatenate([np.empty(0, kind), *(one.tokens.pop(name) for one in sequences)])
+        for name, (kind, _) in _PER_TOKEN.items()
+    }
+    batch["cu_seqlens"] = np.cumsum([0, *(one.length for one in sequences)], dtype="int32")
+    return batch | _per_sequence(sequences)
+
+
+def with_arrays(row: PackedRow) -> dict[str, Any]:
+    """Return a copy of the row that has a NumPy array for each list of numbers.
+
+    The prompts repeat each other, so they become `TokenSpans`, which expand only on demand.
+    """
+    np = _numpy()
+
+    def converted(name: str, value: Any) -> Any:
+        if not isinstance(value, list | tuple | array | TokenSpans):
+            return value
+        if name == PROMPT and (spans := as_tokens(value)) is not None:
+            return spans
+        numbers = np.array(value if len(value) else np.empty(0, _empty_type(name)))
+        return numbers.astype("int64") if numbers.dtype.kind == "i" else numbers
+
+    return {name: converted(name, value) for name, value in row.items()}
+
+
+def _empty_type(column: str) -> str:
+    return "float64" if column == "logprobs" else "int64"
+
+
+def _sequences(rows: Iterable[Row | HasRow], need_logprobs: bool) -> Iterator[_Sequence]:
+    for index, given in enumerate(rows):
+        row: Any = getattr(given, "packed_row", given)
+        if not hasattr(row, "keys"):
+            raise ValueError(
+                f"Item {index} is a {type(row).__name__}, not a training row or a rollout. Pass "
+                "the values of a dict of rows, or the rollouts of all groups in one list."
+            )
+        reward = float(row.get("reward", "nan"))
+        for one in trajectories(row, need_logprobs=need_logprobs):
+            length = len(one.prompt_ids) + len(one.completion_ids)
+            yield _Sequence(_per_token(one, length), length, len(one.prompt_ids), index, reward)
+
+
+def _per_token(one: Trajectory, length: int) -> dict[str, Array]:
+    np, start = _numpy(), len(one.prompt_ids)
+    tokens = {name: np.full(length, fill, kind) for name, (kind, fill) in _PER_TOKEN.items()}
+    tokens["position_ids"][:] = np.arange(length)
+    tokens["input_ids"][:start], tokens["input_ids"][start:] = one.prompt_ids, one.completion_ids
+    tokens["loss_mask"][start:], tokens["logprobs"][start:] = one.mask, one.logprobs
+    tokens["calls"][start:] = one.calls
+    tokens["policy_versions"][start:] = one.policy_versions or UNKNOWN_VERSION
+    return tokens
+
+
+def _per_sequence(sequences: list[_Sequence]) -> dict[str, Array]:
+    np = _numpy()
+    return {
+        "lengths": np.array([one.length for one in sequences], "int64"),
+        "prompt_lengths": np.array([one.prompt_length for one in sequences], "int64"),
+        "row_indices": np.array([one.row_index for one in sequences], "int64"),
+        "rewards": np.array([one.reward for one in sequences], "float32"),
+    }
+
+
+def _numpy() -> Any:
+    try:
+        import numpy as np
+    except ModuleNotFoundError as error:
+        raise missing_extra("A row or batch of arrays", "server", error) from error
+    return np

@@ -1,0 +1,136 @@
+"""Packed columns and the chunks of their tokens as JSON values (specs/folder.md, F10)."""
+
+from __future__ import annotations
+
+import binascii
+from array import array
+from collections.abc import Iterable, Iterator, Mapping
+from typing import Any, Literal
+
+import msgspec
+
+from quiesce.participants.data_plane.packed import PACKED_TYPES, PackedRow
+from quiesce.participants.data_plane.tokens import TOKEN_TYPE, Chunk, Span, TokenSpans
+
+
+class _Numbers(msgspec.Struct, forbid_unknown_fields=True, gc=False):
+    type: Literal["i", "q", "d"]
+    planes: list[int]
+    data: bytes
+
+
+class _Chunk(msgspec.Struct, forbid_unknown_fields=True, gc=False):
+    id: str
+    parent: str | None
+    start: int
+    tokens: _Numbers
+
+
+_Columns = dict[str, _Numbers | list[tuple[str, int, int]]]
+
+
+def split_row(row: PackedRow) -> tuple[dict[str, Any], dict[str, Any]]:
+    """Return the row with None in place of its packed columns, and those columns."""
+    packed = {name: value for name, value in row.items() if type(value) in PACKED_TYPES}
+    return {**row, **dict.fromkeys(packed)}, packed
+
+
+def encode_columns(columns: PackedRow) -> dict[str, Any]:
+    """Token spans become references, so `chunks_of` these columns must be stored too."""
+    return {
+        name: [[chunk.id, start, stop] for chunk, start, stop in value.spans]
+        if type(value) is TokenSpans
+        else _encode_numbers(value.typecode, value.tobytes())
+        for name, value in columns.items()
+    }
+
+
+def decode_columns(data: Any, chunks: Mapping[str, Chunk]) -> dict[str, Any]:
+    """Raises ValueError if the data is invalid or refers to an unknown chunk."""
+    return {
+        name: TokenSpans([_span(chunks, *span) for span in value])
+        if isinstance(value, list)
+        else _decode_numbers(value)
+        for name, value in msgspec.convert(data, _Columns).items()
+    }
+
+
+def chunks_of(columns: PackedRow) -> list[Chunk]:
+    """Return the chunks that these columns refer to directly."""
+    spans = [value.spans for value in columns.values() if type(value) is TokenSpans]
+    return list({span.chunk.id: span.chunk for some in spans for span in some}.values())
+
+
+def with_ancestors(chunks: Iterable[Chunk], known: dict[str, Chunk]) -> None:
+    """Add these chunks and their ancestors to `known`."""
+    for last in chunks:
+        chunk: Chunk | None = last
+        while chunk is not None and chunk.id not in known:
+            known[chunk.id], chunk = chunk, chunk.parent
+
+
+def encode_chunk(chunk: Chunk) -> dict[str, Any]:
+    return {
+        "id": chunk.id,
+        "parent": chunk.parent.id if chunk.parent else None,
+        "start": chunk.start,
+        "tokens": _encode_numbers(TOKEN_TYPE, chunk.data),
+    }
+
+
+def decode_chunks(records: Iterable[Any]) -> dict[str, Chunk]:
+    """Return the chunks by id, whatever their order. Raises ValueError if one is invalid."""
+    chunks: dict[str, Chunk] = {}
+    for saved in _parents_first(records):
+        parent = None if saved.parent is None else _known(chunks, saved.parent)
+        fits = parent.start < saved.start <= parent.stop if parent else saved.start == 0
+        chunk = Chunk(parent, saved.start, _decode_numbers(saved.tokens).tobytes())
+        if not fits or chunk.id != saved.id:
+            raise ValueError(f"token chunk {saved.id!r:.40} does not match its id or its parent")
+        chunks[chunk.id] = chunk
+    return chunks
+
+
+def _parents_first(records: Iterable[Any]) -> Iterator[_Chunk]:
+    saved = [msgspec.convert(record, _Chunk) for record in records]
+    saved.sort(key=lambda chunk: chunk.start, reverse=True)
+    while saved:
+        yield saved.pop()  # This frees each one as soon as it is decoded.
+
+
+def _known(chunks: Mapping[str, Chunk], chunk_id: str) -> Chunk:
+    if chunk_id not in chunks:
+        raise ValueError(f"token chunk {chunk_id!r:.40} is missing")
+    return chunks[chunk_id]
+
+
+def _span(chunks: Mapping[str, Chunk], chunk_id: str, start: int, stop: int) -> Span:
+    chunk = _known(chunks, chunk_id)
+    if not 0 <= start < stop <= chunk.stop:
+        raise ValueError(f"token chunk {chunk_id} has no tokens from {start} to {stop}")
+    return Span(chunk, start, stop)
+
+
+def _encode_numbers(typecode: str, data: bytes) -> dict[str, Any]:
+    """Store the first byte of every number, then the second, and so on, unless all are zero.
+
+    That leaves three bytes of a token id, and five of a logprob that was a float32.
+    """
+    size = array(typecode).itemsize
+    zeros = bytes(len(data) // size)
+    planes = {at: plane for at in range(size) if (plane := data[at::size]) != zeros} or {0: zeros}
+    text = binascii.b2a_base64(b"".join(planes.values()), newline=False).decode()
+    return {"type": typecode, "planes": list(planes), "data": text}
+
+
+def _decode_numbers(saved: _Numbers) -> array[Any]:
+    numbers: array[Any] = array(saved.type)
+    size, planes = numbers.itemsize, saved.planes
+    if not planes or len(saved.data) % len(planes) or not 0 <= min(planes) <= max(planes) < size:
+        raise ValueError(f"{len(saved.data)} bytes are not the planes {planes!r:.40} of an array")
+    count = len(saved.data) // len(planes)
+    data = bytearray(count * size)
+    for number, at in enumerate(planes):
+        data[at::size] = saved.data[number * count : (number + 1) * count]
+    numbers.frombytes(data)
+    return numbers
