@@ -22,6 +22,7 @@ from quiesce.fsm.ports.store import Store
 from quiesce.fsm.running.budget import Budget, now_s
 from quiesce.fsm.running.engine import KeptAnchors, Then
 from quiesce.fsm.running.hurry import HurryingEngine
+from quiesce.fsm.running.interval import AutoInterval
 from quiesce.fsm.running.performing import AnchorSource
 from quiesce.participants.data_plane.plane import Barrier
 from quiesce.preemption import Notice, Preemption, Watcher
@@ -75,8 +76,9 @@ class Engine(HurryingEngine):
     async def running(self) -> AsyncIterator[None]:
         """Save periodically while the block runs.
 
-        Each save starts `snapshot_attempt_interval_s` after the previous one ended. Leaving the
-        block aborts a save in progress and releases all participants.
+        Each save starts `snapshot_attempt_interval_s` after the previous one ended. If that is
+        "auto", `status()["interval_s"]` has the present choice. Leaving the block aborts a save in
+        progress and releases all participants.
 
         Raises:
             ExceptionGroup: A save hit a bug, or too many saves failed in a row. The block is
@@ -199,23 +201,25 @@ class Engine(HurryingEngine):
         if self.config.snapshot_attempt_interval_s is None:
             log.warning(
                 "periodic snapshots are off, so only save() and exclusive() take one: set "
-                'Config(snapshot_attempt_interval_s="10m"), or the interval from `quiesce plan`'
+                'Config(snapshot_attempt_interval_s="auto"), or the interval from `quiesce plan`'
             )
 
     async def _attempts(self) -> None:
-        interval_s = self.config.snapshot_attempt_interval_s
-        if interval_s is None:
+        given = self.config.snapshot_attempt_interval_s
+        if given is None:
             return
-        wait_s = interval_s
-        while True:
-            await asyncio.sleep(wait_s)
-            outcome = await self._save_when_due()
-            self._failures.check()
-            wait_s = max(interval_s, self._least_wait_s(outcome))
-
-    def _least_wait_s(self, outcome: SaveOutcome) -> float:  # noqa: ARG002
-        """Return how long the timer must wait after this outcome, if the interval is shorter."""
-        return 0.0
+        auto = AutoInterval(self.config, now_s())
+        try:
+            while True:
+                interval_s = auto.interval_s if given == "auto" else given
+                self._watch.set_interval(interval_s)
+                await asyncio.sleep(interval_s)
+                outcome = await self._save_when_due()
+                self._failures.check()
+                if given == "auto":
+                    auto.update(outcome, now_s())
+        finally:
+            self._watch.set_interval(None)
 
 
 def _check(config: object, store: object, barrier: object, sources: Mapping[str, object]) -> None:

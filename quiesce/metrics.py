@@ -93,11 +93,16 @@ class Metrics:
             "Rollouts that have not continued since a server was lost or became unreachable.",
             registry=registry,
         )  # fmt: skip
+        interval = Gauge(
+            "quiesce_interval_seconds", "The time between periodic saves, or 0 if there are none.",
+            registry=registry,
+        )  # fmt: skip
         # Not through status(), for which a scrape would wait on the engine's thread.
         inner = engine._engine if isinstance(engine, BlockingEngine) else engine
         if (watch := getattr(inner, "_watch", None)) is not None:
             registry.register(_RunCosts(watch.accounts.costs))
             waiting.set_function(lambda: watch.accounts.waiting().rollouts)
+            interval.set_function(lambda: watch.interval_s or 0.0)
         engine.listen(self._ended)
 
     def _ended(self, outcome: Outcome) -> None:

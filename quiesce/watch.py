@@ -75,13 +75,20 @@ class Watch(observer.Observer):
         self._blocked_s = 0.0
         self._disk = _Disk()
         self.accounts = Accounts(engine.participants, self._write)
+        self.interval_s: float | None = None  # between periodic saves, while there are any
         self.listeners: list[Callable[[Outcome], None]] = []  # told of each outcome
 
     def status(self) -> dict[str, object]:
         activity = self._engine.activity()
         now = None if activity is None else asdict(activity)
-        doing = {"now": now, "last": self._last, "raised": self._raised}
+        doing: dict[str, object] = {"now": now, "last": self._last, "raised": self._raised}
+        doing |= {"interval_s": self.interval_s}
         return {**this_process(), **doing, **self.accounts.status(), "written_at": time.time()}
+
+    def set_interval(self, interval_s: float | None) -> None:
+        if interval_s != self.interval_s:
+            self.interval_s = interval_s
+            self._write()
 
     def closing(self) -> None:
         """Record a clean end, which a reader on another host could not otherwise see."""
@@ -342,6 +349,7 @@ def described(outcome: Outcome) -> dict[str, Any]:
     said |= {"snapshot": outcome.snapshot, "unreleased": unreleased}
     if isinstance(outcome, Saved):
         said |= {"durable": outcome.durable, **pause, "size_bytes": outcome.size_bytes}
+        said["waited_s"] = round(outcome.waited_s, 6)
         said["not_held"] = list(outcome.not_held)
         said["left_out"] = dict(Counter(outcome.left_out.values()))  # by reason
     return said | pause

@@ -5,10 +5,9 @@ from __future__ import annotations
 import functools
 from collections.abc import Callable, Iterator, Mapping
 from datetime import timedelta
-from typing import Any, Literal, TypeVar
+from typing import Any, Final, Literal, TypeVar
 
 from attrs import Attribute, field, fields_dict, frozen
-from attrs.validators import optional
 
 from quiesce.fsm.ports import spelling
 from quiesce.fsm.ports.strict import BadInput
@@ -19,6 +18,7 @@ Drain = Literal["calls", "none"]
 ReleaseAt = Literal["publish", "cut"]
 Straggler = Literal["abort", "start_over"]
 _Validator = Callable[[object, "Attribute[Any]", Any], None]
+AUTO: Final = "auto"
 _WHAT = "the configuration of quiesce"
 
 
@@ -33,10 +33,11 @@ def _seconds(given: Duration) -> Any:
     return _number(given)
 
 
-def _seconds_or_none(given: Duration | None) -> Any:
-    if given is None or str(given).strip().lower() in ("none", "null"):
+def _interval(given: Duration | None) -> Any:
+    word = str(given).strip().lower()
+    if given is None or word in ("none", "null"):
         return None
-    return _seconds(given)
+    return AUTO if word == AUTO else _seconds(given)
 
 
 def _count(given: float | str) -> Any:
@@ -44,7 +45,7 @@ def _count(given: float | str) -> Any:
     return int(found) if isinstance(found, float) and found.is_integer() else given
 
 
-def _number(given: object) -> object:
+def _number(given: object) -> Any:
     # Going through text accepts numpy scalars and Decimal, but not bool.
     found = spelling.number(str(given))
     return given if found is None else found
@@ -58,8 +59,8 @@ def _between(kind: type[float], minimum: float, maximum: float) -> _Validator:
             expected = f"between {minimum:g} and {maximum:g}{'' if kind is int else ' seconds'}"
         else:
             return
-        or_none = ", or None" if key.default is None else ""
-        raise ValueError(f"{key.name} must be {expected}{or_none}, not {value!r:.80}")
+        others = f", {AUTO!r} or None" if key.default is None else ""
+        raise ValueError(f"{key.name} must be {expected}{others}, not {value!r:.80}")
 
     return check
 
@@ -99,6 +100,16 @@ _SECONDS = _between(float, 0.01, 86_400)
 _COUNT = _between(int, 1, 10_000)
 
 
+def _check_interval(config: object, key: Attribute[Any], value: Any) -> None:
+    if value is not None and not (type(value) is str and value == AUTO):
+        _SECONDS(config, key, value)
+
+
+def _check_share(_: object, key: Attribute[Any], value: Any) -> None:
+    if type(value) is not float or not 0 < value < 1:
+        raise ValueError(f"{key.name} must be between 0 and 1, such as 0.01, not {value!r:.80}")
+
+
 def seconds(name: str, given: Duration) -> float:
     """An argument, read as the keys that end in `_s` are. Raises ValueError."""
     key = fields_dict(EngineConfig)["prepare_timeout_s"].evolve(name=name)
@@ -116,7 +127,11 @@ class EngineConfig:
 
     Attributes:
         snapshot_attempt_interval_s: The time from the end of one save to the start of the next,
-            inside `Engine.running`. None turns periodic saves off.
+            inside `Engine.running`. "auto" saves as often as `max_lost_share` allows, up to once a
+            second. None turns periodic saves off.
+        max_lost_share: The share of their time that rollouts may lose to saves, if the interval is
+            "auto".
+        max_backoff_s: The longest interval that "auto" chooses, whatever saves cost.
         prepare_timeout_s: The time for all rollouts to reach a turn boundary.
         commit_timeout_s: The time for servers to write their parts.
         cut_timeout_s: The time to save the data plane and the controller.
@@ -142,9 +157,11 @@ class EngineConfig:
         ValueError: A key is unknown or a value is invalid. The message lists every problem.
     """
 
-    snapshot_attempt_interval_s: float | None = field(
-        default=None, converter=_seconds_or_none, validator=optional(_SECONDS)
+    snapshot_attempt_interval_s: float | Literal["auto"] | None = field(
+        default=None, converter=_interval, validator=_check_interval
     )
+    max_lost_share: float = field(default=0.01, converter=_number, validator=_check_share)
+    max_backoff_s: float = field(default=300.0, converter=_seconds, validator=_SECONDS)
     prepare_timeout_s: float = field(default=300.0, converter=_seconds, validator=_SECONDS)
     commit_timeout_s: float = field(default=300.0, converter=_seconds, validator=_SECONDS)
     cut_timeout_s: float = field(default=300.0, converter=_seconds, validator=_SECONDS)

@@ -258,6 +258,8 @@ class Saved:
         size_bytes: The size of its files, including those that it shares with older snapshots.
         silent: The servers that `save_before` left out because they did not respond.
         not_held: The participants whose rollouts kept running, such as local rollouts.
+        waited_s: How long the average rollout waited. It is less than `pause_s` if model calls
+            continued during the pause.
     """
 
     snapshot: str
@@ -269,6 +271,7 @@ class Saved:
     size_bytes: int = 0
     silent: tuple[str, ...] = ()
     not_held: tuple[str, ...] = ()
+    waited_s: float = 0.0
 
     @property
     def left_out(self) -> dict[str, str]:

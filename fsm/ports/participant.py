@@ -44,6 +44,7 @@ class Operation(Protocol):
     def remaining_s(self) -> float: ...
     def waiting_for(self, participant: str, names: Iterable[str]) -> None: ...
     def called(self, participant: str, server: str, operation: str, **times: Any) -> None: ...
+    def report_wait(self, mean_s: float) -> None: ...
     async def in_thread(self, function: Callable[[], T]) -> T: ...
 
 
@@ -162,6 +163,14 @@ class Attempt(Context):
     def note(self, files: Iterable[FileEntry]) -> None:
         """Register the files that another process wrote into this participant's folder."""
         self._open_draft().note(tuple(files))
+
+    def report_wait(self, mean_s: float) -> None:
+        """Report how long the average rollout waited for this save. Call it in `resume`.
+
+        It is optional. If no participant reports, every rollout is taken to have waited for the
+        whole pause (S18).
+        """
+        self._operation.report_wait(mean_s)
 
     def _open_draft(self) -> Draft:
         if self._draft is None:

@@ -134,6 +134,7 @@ class Operation:
         self.told: dict[str, Participant] = {}
         self.holding: dict[str, Participant] = {}
         self.waiting: dict[str, tuple[str, ...]] = {}
+        self.waits_s: list[float] = []  # as participants report them
         self.bug: BaseException | None = None
         self.rejected: SnapshotRejected | None = None
         self.left_behind: Callable[[str, asyncio.Future[Any]], None] = lambda *_: None
@@ -161,6 +162,9 @@ class Operation:
 
     def called(self, participant: str, server: str, operation: str, **times: Any) -> None:
         self.trace.add("request", operation, by=participant, server=server, **times)
+
+    def report_wait(self, mean_s: float) -> None:
+        self.waits_s.append(mean_s)
 
     async def in_thread(self, function: Callable[[], T]) -> T:
         """Raises OSError where the system gives no thread: that is nobody's bug."""

@@ -47,9 +47,10 @@ def of_save(drive: Drive, saving: Saving) -> SaveOutcome:
     if saving.publication is not None and saving.publication.published:
         assert saving.draft is not None
         facts, durable = drive.operation.public_facts(), saving.publication.durable
+        waited_s = min(drive.pause_s, max(drive.operation.waits_s, default=drive.pause_s))
         return Saved(
             saving.draft.id, durable, phases, drive.pause_s, unreleased, facts,
-            saving.draft.size_bytes, not_held=drive.not_held,
+            saving.draft.size_bytes, not_held=drive.not_held, waited_s=waited_s,
         )  # fmt: skip
     if drive.machine.state == "publish_unresolved":
         assert saving.draft is not None

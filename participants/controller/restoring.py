@@ -92,7 +92,7 @@ def resolve(
     so every untrained group is dropped (R11)."""
     claims = dict(books.replay.claims)
     totals, entries = _at_anchor(books, found.anchor_step)
-    gym = GymPart.read(found.gym)
+    gym, capture, train = GymPart.read(found.gym), frozenset(capture), frozenset(train)
     if rows_saved:
         entries = _with_unreceived_as_unsent(entries, gym, capture)
     joined = [_moved(join(entry, gym, capture, train), gym, servers) for entry in entries]

@@ -352,6 +352,16 @@ class Gym(Participant):
                 lambda actor: actor.remember(newest, restored=True, unsettled=unsettled),
                 offers="remember",
             )
+        elif not isinstance(attempt, Pause):
+            await self._report_wait(attempt)
+
+    async def _report_wait(self, attempt: Attempt) -> None:
+        answers = await self._each(lambda actor: actor.last_waits(), offers="last_waits")
+        servers = [counts for answer in answers for counts in answer]
+        if servers and all(wire.WAITED_US in counts for counts in servers):
+            waited_us = sum(counts[wire.WAITED_US] for counts in servers)
+            runs = sum(counts.get(wire.LIVE_RUNS, 0) for counts in servers)
+            attempt.report_wait(waited_us / 1e6 / max(runs, 1))
 
     @classmethod
     def inspect(cls, saved: SavedPart) -> Mapping[str, Any]:

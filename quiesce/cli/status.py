@@ -44,6 +44,7 @@ class _Status:
     last: _Last | None
     costs: dict[str, float] | None = None
     waiting: Waiting | None = None
+    interval_s: float | None = None
 
 
 def _arguments(parser: argparse.ArgumentParser) -> None:
@@ -91,7 +92,7 @@ def _checked(status: Mapping[str, Any]) -> dict[str, Any]:
     now, interrupted = (None, status["now"]) if trainer == "exited" else (status["now"], None)
     checked = {**status, "trainer": trainer, "now": now, "interrupted": interrupted}
     if trainer in STOPPED:
-        checked["waiting"] = None
+        checked["waiting"] = checked["interval_s"] = None
     return checked | {"stale": watch.is_stale(checked)}
 
 
@@ -121,6 +122,8 @@ def status_lines(status: Mapping[str, Any]) -> Iterator[str]:
             yield f"  waiting for {name}" + (f": {', '.join(awaited)}" if awaited else "")
         if now["left_s"] is not None and not stale:
             yield f"  at the deadline, in {now['left_s']:.1f} s: {now['then']}"
+    if interval_s := status.get("interval_s"):
+        yield f"periodic saves are {interval_s:.4g} s apart"
     if (waiting := status.get("waiting")) and waiting.get("rollouts"):
         servers = ", ".join(waiting.get("servers", ()))
         why = f" (no answer from {servers} at the last try)" if servers else ""

@@ -3,16 +3,14 @@
 from __future__ import annotations
 
 import contextlib
-import functools
 import threading
-import time
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Self
 
 from quiesce.engine import Engine
 from quiesce.fsm.ports.config import EngineConfig
-from quiesce.fsm.ports.outcome import Aborted, Anchor, Saved, SaveOutcome, Unresolved
+from quiesce.fsm.ports.outcome import Anchor
 from quiesce.fsm.ports.participant import Participant
 from quiesce.fsm.ports.store import Store
 from quiesce.jobs.errors import Preempted
@@ -27,14 +25,11 @@ from quiesce.participants.gym.participant import Gym
 from quiesce.preemption import Notice, Signal
 
 DEFAULTS = {
-    "snapshot_attempt_interval_s": 2.0,
+    "snapshot_attempt_interval_s": "auto",
     "drain": "none",
     "release_at": "cut",
-    "max_consecutive_failures": 30,  # at this interval, three would be a hiccup of the disk
+    "max_consecutive_failures": 60,  # at a save a second, three would be a hiccup of the disk
 }
-MAX_PAUSED_SHARE = 0.05
-MAX_BURST_S = 5.0
-MAX_PACED_WAIT_S = 600.0
 LAST_SAVE_S = 20.0
 
 
@@ -43,35 +38,6 @@ def config_of(given: EngineConfig | Mapping[str, Any] | None) -> EngineConfig:
     if isinstance(given, EngineConfig):
         return given
     return EngineConfig.from_mapping({**DEFAULTS, **(given or {})})
-
-
-class PauseBudget:
-    """Limits the share of the time for which saves hold the rollouts.
-
-    It is a token bucket, so that one slow save, as at the start of a job, does not delay the next.
-    """
-
-    def __init__(self) -> None:
-        self._left_s, self._updated_s = MAX_BURST_S, 0.0
-
-    def spend(self, pause_s: float, now_s: float) -> float:
-        """Record a pause that has just ended, and return how long to wait before the next."""
-        earned_s = (now_s - self._updated_s) * MAX_PAUSED_SHARE
-        left_s = min(self._left_s + earned_s, MAX_BURST_S) - pause_s
-        self._left_s, self._updated_s = max(left_s, -MAX_PACED_WAIT_S * MAX_PAUSED_SHARE), now_s
-        return max(0.0, -self._left_s / MAX_PAUSED_SHARE)
-
-
-class PacedEngine(Engine):
-    """Saves less often while saves are expensive, as they are with slow tools or long rollouts."""
-
-    @functools.cached_property
-    def _pause_budget(self) -> PauseBudget:
-        return PauseBudget()
-
-    def _least_wait_s(self, outcome: SaveOutcome) -> float:
-        pause_s = outcome.pause_s if isinstance(outcome, Saved | Aborted | Unresolved) else 0.0
-        return self._pause_budget.spend(pause_s, time.monotonic())
 
 
 class Runtime:
@@ -103,7 +69,7 @@ class Runtime:
     ) -> Engine:
         """Lock the store, and return its engine. A second trainer is refused here."""
         ours = [Gym([self.gym]), DataPlanePart(self.plane), Controller(rl)]
-        engine = PacedEngine(
+        engine = Engine(
             self._config, self._store, [*ours, *participants],
             barrier=self.barrier, anchor=anchor, kept_anchors=kept_anchors,
         )  # fmt: skip

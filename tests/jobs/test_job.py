@@ -11,7 +11,6 @@ import pytest
 
 from quiesce import BlockingJob, Job, JobError, MemoryParticipant, Refused, Saved, Tool
 from quiesce.fsm.ports.outcome import SnapshotRejected
-from quiesce.jobs.runtime import PauseBudget
 from tests.jobs import agents
 from tests.jobs.model import Model, served, until
 from tests.jobs.support import descendants, expected, options, processes, saved_turns, tasks_of
@@ -365,16 +364,3 @@ def test_a_wrong_argument_is_refused_before_anything_starts(tmp_path, changes, p
     with pytest.raises(ValueError, match=problem):
         Job(tmp_path / "run", **options("http://host:1") | changes)
     assert not (tmp_path / "run").exists()
-
-
-@pytest.mark.parametrize(("pause_s", "period_s"), [(0.01, 2.01), (1, 20), (10, 200), (100, 700)])
-def test_expensive_saves_are_spaced_out(pause_s, period_s):
-    budget, ends_s, wait_s = PauseBudget(), [0.0], 0.0
-    for _ in range(50):
-        ends_s.append(ends_s[-1] + max(2, wait_s) + pause_s)
-        wait_s = budget.spend(pause_s, ends_s[-1])
-    assert ends_s[-1] - ends_s[-2] == pytest.approx(period_s, rel=0.06)
-
-
-def test_one_slow_save_does_not_delay_the_next():
-    assert PauseBudget().spend(3, now_s=5) == 0

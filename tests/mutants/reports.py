@@ -9,6 +9,8 @@ ANCHORS = f"tests/unit/{CONTROLLER}/test_anchors.py::test_"
 LOCAL = "tests/unit/participants/local/test_accounting.py::test_"
 REPORTS = "tests/recovery/test_reports.py::test_"
 COSTS = "tests/unit/quiesce/test_costs.py::test_"
+INTERVAL = "tests/unit/fsm/running/test_interval.py::test_"
+WAITS = "tests/http_faults/test_waits.py::test_"
 FROM_ZERO = f"{ANCHORS}a_trainer_that_counts_from_zero_is_warned_and_keeps_its_saved_step"
 
 # fmt: off
@@ -39,6 +41,15 @@ ROWS = (
     Safeguard("quiesce/_costs.py", "self._staying = staying, 0.0", "pass",
               "S17: a save that stays paused holds until it lets go",
               f"{COSTS}a_save_that_stays_paused_is_counted_until_it_lets_go"),
+    Safeguard("fsm/running/interval.py", "lost_s(outcome) / self._share", "0",
+              "S18: expensive saves are spaced out",
+              f"{INTERVAL}saves_that_meet_a_slow_tool_now_and_then_keep_to_the_share"),
+    Safeguard("fsm/running/interval.py", "GROWTH * self._longest_recent_s(now_s)", "self._max_s",
+              "S18: one slow save does not put off saving",
+              f"{INTERVAL}one_slow_save_delays_the_next_ones_by_seconds"),
+    Safeguard("participants/gym/servers/hold/state.py", "self._waiting_since_s.append(now_s())",
+              "pass", "H22: a call that waits for the release is counted",
+              f"{WAITS}a_rollout_waits_from_its_reply_until_the_release[none-1-3]"),
     Safeguard(f"{CONTROLLER}/participant.py", "unchanged and not attempt.independent", "unchanged",
               "S7: an idle controller does not speak for participants that it does not call",
               f"{ANCHORS}an_idle_controller_does_not_skip_the_save_of_an_independent_participant"),

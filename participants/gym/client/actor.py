@@ -74,6 +74,7 @@ class NemoGymActor(RolloutCalls, WeightUpdates):
         self._notified = Notified()
         self._settled: tuple[Fence | None, frozenset[str]] = None, frozenset()  # as of precopy
         self._capabilities: dict[str, wire.Capabilities] = {}  # as each server said them last
+        self._waits: dict[str, Mapping[str, int]] = {}  # each server's counts at the last release
         self._receivers = {name: DeltaReceiver() for name in self._client.servers}
         self._index = TrackedDict[wire.Continuation]()  # of all agents
         self._senders = {
@@ -179,6 +180,10 @@ class NemoGymActor(RolloutCalls, WeightUpdates):
         """
         over = frozenset[str]() if message.activate else LET_GO
         return await self._release("resume", message, over)
+
+    async def last_waits(self) -> list[Mapping[str, int]]:
+        """Return each server's counts of how long the last hold has made its calls wait (H22)."""
+        return list(self._waits.values())
 
     async def abort_checkpoint(self, message: wire.Release) -> tuple[Timing, ...]:
         """The same routes in the same order as `resume_checkpoint`."""
@@ -331,7 +336,8 @@ class NemoGymActor(RolloutCalls, WeightUpdates):
     ) -> tuple[Timing, ...]:
         async def let_go(server: GymServer, timed: wire.Release) -> None:
             try:
-                await self._client.operate(operation, server, timed)
+                report = await self._client.operate(operation, server, timed)
+                self._waits[server.name] = report.counts
             except Refused as refusal:
                 if refusal.code not in over:
                     raise
@@ -340,6 +346,7 @@ class NemoGymActor(RolloutCalls, WeightUpdates):
         targets = self._notified.to_release(message.fence, self._client.servers)
         targets -= self._presence.lost  # their leases end their holds
         left_s, silent = countdown(message.timeout_s), dict[str, Refused]()
+        self._waits = {}
         for kinds_left, kind in zip((3, 2, 1), wire.OPEN_ORDER, strict=True):
             # A silent server uses up the share of its kind, not the time of those after it.
             timed = evolve(message, timeout_s=left_s() / kinds_left)

@@ -39,6 +39,10 @@ STATELESS = "x-quiesce-stateless"  # from the trainer: the stateless services, c
 # A route of policy servers: the caller has stopped waiting for the call that its headers name.
 ABANDON = "/x-quiesce/abandon"
 
+# Counts in the response to a release (H22).
+WAITED_US = "waited_us"  # the sum over all calls that the hold has stopped
+LIVE_RUNS = "live_runs"  # of agent servers
+
 NONFINITE_LOGPROB = -9999.0  # in a row, in place of a logprob that is not a finite number
 
 KINDS = ("policy", "agent", "resource")

@@ -258,9 +258,10 @@ class Gate(Hold):
 
     async def _release(self, event: str) -> wire.Report:
         writing = self._writing
+        counts = self._waits() if self.closed else {}
         if not self._ended_by:
             self._let_go(event)
-        report = self._report()
+        report = evolve(self._report(), counts=counts)
         if writing is not None:  # H4: the rollouts go on, this answer waits
             await asyncio.wait([writing])
         return report

@@ -58,6 +58,7 @@ class Hold:
         self.stateless = frozenset[str]()
         self._machine = Machine(HOLD)
         self._lease_end_s = 0.0
+        self._waiting_since_s: list[float] = []  # of each call that the present hold has stopped
         self._ended_by = ""  # the event of HOLD that ended the hold of the present fence
         self._ended_restore = False
         self._over = threading.Event()  # set when the hold ends; each has its own
@@ -113,12 +114,18 @@ class Hold:
             self._turn()
 
     async def until(self, condition: Callable[[], bool]) -> None:
-        """Wait for a condition of this gate: it is looked at again whenever the gate changes."""
+        """Make a call wait for a condition, which is checked whenever the gate changes.
+
+        During a hold, the wait counts as time that a rollout has lost (H22).
+        """
+        if self.closed and not condition():
+            self._waiting_since_s.append(now_s())
         while not condition():
             await self._turned.wait()
 
     async def until_open(self) -> None:
-        await self.until(lambda: not self.closed)
+        while self.closed:
+            await self._turned.wait()
 
     def hold_replies(self) -> None:
         """From now on as with drain="none": for rollouts that would miss the deadline."""
@@ -179,7 +186,7 @@ class Hold:
 
     def _close(self, event: str, lease_s: float) -> None:
         self._machine.fire(event)
-        self._over = threading.Event()
+        self._over, self._waiting_since_s = threading.Event(), []
         self._renew(lease_s)
         heap.put_off(self, held=True)
         self.part.begin()
@@ -194,6 +201,12 @@ class Hold:
         self._over.set()
         heap.go_on(self)
         self._turn()
+
+    def _waits(self) -> dict[str, int]:
+        """Return what the hold has cost so far, as the counts of a report."""
+        waited_s = now_s() * len(self._waiting_since_s) - sum(self._waiting_since_s)
+        runs = self.part.live_runs() if self.part.kind == "agent" else 0
+        return {wire.WAITED_US: round(waited_s * 1e6), wire.LIVE_RUNS: runs}
 
     def _renew(self, lease_s: float) -> None:
         """The hold ends by itself when nobody renews it (H3). The timer of a lease that was renewed

@@ -59,6 +59,12 @@ def test_only_the_interval_can_be_off(make, value):
         make({"lease_s": value})
 
 
+@pytest.mark.parametrize("value", ["auto", " Auto "])
+def test_the_interval_can_be_automatic(make, value):
+    config = make({"snapshot_attempt_interval_s": value, "max_lost_share": "0.05"})
+    assert (config.snapshot_attempt_interval_s, config.max_lost_share) == ("auto", 0.05)
+
+
 def test_every_problem_is_named_at_once(make):
     with pytest.raises(BadInput) as error:
         make({"release_at": "Publish", "keep_latest": 1.9, "interval": 30, "lease_s": "2d"})

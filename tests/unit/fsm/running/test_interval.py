@@ -1,0 +1,176 @@
+"""The automatic interval, on virtual time (S18)."""
+
+from __future__ import annotations
+
+import asyncio
+from itertools import pairwise
+from typing import Any
+
+import pytest
+from prometheus_client import CollectorRegistry
+
+from quiesce import Attempt, Config, Engine, MemoryStore, Participant, Restore, Saved
+from quiesce.cli.status import status_lines
+from quiesce.fsm.running.budget import now_s
+from quiesce.metrics import Metrics
+from quiesce.participants.testing.virtual_time import run
+
+HOUR_S = 3600
+
+
+class Fleet(Participant):
+    """Rollouts, of which the share `waiting` waits for the pause. None reports no share."""
+
+    name = "fleet"
+
+    def __init__(self, pause_s: float, waiting: float | None = None) -> None:
+        self.pause_s, self.waiting, self.precopy_s = pause_s, waiting, 0.0
+        self.lost_s = 0.0
+
+    async def precopy(self, attempt: Attempt) -> None:
+        await asyncio.sleep(self.precopy_s)
+
+    async def prepare(self, attempt: Attempt) -> None:
+        """Only a participant that has been stopped is resumed."""
+
+    async def drain(self, attempt: Attempt) -> None:
+        self.lost_s += self.pause_s * (1 if self.waiting is None else self.waiting)
+        await asyncio.sleep(self.pause_s)
+
+    async def resume(self, attempt: Attempt | Restore) -> None:
+        if self.waiting is not None and isinstance(attempt, Attempt):
+            attempt.report_wait(self.pause_s * self.waiting)
+
+
+class SlowStore(MemoryStore):
+    upload_s = 0.0
+
+    async def seal(self, *arguments: Any) -> Any:
+        await asyncio.sleep(self.upload_s)
+        return await super().seal(*arguments)
+
+
+class Job:
+    def __init__(self, fleet: Fleet, **keys: Any) -> None:
+        config = Config(snapshot_attempt_interval_s="auto", **{"release_at": "cut", **keys})
+        self.store = SlowStore()
+        self.engine = Engine(config, self.store, [fleet])
+        self._saved_at_s: list[float] = []
+        self.engine.listen(self._note)
+
+    def _note(self, outcome: object) -> None:
+        assert isinstance(outcome, Saved)
+        self._saved_at_s.append(now_s())
+
+    async def gaps_s(self, seconds: float) -> list[float]:
+        """Wait, and return the times between the snapshots, from the last one before."""
+        del self._saved_at_s[:-1]
+        await asyncio.sleep(seconds)
+        return [later - earlier for earlier, later in pairwise(self._saved_at_s)]
+
+
+@pytest.mark.parametrize(
+    ("pause_s", "waiting", "keys", "gap_s"),
+    [
+        (0.1, 0.02, {}, 1.1),
+        (0.1, 1.0, {}, 10),
+        (0.1, None, {}, 10),
+        (0.1, 0.5, {}, 5),
+        (0.1, None, {"max_lost_share": 0.05}, 2),
+        (30, None, {}, 330),
+        (30, None, {"max_backoff_s": "1m"}, 90),
+        (0.1, None, {"max_backoff_s": 0.2}, 0.3),
+    ],
+)
+def test_it_settles_where_the_lost_time_is_the_stated_share(pause_s, waiting, keys, gap_s):
+    async def main():
+        job = Job(Fleet(pause_s, waiting), **keys)
+        async with job.engine.running():
+            assert (await job.gaps_s(20 * gap_s))[-1] == pytest.approx(gap_s, rel=0.01)
+
+    run(main())
+
+
+def test_a_precopy_counts_for_as_many_rollouts_as_the_pause():
+    async def main():
+        job = Job(fleet := Fleet(0.1, 0.5))
+        fleet.precopy_s = 0.3
+        async with job.engine.running():
+            assert (await job.gaps_s(400))[-1] == pytest.approx(20, rel=0.01)
+
+    run(main())
+
+
+def test_one_slow_save_delays_the_next_ones_by_seconds():
+    async def main():
+        job = Job(fleet := Fleet(0.001))
+        async with job.engine.running():
+            await job.gaps_s(5.5)
+            fleet.pause_s = 60
+            await job.gaps_s(1)
+            fleet.pause_s = 0.001
+            assert await job.gaps_s(76) == pytest.approx([61, 8, 4, 2, 1, 1], abs=0.01)
+
+    run(main())
+
+
+def test_cheap_saves_pay_for_one_that_is_a_little_expensive():
+    async def main():
+        job = Job(fleet := Fleet(0.1, 0.0))
+        async with job.engine.running():
+            await job.gaps_s(30)
+            fleet.waiting = 1.0
+            await job.gaps_s(1.1)
+            fleet.waiting = 0.0
+            assert max(await job.gaps_s(10)) == pytest.approx(1.1)
+
+    run(main())
+
+
+def test_saves_that_meet_a_slow_tool_now_and_then_keep_to_the_share():
+    class Unlucky(Fleet):
+        saves = 0
+
+        async def drain(self, attempt: Attempt) -> None:
+            self.saves += 1
+            self.pause_s = 0.01 if self.saves % 4 else 2.0
+            await super().drain(attempt)
+
+    async def main():
+        job = Job(fleet := Unlucky(0))
+        async with job.engine.running():
+            await job.gaps_s(HOUR_S)
+        assert 0.004 < fleet.lost_s / HOUR_S < 0.01
+
+    run(main())
+
+
+@pytest.mark.parametrize(
+    ("release_at", "slow_gap_s", "back_s"), [("cut", 40, 80), ("publish", 320, 480)]
+)
+def test_it_backs_off_on_a_slow_store_and_returns_when_that_recovers(
+    release_at, slow_gap_s, back_s
+):
+    async def main():
+        job = Job(Fleet(0.001), release_at=release_at)
+        async with job.engine.running():
+            await job.gaps_s(10)
+            job.store.upload_s = 20
+            assert (await job.gaps_s(5 * slow_gap_s))[-1] == pytest.approx(slow_gap_s, rel=0.01)
+            job.store.upload_s = 0
+            assert (await job.gaps_s(back_s))[-1] == pytest.approx(1, rel=0.01)
+
+    run(main())
+
+
+def test_the_status_and_the_metrics_show_the_interval_while_the_timer_runs():
+    async def main():
+        job, registry = Job(Fleet(0.1)), CollectorRegistry()
+        Metrics(job.engine, registry)
+        async with job.engine.running():
+            await job.gaps_s(100)
+            assert registry.get_sample_value("quiesce_interval_seconds") == pytest.approx(9.9)
+            assert "periodic saves are 9.9 s apart" in status_lines(job.engine.status())
+        assert job.engine.status()["interval_s"] is None
+
+    run(main())
