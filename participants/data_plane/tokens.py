@@ -152,7 +152,7 @@ class PrefixTree:
             key = _key(chunk, offset // TOKEN_BYTES, data[offset : offset + TOKEN_BYTES])
             if (child := self._chunks.get(key)) is None:
                 self._chunks[key] = child = Chunk(chunk, offset // TOKEN_BYTES, data[offset:])
-            chunk, offset = child, offset + _shared_bytes(child.data, data, offset)
+            chunk, offset = child, offset + shared_bytes(child.data, data, offset)
         return TokenSpans([] if chunk is None else [Span(chunk, 0, offset // TOKEN_BYTES)])
 
     def adopt(self, values: Iterable[object]) -> None:
@@ -173,7 +173,7 @@ def _key(parent: Chunk | None, start: int, first_token: bytes) -> tuple[str, int
     return parent.id if parent else "", start, first_token
 
 
-def _shared_bytes(known: bytes, data: bytes, offset: int) -> int:
+def shared_bytes(known: bytes, data: bytes, offset: int = 0) -> int:
     """Return the size of the tokens with which both `known` and `data[offset:]` begin."""
     if data.startswith(known, offset):
         return len(known)

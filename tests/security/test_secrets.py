@@ -185,7 +185,7 @@ def test_a_model_server_gets_its_password_and_no_log_does(tmp_path, caplog, trie
         policy = PolicyServer("p0", url, Rows(), tmp_path, None)
         sink = HttpSink(url, "token")
         through = httpx.ASGITransport(policy.app)
-        async with httpx.AsyncClient(transport=through, base_url="http://p") as http:
+        async with httpx.AsyncClient(transport=through, base_url=f"http://you:{SECRET}@p") as http:
             body = {"messages": [{"content": "hello"}]}
             reply = await http.post(f"/v1/chat/completions?key={SECRET}&user=7", json=body)
             assert reply.status_code == 200
@@ -198,7 +198,7 @@ def test_a_model_server_gets_its_password_and_no_log_does(tmp_path, caplog, trie
     with serving({"model": app}) as urls:
         asyncio.run(ask(urls["model"].replace("//", f"//me:{SECRET}@")))
     assert seen == [httpx.BasicAuth("me", SECRET)._auth_header.encode()] * 2
-    assert "HTTP Request: POST http://***@127.0.0.1" in caplog.text
+    assert "HTTP Request: POST http://***@p/" in caplog.text
     assert "/v1/chat/completions?key=***&user=7" in caplog.text
     assert SECRET not in caplog.text
     tried()
@@ -359,6 +359,7 @@ NO_SECRETS = {
     "audit.Finish.token", "effects.Effect.token", "frozenlake.State.token",
     "frozenlake.Session.token",  # of the effect that a tool had last
     "rollout.Rollout.row_key", "records.Record.key", "records.TypedRecord.key",
+    "row_codec.Prefix.key", "row_codec._Head.key",
     "wire.Continuation.capture_key", "sink._Captured.key",  # of rows
     "scheduler.Arrival.key",  # of an event
     "json_reader._Reader.key", "task_file.TaskFile.tasks_key",  # of the list of tasks

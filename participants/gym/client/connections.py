@@ -170,6 +170,14 @@ for _library in ("httpx", "httpx2"):
     logging.getLogger(_library).addFilter(_redact)
 
 
+def with_login(request: httpx.Request) -> httpx.Request:
+    """Send the user and password of the request's URL as basic authentication, as a client does."""
+    url = request.url
+    if url.username or url.password:
+        return next(httpx.BasicAuth(url.username, url.password).auth_flow(request))
+    return request
+
+
 def no_cookies() -> CookieJar:
     """For a client that many share: one's cookies must not go out with another's call."""
     return CookieJar(DefaultCookiePolicy(allowed_domains=[]))

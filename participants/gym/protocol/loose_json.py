@@ -2,21 +2,46 @@
 
 from __future__ import annotations
 
+import gc
 import json
 import sys
 from collections.abc import Mapping
 from typing import Any
 
+import msgspec
+
 from quiesce.fsm.ports.strict import is_too_deep
+
+_USUAL_NESTING = 32
 
 
 def json_of(body: bytes) -> Any:
     """None for what is not JSON, or is nested too deeply to be looked into by recursion."""
     try:
-        value = json.loads(body)
+        value = _loads(body)
     except (ValueError, RecursionError):
         return None
+    if _is_shallow(value):
+        return value
     return None if is_too_deep(value, body) else value
+
+
+def _loads(body: bytes) -> Any:
+    """msgspec is faster, but refuses NaN, lone surrogates and other encodings than UTF-8."""
+    try:
+        return msgspec.json.decode(body)
+    except ValueError:
+        return json.loads(body)
+
+
+def _is_shallow(value: Any) -> bool:
+    """The garbage collector lists the members of a whole level of lists and dicts in C."""
+    level = [value]
+    for _ in range(_USUAL_NESTING):
+        level = gc.get_referents(*level)
+        if not level:
+            return True
+    return False
 
 
 def mapping(value: Any) -> Mapping[str, Any]:

@@ -16,7 +16,11 @@ LONG_BYTES, LONG_LISTS = 1 << 16, 500  # a few ms of work
 async def offload_if_long(message: Any, work: Callable[[], T]) -> T:
     """What `work` makes of a message, or a message of. Nobody may change it meanwhile. message: or
     several, by name of server."""
-    return await asyncio.to_thread(work) if _is_long(message) else work()
+    return await offload_if(_is_long(message), work)
+
+
+async def offload_if(is_long: bool, work: Callable[[], T]) -> T:
+    return await asyncio.to_thread(work) if is_long else work()
 
 
 def _is_long(message: Any) -> bool:

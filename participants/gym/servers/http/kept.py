@@ -2,35 +2,50 @@
 
 from __future__ import annotations
 
-from collections import OrderedDict, defaultdict
+import zlib
+from collections import Counter, OrderedDict, defaultdict
 
 from quiesce.participants.gym.protocol.reply import Reply
 from quiesce.participants.gym.servers.http import limits
+from quiesce.participants.gym.servers.http.id_arrays import id_array_spans
 
 OVERHEAD_BYTES = 1024  # of a reply besides its body
+BLOCK_BYTES = 4096
+_REFERENCE_BYTES = 8
 
-# Plain tuples of plain values, which the garbage collector stops looking at.
-_Kept = tuple[str, int, tuple[tuple[str, str], ...], bytes]
+# Plain tuples of plain values, which the garbage collector stops looking at. A body with arrays of
+# token ids is a pair: the compressed texts around the arrays, and the blocks of each array.
+_Body = bytes | tuple[tuple[bytes, ...], tuple[tuple[bytes, ...], ...]]
+_Kept = tuple[str, int, tuple[tuple[str, str], ...], _Body]
 
 
 class KeptReplies:
-    """Beyond `limits.KEPT_BYTES` the oldest go."""
+    """Beyond `limits.KEPT_BYTES` the oldest go.
+
+    Each reply of a model may repeat the token ids of the whole conversation. Long arrays of ids are
+    therefore cut into blocks, and equal blocks are stored once.
+    """
 
     def __init__(self) -> None:
         self._replies = OrderedDict[tuple[str, str], _Kept]()
         self._calls = defaultdict[str, dict[str, None]](dict)  # by rollout
+        self._blocks: dict[bytes, bytes] = {}
+        self._uses = Counter[bytes]()
         self._bytes = 0
 
     def get(self, rollout_id: str, call: str, asked: str) -> Reply | None:
         """asked: what was asked then has to begin with this."""
         kept = self._replies.get((rollout_id, call))
-        return Reply(*kept[1:]) if kept is not None and kept[0].startswith(asked) else None
+        if kept is not None and kept[0].startswith(asked):
+            return Reply(kept[1], kept[2], _unpacked(kept[3]))
+        return None
 
     def put(self, rollout_id: str, call: str, asked: str, reply: Reply) -> None:
         self._remove(rollout_id, call)
-        self._replies[rollout_id, call] = asked, reply.status, reply.headers, reply.body
+        body = self._packed(reply.body)
+        self._replies[rollout_id, call] = asked, reply.status, reply.headers, body
         self._calls[rollout_id][call] = None
-        self._bytes += len(reply.body) + OVERHEAD_BYTES
+        self._bytes += _own_bytes(body)
         while self._bytes > limits.KEPT_BYTES:
             self._remove(*next(iter(self._replies)))
 
@@ -40,7 +55,55 @@ class KeptReplies:
 
     def _remove(self, rollout_id: str, call: str) -> None:
         if (kept := self._replies.pop((rollout_id, call), None)) is not None:
-            self._bytes -= len(kept[-1]) + OVERHEAD_BYTES
+            self._bytes -= _own_bytes(kept[3])
+            self._release(_blocks_of(kept[3]))
             del self._calls[rollout_id][call]
             if not self._calls[rollout_id]:
                 del self._calls[rollout_id]
+
+    def _packed(self, body: bytes) -> _Body:
+        """The text around the ids is compressed, because it is mostly the keys of logprobs."""
+        texts, arrays, done = [], [], 0
+        for start, end in id_array_spans(body):
+            blocks = [
+                body[at : min(at + BLOCK_BYTES, end)] for at in range(start, end, BLOCK_BYTES)
+            ]
+            texts.append(body[done:start])
+            arrays.append(self._shared(blocks))
+            done = end
+        if not arrays:
+            return body
+        return tuple([zlib.compress(text, 1) for text in (*texts, body[done:])]), tuple(arrays)
+
+    def _shared(self, blocks: list[bytes]) -> tuple[bytes, ...]:
+        self._bytes += sum(map(len, set(blocks).difference(self._blocks)))
+        shared = tuple(map(self._blocks.setdefault, blocks, blocks))
+        self._uses.update(shared)
+        return shared
+
+    def _release(self, blocks: list[bytes]) -> None:
+        for block in blocks:
+            self._uses[block] -= 1
+            if not self._uses[block]:
+                del self._uses[block], self._blocks[block]
+                self._bytes -= len(block)
+
+
+def _unpacked(body: _Body) -> bytes:
+    if isinstance(body, bytes):
+        return body
+    texts, arrays = body
+    pairs = zip(texts, (*arrays, ()), strict=True)
+    return b"".join([piece for text, blocks in pairs for piece in (zlib.decompress(text), *blocks)])
+
+
+def _blocks_of(body: _Body) -> list[bytes]:
+    return [] if isinstance(body, bytes) else [block for blocks in body[1] for block in blocks]
+
+
+def _own_bytes(body: _Body) -> int:
+    """Return the size of a reply without its blocks."""
+    if isinstance(body, bytes):
+        return OVERHEAD_BYTES + len(body)
+    texts, arrays = body
+    return OVERHEAD_BYTES + sum(map(len, texts)) + _REFERENCE_BYTES * sum(map(len, arrays))

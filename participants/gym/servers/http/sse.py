@@ -9,7 +9,7 @@ from __future__ import annotations
 import json
 import re
 from codecs import BOM_UTF8
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Any
 
 import httpx
@@ -21,6 +21,7 @@ if TYPE_CHECKING:  # `quiesce verify` reads sessions where no server is installe
 
 # An empty line. Each line ends in CRLF, LF or CR; a CR after an LF is most likely half a CRLF.
 _BOUNDARY = re.compile(rb"\n\n|\r\r\n?|\n\r(?:\n|(?=.))")
+_LF_BOUNDARY = re.compile(rb"\n\n")  # Many times as fast, where there is no CR.
 _LONGEST_BOUNDARY = 3  # bytes
 
 
@@ -34,7 +35,8 @@ class Cutter:
     def feed(self, piece: bytes) -> list[bytes]:
         self._rest += piece
         events, begin = list[bytes](), 0
-        while found := _BOUNDARY.search(self._rest, max(begin, self._searched)):
+        boundary = _BOUNDARY if self._rest.find(b"\r", self._searched) >= 0 else _LF_BOUNDARY
+        while found := boundary.search(self._rest, max(begin, self._searched)):
             events.append(bytes(self._rest[begin : found.end()]))
             begin = found.end()
         del self._rest[:begin]
@@ -64,6 +66,13 @@ def _field(line: bytes) -> tuple[bytes, bytes]:
 
 def text_of(event: bytes) -> bytes:
     """Its data: several lines are one text."""
+    if (
+        event.startswith(b"data: ")
+        and event.find(b"\n") == len(event) - 2
+        and event.endswith(b"\n")
+        and b"\r" not in event
+    ):
+        return event[len(b"data: ") : -2]  # The usual event. Splitting a long one is slow.
     return b"\n".join([value for name, value in map(_field, event.splitlines()) if name == b"data"])
 
 
@@ -91,8 +100,13 @@ def is_error(event: bytes) -> bool:
 
 def data_of(event: bytes) -> Any:
     """Its data: JSON, or a text where it is none, such as `[DONE]`. None: it has no data."""
-    text = text_of(event).strip()
-    data = json_of(text)
+    return data_in(text_of(event))
+
+
+def data_in(text: bytes, parse: Callable[[bytes], Any] = json_of) -> Any:
+    """Like `data_of`, for the text of an event."""
+    text = text.strip()
+    data = parse(text)
     return data if data is not None or not text else text.decode(errors="replace")
 
 

@@ -2,17 +2,17 @@
 
 from __future__ import annotations
 
-import json
 import re
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Container, Iterator, Mapping
 from functools import partial
 from typing import Any, TypeVar
 
 from attrs import frozen
 
 from quiesce.fsm.ports.logs import logger
-from quiesce.participants.gym.protocol.loose_json import json_of
 from quiesce.participants.gym.servers.policy.formats.reply_format import ReplyFormat
+from quiesce.participants.gym.servers.policy.loop_request import LoopRequest
+from quiesce.participants.gym.servers.policy.prompt_ids import PromptParser, dumps
 
 log = logger("quiesce.gym.policy")
 
@@ -46,31 +46,49 @@ def beside(work: Callable[[], T]) -> T | None:
 @frozen
 class ModelRequest:
     """A request as the upstream gets it. extra: the fields of its reply that are there only because
-    we asked for more than the loop did. added: the fields by which we did."""
+    we asked for more than the loop did. added: the fields by which we did. parser: reads
+    its reply."""
 
     body: bytes
     format: ReplyFormat
+    parser: PromptParser
     extra: frozenset[str] = frozenset()
     added: frozenset[str] = frozenset()
 
-    def stripped(self, reply: bytes, first: Any = None) -> bytes:
+    def stripped(self, reply: bytes, data: Any, first: Any = None) -> bytes:
         """A reply, or what an event says, without these fields, and spelled as its server spells
-        JSON; as it came if it has none; empty if it came only for them. first: what the first event
-        of its stream said."""
-        less = beside(partial(self._stripped, reply, first)) if self.extra else None
+        JSON; as it came if it has none; empty if it came only for them. data: the reply as JSON.
+        first: what the first event of its stream said."""
+        less = beside(partial(self._stripped, reply, data, first)) if self.extra else None
         return reply if less is None else less
 
-    def _stripped(self, reply: bytes, first: Any) -> bytes:
-        valid = decodable(reply)
-        data = json_of(valid)
-        separators = None if _SPACED.match(reply) else (",", ":")
-        written = partial(json.dumps, data, separators=separators, ensure_ascii=reply.isascii())
-        before = written()
-        self.format.strip(data, self.extra, first or data)
-        if (after := written()) == before:
+    def _stripped(self, reply: bytes, data: Any, first: Any) -> bytes:
+        less = _copied(data, self.format.brought)
+        self.format.strip(less, self.extra, first or less)
+        if less is data or less == data:
             return reply
-        errors = "backslashreplace" if valid == reply else "surrogateescape"
-        return b"" if first and not data else after.encode(errors=errors)
+        if first and not less:
+            return b""
+        separators = None if _SPACED.match(reply) else (",", ":")
+        text = dumps(less, separators=separators, ensure_ascii=reply.isascii())
+        return text.encode(
+            errors="backslashreplace" if decodable(reply) == reply else "surrogateescape"
+        )
+
+
+def _copied(value: Any, shared: Container[str]) -> Any:
+    """Copy a JSON value, but for the values of the `shared` keys."""
+    if isinstance(value, dict):
+        members: Any = [name for name in value if name not in shared]
+    elif isinstance(value, list):
+        members = range(len(value))
+    else:
+        return value
+    copy = value.copy()
+    for member in members:
+        if isinstance(value[member], (dict, list)):
+            copy[member] = _copied(value[member], shared)
+    return copy
 
 
 def decodable(said: bytes) -> bytes:
@@ -80,19 +98,21 @@ def decodable(said: bytes) -> bytes:
     return said.decode(errors="surrogateescape").encode(errors="surrogatepass")
 
 
-def asked_for(body: bytes, known: ReplyFormat, wanted: Mapping[str, Any]) -> ModelRequest:
+def asked_for(request: LoopRequest, wanted: Mapping[str, Any]) -> ModelRequest:
     """The request with what is wanted of it. As it came if that adds nothing, or if it is no JSON
     object."""
-    request = json_of(body)
-    if not isinstance(request, dict):
-        return ModelRequest(body, known)
-    own, more = frozenset(_asks_in(request)), _merged(request, wanted)
+    known, options = request.format, request.options
+    unchanged = ModelRequest(request.body, known, request.parser)
+    if options is None:
+        return unchanged
+    own, more = frozenset(_asks_in(options)), _merged(options, wanted)
     if not (added := frozenset(_asks_in(more)) - own):
-        return ModelRequest(body, known)
+        return unchanged
     brought = known.brought.items()
     extra = frozenset(name for name, asks in brought if asks & added and not asks & own)
     names = frozenset(name for ask in added for name in ask.split(":"))
-    return ModelRequest(json.dumps(more).encode(), known, extra, names)
+    changed = {name: value for name, value in more.items() if value is not options.get(name)}
+    return ModelRequest(request.body_with(changed), known, request.parser, extra, names)
 
 
 def _merged(own: Any, wanted: Any) -> Any:

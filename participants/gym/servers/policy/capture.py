@@ -9,25 +9,28 @@ from __future__ import annotations
 import asyncio
 import json
 import math
+from array import array
 from collections import Counter
-from collections.abc import Container, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Sequence
 from typing import Any
 
 from attrs import evolve
 
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import Refused
-from quiesce.participants.data_plane.plane import CaptureSink, Row
+from quiesce.participants.data_plane.packed import PackedRow, SharedPrefix, put_capture
+from quiesce.participants.data_plane.plane import CaptureSink
+from quiesce.participants.data_plane.tokens import TOKEN_TYPE
 from quiesce.participants.gym.protocol import wire
-from quiesce.participants.gym.protocol.loose_json import json_of, mapping
-from quiesce.participants.gym.protocol.offload import offload_if_long
+from quiesce.participants.gym.protocol.loose_json import json_of
+from quiesce.participants.gym.protocol.offload import offload_if
 from quiesce.participants.gym.protocol.weights import UNKNOWN_VERSION
 from quiesce.participants.gym.servers.policy import model_inputs
 from quiesce.participants.gym.servers.policy.asking import beside
 from quiesce.participants.gym.servers.policy.formats import gaps
-from quiesce.participants.gym.servers.policy.formats.fields import first_ids, text_length
-from quiesce.participants.gym.servers.policy.formats.reply_format import Output, ReplyFormat
+from quiesce.participants.gym.servers.policy.formats.reply_format import Output
 from quiesce.participants.gym.servers.policy.labels import CallVersions, version_columns
+from quiesce.participants.gym.servers.policy.loop_request import LoopRequest
 from quiesce.participants.gym.servers.policy.reading import ModelReply
 from quiesce.participants.trouble import Trouble
 
@@ -38,8 +41,6 @@ WITHOUT_VERSION = "rows_without_version"
 ROW_PAUSES_S = (0.05, 0.5, None)  # tries to write a row, and the pause after each
 NO_IDS, NO_LOGPROBS, NO_PROMPT = "token_ids", "logprobs", "prompt_token_ids"
 POLICY_VERSION = "x-policy-version"  # reply header of an upstream that knows which weights it has
-# Of a request that has token ids itself.
-_PROMPTS = ("prompt_token_ids", "input_ids", "token_ids", "prompt")
 
 
 class Capture:
@@ -60,28 +61,20 @@ class Capture:
         self._writing = Trouble(log)
 
     async def row(
-        self,
-        request: bytes,
-        answer: ModelReply,
-        versions: CallVersions,
-        stored_images: Container[str],
-    ) -> Row:
-        """Return the call's row. stored_images: those that an earlier row of its rollout has."""
+        self, request: LoopRequest, answer: ModelReply, versions: CallVersions
+    ) -> PackedRow:
         versions = versions.reported_as(dict(answer.reply.headers).get(POLICY_VERSION, ""))
 
-        def read() -> Row:
-            row = row_of(
-                answer.format, request, answer.data, versions,
-                has_gaps=_has_gaps(answer), stored_images=stored_images,
-            )  # fmt: skip
+        def read() -> PackedRow:
+            row = row_of(request, answer.data, versions, has_gaps=_has_gaps(answer))
             if not self._paths:
                 return row
-            kept = (self._paths, json_of(request), answer.data, answer.events)
-            return {**row, "fields": json.dumps(model_inputs.named_fields(*kept))}
+            kept = (self._paths, json_of(request.body), answer.data, answer.events)
+            return {**row, "fields": json.dumps(model_inputs.named_fields(*kept), default=list)}
 
-        return await offload_if_long({"asked": request, "said": answer.reply.body}, read)
+        return await offload_if(answer.is_long, read)
 
-    def check(self, path: str, answer: ModelReply, row: Row) -> None:
+    def check(self, path: str, answer: ModelReply, row: PackedRow) -> None:
         """Count a row, and warn once for each API about what it lacks.
 
         Raises Refused(tokens_missing).
@@ -101,11 +94,11 @@ class Capture:
                 "%s: %s. Such rows are marked. Repeats are not logged.", self._name, problem
             )
 
-    async def put(self, key: str, row: Row) -> None:
+    async def put(self, key: str, row: PackedRow, base: SharedPrefix | None) -> None:
         """The row is in the sink when this returns. Raises Refused(io_error)."""
         for pause_s in ROW_PAUSES_S:
             try:
-                await self._sink.put(key, row)
+                await put_capture(self._sink, key, row, base)
             except (OSError, TimeoutError) as error:
                 if pause_s is None:
                     self._writing.met(
@@ -127,23 +120,17 @@ def _has_gaps(answer: ModelReply) -> bool:
 
 
 def row_of(
-    reply_format: ReplyFormat,
-    request: bytes,
-    reply: Any,
-    versions: CallVersions,
-    *,
-    has_gaps: bool = False,
-    stored_images: Container[str] = (),
-) -> Row:
+    request: LoopRequest, reply: Any, versions: CallVersions, *, has_gaps: bool = False
+) -> PackedRow:
     """Return the columns of a capture row, which specs/wire.md lists.
 
     reply: as JSON, with a stream folded into one. has_gaps: its tokens are not all that were
     generated, so they are left out.
     """
-    asked, outputs = mapping(json_of(request)), beside(lambda: reply_format.outputs(reply)) or []
+    outputs = beside(lambda: request.format.outputs(reply)) or []
     if has_gaps:
         outputs = [evolve(output, ids=None, logprobs=None) for output in outputs]
-    prompts = _prompts(asked, outputs)
+    prompts = _prompts(request, outputs)
     ids = [output.ids or [] for output in outputs]
     logprobs, lost = _logprobs(outputs)
     missing = {
@@ -152,30 +139,30 @@ def row_of(
         NO_PROMPT: not any(prompts),
     }
     return {
-        "prompt_token_ids": [number for prompt in prompts for number in prompt],
+        "prompt_token_ids": _packed(prompts),
         "prompt_lengths": list(map(len, prompts)),
-        "token_ids": [number for numbers in ids for number in numbers],
+        "token_ids": _packed(ids),
         "choice_lengths": list(map(len, ids)),
         **_finite(logprobs),
         "missing": " ".join(name for name, is_missing in missing.items() if is_missing),
-        "finish_reason": " ".join(reply_format.finish_reasons(reply)).strip(),
+        "finish_reason": " ".join(request.format.finish_reasons(reply)).strip(),
         **version_columns(outputs, versions),
         "routed_experts": json.dumps([output.routed_experts for output in outputs]),
-        **_image_columns(model_inputs.images_in(asked, reply_format.prompt), stored_images),
+        **request.image_columns,
         "fields": "{}",
-        "prompt_chars": text_length(asked.get(reply_format.prompt)),
+        "prompt_chars": request.prompt_chars,
         "completion_chars": sum(output.chars for output in outputs),
     }
 
 
-def _image_columns(images: Sequence[Any], stored: Container[str]) -> dict[str, str]:
-    """Each prompt repeats the images of the one before, so only the new ones are stored."""
-    ids = list(map(model_inputs.image_id, images))
-    new = {name: image for name, image in zip(ids, images, strict=True) if name not in stored}
-    return {"image_ids": " ".join(ids), "new_images": json.dumps(new)}
+def _packed(parts: Iterable[Sequence[int]]) -> array[int]:
+    ids = array(TOKEN_TYPE)
+    for part in parts:
+        ids += part if isinstance(part, array) else array(TOKEN_TYPE, part)
+    return ids
 
 
-def is_captured(row: Row) -> bool:
+def is_captured(row: PackedRow) -> bool:
     """Can it be trained on? The prompt's ids can be made again from its text; these cannot."""
     return not {NO_IDS, NO_LOGPROBS} & set(row["missing"].split())
 
@@ -185,12 +172,12 @@ def _lacks_ids(output: Output) -> bool:
     return output.ids is None or (not output.ids and output.chars > 0)
 
 
-def _prompts(asked: Mapping[str, Any], outputs: Sequence[Output]) -> list[list[int]]:
+def _prompts(request: LoopRequest, outputs: Sequence[Output]) -> list[array[int]]:
     """One for all choices, or one for each."""
-    prompts = [output.prompt_ids or [] for output in outputs]
+    prompts = [_packed([output.prompt_ids or ()]) for output in outputs]
     if not any(prompts):
-        return [first_ids(asked.get(name) for name in _PROMPTS) or []]
-    shared = all(prompt in ([], prompts[0]) for prompt in prompts[1:])
+        return [_packed([request.prompt_ids or ()])]
+    shared = all(not prompt or prompt == prompts[0] for prompt in prompts[1:])
     return prompts[:1] if shared else prompts
 
 
@@ -212,5 +199,8 @@ def _finite(logprobs: Sequence[float | None]) -> dict[str, Any]:
         for position, logprob in enumerate(logprobs)
         if logprob is None or not math.isfinite(logprob)
     }
-    kept = [wire.NONFINITE_LOGPROB if at in odd else logprob for at, logprob in enumerate(logprobs)]
-    return {"logprobs": kept, "nonfinite_at": list(odd), "nonfinite": " ".join(odd.values())}
+    kept: Any = list(logprobs)
+    for position in odd:
+        kept[position] = wire.NONFINITE_LOGPROB
+    columns = {"nonfinite_at": list(odd), "nonfinite": " ".join(odd.values())}
+    return {"logprobs": array("d", kept), **columns}

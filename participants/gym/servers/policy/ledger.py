@@ -22,6 +22,7 @@ from quiesce.participants.gym.servers.hold.growing import (
 )
 from quiesce.participants.gym.servers.hold.last_seen import LastSeen
 from quiesce.participants.gym.servers.hold.part import Export, Keyed, Read, own_line
+from quiesce.participants.gym.servers.policy.prompts import Prompts
 from quiesce.participants.gym.servers.policy.reply_stream import ReplyStream
 
 
@@ -50,6 +51,7 @@ class Ledger:
     recent: dict[int, Call] = field(factory=dict)
     recorded: int = 0  # replies so far: with `number` the version of what is saved
     number: int = field(factory=itertools.count().__next__)
+    prompts: Prompts = field(factory=Prompts)  # only in memory
 
     def begin(self, number: int, call: Call) -> None:
         """In place of the call of a lost run that had this number."""

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import hashlib
 import json
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from array import array
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 from quiesce.participants.gym.protocol.loose_json import mapping
@@ -24,21 +25,25 @@ _SOURCES = ("request", "reply")
 
 def images_in(request: Mapping[str, Any], prompt_field: str) -> list[Any]:
     """Return a request's images, videos and sounds in their order, each as the request has it."""
-    images = list(_parts_in(request.get(prompt_field)))
+    images = _parts_in([request.get(prompt_field)])
     for value in filter(None, map(request.get, _SGLANG_FIELDS)):
         images += value if isinstance(value, list) else [value]
     return images
 
 
-def _parts_in(value: Any) -> Iterator[Any]:
-    if isinstance(value, list):
-        for item in value:
-            yield from _parts_in(item)
-    elif isinstance(value, dict):
-        if str(value.get("type")) in _PART_TYPES:
-            yield value
-        else:
-            yield from _parts_in([value[name] for name in _NESTED if name in value])
+def _parts_in(values: list[Any]) -> list[Any]:
+    parts = []
+    for value in values:
+        if isinstance(value, list):
+            parts += _parts_in(value)
+        elif isinstance(value, dict):
+            if isinstance(kind := value.get("type"), str) and kind in _PART_TYPES:
+                parts.append(value)
+                continue
+            for name in _NESTED:
+                if isinstance(nested := value.get(name), (list, dict)):
+                    parts += _parts_in([nested])
+    return parts
 
 
 def image_id(image: Any) -> str:
@@ -78,7 +83,7 @@ def named_fields(
 
 def _value_at(value: Any, keys: Sequence[str]) -> Any:
     for key in keys:
-        if isinstance(value, list) and key.isdecimal():
+        if isinstance(value, list | array) and key.isdecimal():
             value = value[int(key)] if int(key) < len(value) else None
         else:
             value = mapping(value).get(key)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import json
 from collections.abc import AsyncIterator, Callable, Sequence
 from functools import partial
 from typing import Any
@@ -15,12 +14,13 @@ from quiesce.fsm.ports.outcome import Refused
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.protocol.loose_json import json_of, mapping
 from quiesce.participants.gym.protocol.model_errors import caused_by_request
-from quiesce.participants.gym.protocol.offload import offload_if_long
+from quiesce.participants.gym.protocol.offload import LONG_BYTES, offload_if
 from quiesce.participants.gym.protocol.reply import Reply
 from quiesce.participants.gym.servers.http import sse
 from quiesce.participants.gym.servers.policy.asking import ModelRequest, beside, decodable
 from quiesce.participants.gym.servers.policy.formats import UNKNOWN
 from quiesce.participants.gym.servers.policy.formats.reply_format import ABORT, ERROR, ReplyFormat
+from quiesce.participants.gym.servers.policy.prompt_ids import IN_REPLY, Shortened, dumps
 from quiesce.participants.gym.servers.policy.reply_stream import ReplyStream
 
 ABORTED = "the model server aborted the generation"
@@ -32,7 +32,8 @@ class ModelReply:
     """reply: for the loop. data: all that the model server said, as JSON; a stream folded into one.
     error: the server's words, if that is what it answered, with whatever status. unfinished: a
     stream that its server ended before the generation's end. events: the data of a stream's events,
-    or None for a reply that was not streamed."""
+    or None for a reply that was not streamed. is_long: even without its prompt ids, it is worth a
+    thread."""
 
     reply: Reply
     format: ReplyFormat
@@ -40,6 +41,7 @@ class ModelReply:
     error: str | None = None
     unfinished: bool = False
     events: Sequence[Any] | None = None
+    is_long: bool = False
 
     @property
     def succeeded(self) -> bool:
@@ -91,10 +93,16 @@ async def read(
     readable = "content-encoding" not in dict(head.headers)
     if not (response.is_success and readable and sse.is_stream(response.headers)):
         reply = evolve(head, body=await response.aread())
-        return await offload_if_long(reply.body, partial(_whole, reply, asked))
+        if not reply.good:
+            return ModelReply(reply, asked.format, error=reply.body.decode(errors="replace"))
+        if sse.looks_like_a_stream(reply.body):
+            events = _Events(asked, lambda _: None)
+            return await offload_if(len(reply.body) > LONG_BYTES, partial(events.of_whole, reply))
+        text = asked.parser.shorten(decodable(reply.body), IN_REPLY)
+        return await offload_if(len(text.text) > LONG_BYTES, partial(_whole, reply, text, asked))
     events = _Events(asked, partial(stream.add, head))
     lost = await _follow(response, events)
-    answer = await offload_if_long(events.body(), partial(events.answer, head))
+    answer = await offload_if(events.is_long, partial(events.answer, head))
     if lost is not None and not events.ended:
         raise lost
     # Without either header, an end and a lost connection look the same.
@@ -125,17 +133,11 @@ def _was_aborted(known: ReplyFormat, events: Sequence[Any]) -> bool:
     return ABORT in known.finish_reasons(beside(partial(known.fold, events)))
 
 
-def _whole(reply: Reply, asked: ModelRequest) -> ModelReply:
-    if not reply.good:
-        return ModelReply(reply, asked.format, error=reply.body.decode(errors="replace"))
-    if sse.looks_like_a_stream(reply.body):
-        events = _Events(asked, lambda _: None)
-        for event in sse.cut(reply.body):
-            events.take(event)
-        return events.answer(reply)
-    data = json_of(decodable(reply.body))
+def _whole(reply: Reply, text: Shortened, asked: ModelRequest) -> ModelReply:
+    data = text.parse()
     error = _words_of(data) if asked.format.has_failed(data) else None
-    return ModelReply(evolve(reply, body=asked.stripped(reply.body)), asked.format, data, error)
+    reply = evolve(reply, body=asked.stripped(reply.body, data))
+    return ModelReply(reply, asked.format, data, error, is_long=len(text.text) > LONG_BYTES)
 
 
 async def _follow(response: httpx.Response, events: _Events) -> httpx.TransportError | None:
@@ -163,13 +165,25 @@ class _Events:
 
     def __init__(self, asked: ModelRequest, hand_on: Callable[[bytes], None]) -> None:
         self._asked, self._hand_on = asked, hand_on
+        self._parsed_bytes = 0
         self._for_the_loop: list[bytes] = []
         self._error: str | None = None
         self.said: list[Any] = []
         self.ended = False
 
+    @property
+    def is_long(self) -> bool:
+        return self._parsed_bytes > LONG_BYTES
+
+    def of_whole(self, reply: Reply) -> ModelReply:
+        """Read a stream that has arrived in one piece."""
+        for event in sse.cut(reply.body):
+            self.take(event)
+        return self.answer(reply)
+
     def take(self, event: bytes) -> None:
-        data, text = sse.data_of(decodable(event)), sse.text_of(event)
+        text = sse.text_of(event)
+        data = sse.data_in(decodable(text), self._parse)
         if isinstance(data, str) and b"\n" in text:  # events without empty lines between them
             for line in event.splitlines(keepends=True):
                 self.take(line)
@@ -181,22 +195,24 @@ class _Events:
         if data is not None:
             self.said.append(data)
         self.ended = self.ended or self._error is not None or self._asked.format.is_last(data)
-        less = self._asked.stripped(text, next(iter(self.said), None))
+        less = self._asked.stripped(text, data, next(iter(self.said), None))
         if text and not less:
             return
         self._for_the_loop.append(event if less == text else sse.with_text(event, less))
         if not self.ended:
             self._hand_on(self._for_the_loop[-1])
 
-    def body(self) -> bytes:
-        return b"".join(self._for_the_loop)
+    def _parse(self, text: bytes) -> Any:
+        shortened = self._asked.parser.shorten(text, IN_REPLY)
+        self._parsed_bytes += len(shortened.text)
+        return shortened.parse()
 
     def answer(self, head: Reply) -> ModelReply:
         known = self._asked.format
         folded = beside(partial(known.fold, self.said))
         finished = self.ended or known is UNKNOWN or all(known.finish_reasons(folded) or [""])
-        reply = evolve(head, body=self.body())
-        return ModelReply(reply, known, folded, self._error, not finished, self.said)
+        reply = evolve(head, body=b"".join(self._for_the_loop))
+        return ModelReply(reply, known, folded, self._error, not finished, self.said, self.is_long)
 
 
 def _words_of(failed: Any) -> str:
@@ -204,5 +220,5 @@ def _words_of(failed: Any) -> str:
     inside = mapping(mapping(failed).get("response")) or mapping(failed)
     error = inside.get("error")
     if isinstance(error, str):  # TGI says beside the message whether the request was at fault
-        return json.dumps({"error": error, "error_type": inside.get("error_type")})
-    return json.dumps(error or failed)
+        return dumps({"error": error, "error_type": inside.get("error_type")})
+    return dumps(error or failed)

@@ -18,7 +18,7 @@ class ReplyStream:
         self.correctable = correctable
         self.over = self.broken = False
         self._pieces: list[bytes] = []
-        self._grown = asyncio.Event()  # replaced each time
+        self._grown: asyncio.Event | None = None  # Made on demand: every call has a stream.
 
     def add(self, head: Reply, piece: bytes) -> None:
         """Pieces of a later answer go out too: they keep a reader's time-out away."""
@@ -54,7 +54,7 @@ class ReplyStream:
     async def opened(self) -> None:
         """Until its head is here, or it is over without one."""
         while self.head is None and not self.over:
-            await self._grown.wait()
+            await self._next()
 
     async def read(self) -> AsyncIterator[bytes]:
         """All of it as it comes, and what is there already at once; ends at the end, broken or
@@ -67,8 +67,13 @@ class ReplyStream:
             elif self.over:
                 return
             else:
-                await self._grown.wait()
+                await self._next()
+
+    async def _next(self) -> None:
+        self._grown = self._grown or asyncio.Event()
+        await self._grown.wait()
 
     def _turn(self) -> None:
-        self._grown.set()
-        self._grown = asyncio.Event()
+        if self._grown is not None:
+            self._grown.set()
+            self._grown = None

@@ -22,6 +22,7 @@ from quiesce.participants.data_plane.plane import CaptureSink
 from quiesce.participants.gym.protocol import recovery, weights, wire
 from quiesce.participants.gym.protocol.deltas import DeltaReceiver
 from quiesce.participants.gym.protocol.loose_json import mapping
+from quiesce.participants.gym.protocol.offload import offload_if
 from quiesce.participants.gym.protocol.reply import Reply, body_digest, call_id, headers_of
 from quiesce.participants.gym.protocol.tracked import TrackedDict
 from quiesce.participants.gym.servers.hold.gate import Gate
@@ -46,6 +47,7 @@ from quiesce.participants.gym.servers.policy.capture import Capture
 from quiesce.participants.gym.servers.policy.freezing import Freezer
 from quiesce.participants.gym.servers.policy.labels import CallVersions
 from quiesce.participants.gym.servers.policy.ledger import Call, Ledger
+from quiesce.participants.gym.servers.policy.loop_request import LoopRequest, read_request
 from quiesce.participants.gym.servers.policy.model_servers import (
     Known,
     PauseRoutes,
@@ -60,6 +62,7 @@ from quiesce.participants.gym.servers.policy.upstream import Upstream
 log = logger("quiesce.gym.policy")
 
 Tokens = Literal["wanted", "required", "given"]
+LONG_REQUEST_BYTES = 2 * limits.MIB  # Reading a request is quick: this many take a few ms.
 
 
 class PolicyServer(Part[Ledger]):
@@ -269,10 +272,8 @@ class PolicyServer(Part[Ledger]):
         self, caller: Caller, ledger: Ledger, call: Call, request: Request, body: bytes
     ) -> Reply:
         """One call to its end. The row is in the sink before anybody sees the end of the reply."""
-        after = call_in(request.headers, wire.AFTER)
-        images = ledger.images_up_to(after, request.headers.get(wire.ROW, ""))
         try:
-            reply = await self._reply_to(call, self._captured(caller, call, request, body, images))
+            reply = await self._reply_to(call, self._captured(caller, ledger, call, request, body))
             if (wire.ROW, call.row) in reply.headers:
                 ledger.record(call)
                 self._ledgers.stir(caller.rollout_id)
@@ -307,34 +308,44 @@ class PolicyServer(Part[Ledger]):
         self._capture.counts[refusal.code] += 1
 
     async def _captured(
-        self, caller: Caller, call: Call, request: Request, body: bytes, images: frozenset[str]
+        self, caller: Caller, ledger: Ledger, call: Call, request: Request, body: bytes
     ) -> Reply:
-        """The reply, which names its row if it is a turn (W35). images: see `Capture.row`."""
+        """The reply, which names its row if it is a turn (W35)."""
         gate, version = self.gate.seen_by(caller.during_pause), self._updates.current()
-        if is_turn := generates(request.scope):
-            body = await self._updates.with_versioned_fields(body)
-        answer = await self._generate(caller, call, request, body, version)
+        after, after_row = call_in(request.headers, wire.AFTER), request.headers.get(wire.ROW, "")
+        is_turn = generates(request.scope)
+        asked = await offload_if(
+            len(body) > LONG_REQUEST_BYTES,
+            partial(
+                read_request, request.scope["path"] if is_turn else "", body, ledger.prompts.parser,
+                self._updates.versioned_fields() if is_turn else {},
+                ledger.images_up_to(after, after_row),
+            ),
+        )  # fmt: skip
+        answer = await self._generate(caller, call, request, asked, version)
         if not (is_turn or (request.method == "POST" and mapping(answer.data).get("choices"))):
             return answer.reply
         answer.check_finished()
         if not answer.succeeded:
             return answer.for_the_caller()
-        if await self._updates.names_superseded_model(body):
+        if self._updates.is_superseded(str((asked.options or {}).get("model"))):
             version = weights.UNKNOWN_VERSION
-        row = await self._capture.row(body, answer, CallVersions(version, version), images)
+        row = await self._capture.row(asked, answer, CallVersions(version, version))
         self._capture.check(request.scope["path"], answer, row)
         await gate.until(lambda: not gate.holds_replies)
         call.moving = "row"
         # Only now is it known whether a pause that this call overlapped has changed the weights.
         if (last := self._updates.current()) != version:
-            row = await self._capture.row(body, answer, CallVersions(version, last), images)
+            row = await self._capture.row(asked, answer, CallVersions(version, last))
         row = {**row, "incarnation": caller.run.incarnation}
-        await self._capture.put(call.row, row)
+        base = ledger.prompts.shared_with(after_row, row)
+        await self._capture.put(call.row, row, base)
+        ledger.prompts.remember(call.row, row)
         call.image_ids = frozenset(row["image_ids"].split())
         return _with_row(answer.reply, call)
 
     async def _generate(
-        self, caller: Caller, call: Call, request: Request, body: bytes, version: int
+        self, caller: Caller, call: Call, request: Request, asked: LoopRequest, version: int
     ) -> ModelReply:
         gate, stream = self.gate.seen_by(caller.during_pause), call.stream
         if self._capture.required and not stream.correctable:
@@ -348,7 +359,7 @@ class PolicyServer(Part[Ledger]):
 
         evaluating = self.gate.is_held_by(caller.during_pause)
         async with self._freezer.thawed() if evaluating else contextlib.nullcontext():
-            answer = await self._upstream.ask(request, body, stream, before_send)
+            answer = await self._upstream.ask(request, asked, stream, before_send)
             # A paused model server finishes nothing, so this is an abort under another name.
             if answer.format.hides_aborts and answer.succeeded and await self._freezer.is_paused():
                 raise Refused(wire.GENERATION_ABORTED, "a paused model server ended the generation")

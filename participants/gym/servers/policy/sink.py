@@ -6,8 +6,10 @@ TransferQueue neither is needed: its sink joins the cluster itself.
 
 from __future__ import annotations
 
+import asyncio
+import json
 from contextlib import AbstractAsyncContextManager
-from typing import Any
+from typing import Any, cast
 
 import httpx
 from attrs import frozen
@@ -17,17 +19,28 @@ from starlette.responses import Response
 from starlette.routing import Route
 
 from quiesce.fsm.ports.outcome import Refused
-from quiesce.participants.data_plane.plane import CaptureSink, Row
-from quiesce.participants.gym.client.connections import Connections
+from quiesce.participants.data_plane.packed import (
+    PackedPlane,
+    PackedRow,
+    SharedPrefix,
+    offers,
+    put_capture,
+    unpack_row,
+)
+from quiesce.participants.data_plane.plane import CAPTURE, CaptureSink, Row
+from quiesce.participants.gym.client.connections import Caller, Connections, with_login
 from quiesce.participants.gym.client.urls import base_url
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.protocol.credentials import bearer
+from quiesce.participants.gym.protocol.loose_json import json_of, mapping
 from quiesce.participants.gym.servers.http import limits
 from quiesce.participants.gym.servers.http.admission import Admission
-from quiesce.participants.gym.servers.http.asgi import answered, json_answer, message_from
+from quiesce.participants.gym.servers.http.asgi import answered, body_of, json_answer, message_from
 from quiesce.participants.gym.servers.http.listening import serving
+from quiesce.participants.gym.servers.policy import row_codec
 
 PATH = "/capture"
+COMPLETES_PROMPTS = "completes_prompts"  # in a response: whether the plane can read base rows
 
 
 @frozen
@@ -57,12 +70,12 @@ class HttpSink:
         inner: httpx.AsyncBaseTransport | None = None,
     ) -> None:
         authorization = bearer(token)
-        self._http = httpx.AsyncClient(
-            base_url=base_url(url, "HttpSink"),
-            headers={} if authorization is None else {b"authorization": authorization},
-            timeout=timeout_s,
-            transport=inner or Connections(),
-        )
+        self._url = str(base_url(url, "HttpSink")).rstrip("/") + PATH
+        if login := with_login(httpx.Request("POST", self._url)).headers.get("authorization"):
+            authorization = login.encode()
+        self._http = Caller(inner or Connections(whole=True), authorization)
+        self._timeout_s = timeout_s
+        self._takes_binary = self._completes_prompts = True  # until the receiver says otherwise
 
     async def put(self, key: str, row: Row) -> None:
         """Send a row, and return once it is in the trainer's data plane.
@@ -71,28 +84,57 @@ class HttpSink:
             TimeoutError: The trainer did not respond in time.
             OSError: The trainer is unreachable, or refused the row.
         """
+        body = json.dumps({"key": key, "row": dict(row)}, separators=(",", ":"), allow_nan=False)
+        _check(key, await self._post(key, body.encode(), "application/json"))
+
+    async def put_capture(self, key: str, row: PackedRow, base: SharedPrefix | None) -> None:
+        """Like `put`, for a row with arrays. Ids that it shares with `base` are not sent again."""
+        if not self._takes_binary:
+            await self.put(key, unpack_row(row))
+            return
+        base = base if self._completes_prompts else None
+        reply = await self._post(key, row_codec.encode(key, row, base), row_codec.CONTENT_TYPE)
+        if reply.status_code == httpx.codes.UNSUPPORTED_MEDIA_TYPE:
+            self._takes_binary = False
+            await self.put_capture(key, row, None)
+        elif reply.status_code == httpx.codes.CONFLICT and base is not None:
+            await self.put_capture(key, row, None)
+        else:
+            _check(key, reply)
+            self._completes_prompts = bool(mapping(json_of(reply.content)).get(COMPLETES_PROMPTS))
+
+    async def _post(self, key: str, body: bytes, content_type: str) -> httpx.Response:
+        headers = {"content-type": content_type}
         try:
-            reply = await self._http.post(PATH, json={"key": key, "row": dict(row)})
-        except httpx.TimeoutException as error:
+            async with asyncio.timeout(self._timeout_s):
+                return await self._http.request("POST", self._url, body, **headers)
+        except (TimeoutError, httpx.TimeoutException) as error:
             raise TimeoutError(f"capture row {key}: the trainer did not answer") from error
         except httpx.TransportError as error:
             raise ConnectionError(f"capture row {key}: no trainer there: {error}") from error
-        if reply.status_code != 200:
-            raise OSError(f"capture row {key} was refused: {reply.status_code} {reply.text}")
 
     async def close(self) -> None:
         """Close the connections to the trainer."""
-        await self._http.aclose()
+        await self._http.transport.aclose()
+
+
+def _check(key: str, reply: httpx.Response) -> None:
+    if reply.status_code != httpx.codes.OK:
+        raise OSError(f"capture row {key} was refused: {reply.status_code} {reply.text}")
 
 
 def receiver(plane: CaptureSink, token: str) -> Starlette:
-    """The trainer's side: POST /capture {"key", "row"} puts one row into `plane`."""
+    """The trainer's side: POST /capture puts one row into `plane`, sent as JSON or in binary."""
     admission = Admission(token)
 
     async def put(request: Request) -> Response:
         admission.check(request, without="")
-        captured = await message_from(request, _Captured, "not a capture row", limits.ROW_BYTES)
+        limit_bytes = limits.ROW_BYTES
         try:
+            if request.headers.get("content-type") == row_codec.CONTENT_TYPE:
+                await _put_binary(plane, await body_of(request, limit_bytes))
+                return json_answer({COMPLETES_PROMPTS: offers(plane, "get_packed")})
+            captured = await message_from(request, _Captured, "not a capture row", limit_bytes)
             await plane.put(captured.key, captured.row)
         except ValueError as error:
             why = f"not a capture row: {error}"
@@ -103,6 +145,27 @@ def receiver(plane: CaptureSink, token: str) -> Starlette:
         return await answered(put(request))
 
     return Starlette(routes=[Route(PATH, answer, methods=["POST"])])
+
+
+async def _put_binary(plane: CaptureSink, body: bytes) -> None:
+    """Raises Refused(conflict) if the row has to be sent with its whole prompt."""
+    key, row, prefix = row_codec.decode(body)
+    if prefix is None:
+        await put_capture(plane, key, row)
+    elif whole := row_codec.completed(row, prefix, await _capture_row(plane, prefix.key)):
+        await put_capture(plane, key, whole, SharedPrefix(prefix.key, prefix.length))
+    else:
+        raise Refused(wire.CONFLICT, "The base row is missing or differs. Send the whole prompt.")
+
+
+async def _capture_row(plane: CaptureSink, key: str) -> PackedRow:
+    """Return no columns if the row is missing, or if reading it would cost more than it saves."""
+    if not offers(plane, "get_packed"):
+        return {}
+    try:
+        return (await cast("PackedPlane", plane).get_packed(CAPTURE, [key]))[key]
+    except KeyError:
+        return {}
 
 
 def receiving(plane: CaptureSink, token: str, port: int) -> AbstractAsyncContextManager[str]:

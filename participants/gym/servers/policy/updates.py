@@ -3,17 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-import json
 from collections.abc import Mapping, Sequence
-from functools import partial
-from typing import Any
 
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import Refused
 from quiesce.participants.gym.client.client import to_their_ends
 from quiesce.participants.gym.protocol import wire
-from quiesce.participants.gym.protocol.loose_json import json_of, mapping
-from quiesce.participants.gym.protocol.offload import offload_if_long
 from quiesce.participants.gym.protocol.weights import (
     CACHE_NOT_RESET,
     UNKNOWN_VERSION,
@@ -75,28 +70,19 @@ class Updates:
 
     # -- requests ------------------------------------------------------------------------------
 
-    async def with_versioned_fields(self, body: bytes) -> bytes:
-        """Return the request as it must be sent to the present weights (U10)."""
+    def versioned_fields(self) -> dict[str, str]:
+        """Return the fields to set in a request that is sent to the present weights (U10)."""
         if not self._fields:
-            return body
+            return {}
         if self.version == UNKNOWN_VERSION:
             why = "versioned_fields needs the version of the weights, which is unknown"
             raise Refused(wire.UNREACHABLE, f"{why}: call set_policy_version() after a restore")
         version = str(self.version)
-        values = {name: text.replace(PLACEHOLDER, version) for name, text in self._fields.items()}
+        return {name: text.replace(PLACEHOLDER, version) for name, text in self._fields.items()}
 
-        def rewritten() -> bytes:
-            request = json_of(body)
-            return json.dumps(request | values).encode() if isinstance(request, dict) else body
-
-        return await offload_if_long(body, rewritten)
-
-    async def names_superseded_model(self, body: bytes) -> bool:
-        """Return whether the request may have missed the last update by naming an older model."""
-        if not self._superseded:
-            return False
-        request: Any = await offload_if_long(body, partial(json_of, body))
-        return str(mapping(request).get("model")) in self._superseded
+    def is_superseded(self, model: str) -> bool:
+        """Return whether a request that names this model may have missed the last update."""
+        return model in self._superseded
 
     # -- the trainer's pause -------------------------------------------------------------------
 

@@ -22,10 +22,11 @@ from quiesce.participants.gym.client.connections import (
     NEW_CONNECTION,
     Connections,
     no_cookies,
+    with_login,
 )
 from quiesce.participants.gym.client.urls import base_url
 from quiesce.participants.gym.protocol import weights, wire
-from quiesce.participants.gym.protocol.loose_json import json_of, mapping
+from quiesce.participants.gym.protocol.loose_json import json_of
 from quiesce.participants.gym.protocol.model_errors import RETRY_PAUSES_S
 from quiesce.participants.gym.protocol.offload import offload_if_long
 from quiesce.participants.gym.protocol.reply import UNCOMPRESSED, Reply, headers_of
@@ -36,6 +37,7 @@ from quiesce.participants.gym.servers.policy import refusals
 from quiesce.participants.gym.servers.policy.asking import ModelRequest, asked_for, generates
 from quiesce.participants.gym.servers.policy.formats import UNKNOWN, format_of
 from quiesce.participants.gym.servers.policy.formats.reply_format import ReplyFormat
+from quiesce.participants.gym.servers.policy.loop_request import LoopRequest
 from quiesce.participants.gym.servers.policy.reading import (
     ModelReply,
     is_aborted,
@@ -51,6 +53,7 @@ T = TypeVar("T")
 TRIES = 3  # of a request whose connection is lost
 IDLE_S = 0.25  # a tool that asks the model several times leaves shorter gaps between its calls
 MAX_KINDS = 1024  # of requests, of which something is remembered
+_NO_TIMEOUT = httpx.Timeout(None).as_dict()
 _LOST = (httpx.ReadError, httpx.WriteError, httpx.RemoteProtocolError)
 _OURS = frozenset(
     {
@@ -68,15 +71,18 @@ class Upstream:
     network."""
 
     def __init__(self, url: str, *, asks: bool, inner: httpx.AsyncBaseTransport | None) -> None:
+        self._transport = inner or Connections(retries=2)
         self.client = httpx.AsyncClient(
             base_url=base_url(url, "upstream"),
             headers=UNCOMPRESSED,
-            transport=inner or Connections(retries=2),
+            transport=self._transport,
             timeout=None,
             cookies=no_cookies(),
         )
         self.name = f"the model server {redacted_url(str(self.client.base_url))}"
         self._asks = asks
+        self._headers = [(name.lower(), value) for name, value in self.client.headers.raw]
+        self._url_below = functools.lru_cache(MAX_KINDS)(self._url_below_upstream)
         self._learned = functools.lru_cache(MAX_KINDS)(lambda *_: refusals.Learned())
         self._losing = Trouble(log)
         self._outside_calls = self._outside_calls_ended = 0  # of callers without a rollout
@@ -150,20 +156,22 @@ class Upstream:
         return answer
 
     async def ask(
-        self, request: Request, body: bytes, stream: ReplyStream, before_send: Callable[[], None]
+        self,
+        request: Request,
+        own: LoopRequest,
+        stream: ReplyStream,
+        before_send: Callable[[], None],
     ) -> ModelReply:
         """One call to its end, with the first of its format's asks that the upstream takes; the
         last is the loop's own request (W12). stream: gets a streamed reply as it comes, but for its
         end. before_send: raises if the request may no longer be sent. Raises
         Refused(upstream_unreachable)."""
-        own = mapping(await offload_if_long(body, partial(json_of, body)))
-        known = format_of(request.scope["path"], own) if generates(request.scope) else UNKNOWN
-        asks = known.asks_for(own) if self._asks else [{}]
-        learned = self._learned(known.name, refusals.kind_of(own))
-        del own  # many times the size of its body, for as long as the model generates
+        known, options = own.format, own.options or {}
+        asks = known.asks_for(options) if self._asks else [{}]
+        learned = self._learned(known.name, refusals.kind_of(options))
         level, refused, doubted = learned.first_level(), False, False
         while True:
-            asked = await offload_if_long(body, partial(asked_for, body, known, asks[level]))
+            asked = asked_for(own, asks[level])
             send = partial(self._answer, request, asked, stream, before_send)
             try:
                 answer = await self._repeated(send, stream.may_start_over)
@@ -218,18 +226,27 @@ class Upstream:
             return await read(response, self._head_of(response), asked, stream)
 
     async def _send(self, request: Request, body: bytes, new_connection: bool) -> httpx.Response:
-        headers = [pair for pair in request.headers.raw if pair[0].decode("latin-1") not in _OURS]
+        """Use the transport itself: the client's cookies and redirects would double the cost."""
         url = self._url_of(request)
-        outgoing = self.client.build_request(request.method, url, headers=headers, content=body)
-        outgoing.extensions[NEW_CONNECTION] = new_connection
-        return await self.client.send(outgoing, stream=True)
+        headers = [pair for pair in request.headers.raw if pair[0].decode("latin-1") not in _OURS]
+        given = dict(headers)
+        headers = [pair for pair in self._headers if pair[0] not in given] + headers
+        extensions = {"timeout": _NO_TIMEOUT, NEW_CONNECTION: new_connection}
+        outgoing = httpx.Request(
+            request.method, url, headers=headers, content=body, extensions=extensions
+        )
+        response = await self._transport.handle_async_request(with_login(outgoing))
+        response.request = outgoing
+        return response
 
     def _url_of(self, request: Request) -> httpx.URL:
+        scope = request.scope
+        return self._url_below(scope["path"], scope.get("raw_path") or b"", scope["query_string"])
+
+    def _url_below_upstream(self, path: str, raw_path: bytes, query: bytes) -> httpx.URL:
         """Below the upstream, whatever the caller writes (W28)."""
-        path, query = request.scope["path"], request.scope["query_string"]
-        written = request.scope.get("raw_path") or b""
-        if unquote(written) != path:  # only there `%2F`, as in a model's name, is not `/`
-            written = path.replace("%", "%25")
+        # Only in the raw path is `%2F`, as in a model's name, not `/`.
+        written = raw_path if unquote(raw_path) == path else path.replace("%", "%25")
         route = quote(written, safe="%/:@!$&'()*+,;=~").encode() + (b"?" + query if query else b"")
         if self.client.base_url.path.endswith("/v1/") and route.startswith(b"/v1/"):
             route = route.removeprefix(b"/v1")  # OpenAI base URLs are usually written with it
@@ -238,21 +255,19 @@ class Upstream:
     def _head_of(self, response: httpx.Response) -> Reply:
         """A redirect to the upstream itself leads through this server, or it would not be
         captured."""
-        base = self.client.base_url
-        path = base.raw_path.decode().rstrip("/") + "/"
-        own = f"{base.scheme}://{base.netloc.decode()}{path}"
-
-        def through_here(location: str) -> str:
-            for prefix in (own, path):
-                if location.startswith(prefix):
-                    return location[len(prefix) - 1 :]
-            return location
-
         headers = [
-            (name, through_here(value) if name == "location" else value)
+            (name, self._through_here(value) if name == "location" else value)
             for name, value in headers_of(response.headers.raw)
         ]
         return Reply(response.status_code, tuple(headers), b"")
+
+    def _through_here(self, location: str) -> str:
+        base = self.client.base_url
+        path = base.raw_path.decode().rstrip("/") + "/"
+        for prefix in (f"{base.scheme}://{base.netloc.decode()}{path}", path):
+            if location.startswith(prefix):
+                return location[len(prefix) - 1 :]
+        return location
 
 
 async def _content_of(response: httpx.Response) -> bytes:

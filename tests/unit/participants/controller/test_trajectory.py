@@ -13,10 +13,12 @@ from hypothesis import strategies as st
 
 from quiesce.controller import Trajectory, check_row, trajectories, trajectory
 from quiesce.participants.controller.training_rows import assemble, upgraded
+from quiesce.participants.data_plane.packed import unpack_row
 from quiesce.participants.gym.protocol.wire import RunReply
 from quiesce.participants.gym.servers.policy.capture import row_of
-from quiesce.participants.gym.servers.policy.formats import format_of
 from quiesce.participants.gym.servers.policy.labels import CallVersions
+from quiesce.participants.gym.servers.policy.loop_request import read_request
+from quiesce.participants.gym.servers.policy.prompt_ids import PromptParser
 from tests.samples.job import spans_of
 
 RELEASED_COLUMNS = {
@@ -58,7 +60,8 @@ class Call:
             choices.append({name: value for name, value in choice.items() if name != self.lacks})
         request = json.dumps({"image_data": self.images}).encode()
         versions = CallVersions(4 + number, 4 + number)
-        row = row_of(format_of("/v1/completions"), request, {"choices": choices}, versions)
+        asked = read_request("/v1/completions", request, PromptParser())
+        row = unpack_row(row_of(asked, {"choices": choices}, versions))
         return {**row, "incarnation": 1}
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from array import array
 from collections.abc import Container, Iterable, Mapping, Sequence
 from typing import Any
 
@@ -9,7 +10,7 @@ from quiesce.participants.gym.protocol.loose_json import mapping, mappings
 from quiesce.participants.gym.servers.policy.formats.reply_format import Output, VersionSpan
 
 MAX_ID = 1 << 31  # more than any vocabulary has, and a whole number in every data plane
-_TEXTS = frozenset({"content", "text", "parts"})
+_TEXTS = ("content", "text", "parts")
 
 
 def output(places: Iterable[Any], text: Any) -> Output:
@@ -17,7 +18,7 @@ def output(places: Iterable[Any], text: Any) -> Output:
     logprobs, those that fit the ids come before others. text: what was generated."""
     ids, logprobs, prompts = list[Any](), list[Any](), list[Any]()
     spans, experts = list[Any](), list[Any]()
-    for place in map(mapping, places):
+    for place in filter(None, map(mapping, places)):
         for holder in (place, mapping(place.get("meta_info"))):
             spans.append(holder.get("weight_versions"))
             experts.append(holder.get("routed_experts"))
@@ -61,19 +62,28 @@ def trained_outputs(items: Iterable[Mapping[str, Any]]) -> list[Output]:
     ]
 
 
-def first_ids(candidates: Iterable[Any]) -> list[int] | None:
+def first_ids(candidates: Iterable[Any]) -> Sequence[int] | None:
     """The first candidate that is a list of token ids; one that is not empty, if there is any."""
-    lists = [ids for ids in map(_ids, candidates) if ids is not None]
-    return next(filter(None, lists), lists[0] if lists else None)
+    empty = None
+    for ids in map(_ids, filter(lambda candidate: candidate is not None, candidates)):
+        if ids:
+            return ids
+        if ids is not None:
+            empty = ids
+    return empty
 
 
 def text_length(value: Any) -> int:
     """Characters in all texts of the `content`, `text` and `parts` below `value`."""
-    if isinstance(value, str):
-        return len(value)
-    if isinstance(value, list):
-        return sum(map(text_length, value))
-    return sum(text_length(item) for key, item in mapping(value).items() if key in _TEXTS)
+    length, pending = 0, [value]
+    for item in pending:
+        if isinstance(item, str):
+            length += len(item)
+        elif isinstance(item, dict):
+            pending += filter(None, map(item.get, _TEXTS))
+        elif isinstance(item, list):
+            pending += item
+    return length
 
 
 # -- spellings ---------------------------------------------------------------------------------
@@ -118,15 +128,23 @@ def _is_triple(value: Any) -> bool:
     return isinstance(value, list | tuple) and len(value) >= 2
 
 
-def _ids(value: Any) -> list[int] | None:
-    return _complete(map(_whole, value)) if isinstance(value, list) else None
+def _ids(value: Any) -> Sequence[int] | None:
+    """An array holds ids that were checked when they were parsed."""
+    if not isinstance(value, list):
+        return value if isinstance(value, array) else None
+    if set(map(type, value)) == {int} and min(value) >= 0 and max(value) < MAX_ID:
+        return value
+    return _complete(map(_whole, value))
 
 
 def _complete(found: Iterable[int | None]) -> list[int] | None:
     """All of them, or nothing where one is missing."""
-    ids = list(found)
-    whole = [number for number in ids if number is not None]
-    return whole if len(whole) == len(ids) else None
+    ids = []
+    for number in found:
+        if number is None:
+            return None
+        ids.append(number)
+    return ids
 
 
 def _whole(value: Any) -> int | None:
@@ -150,6 +168,8 @@ def _logprobs(value: Any) -> list[float | None] | None:
     """Numbers, and None where there is none."""
     if not isinstance(value, list) or not value:
         return None
+    if set(map(type, value)) == {float}:
+        return value
     numbers = [float(item) if type(item) in (int, float) else _spelled(item) for item in value]
     return numbers if any(number is not None for number in numbers) else None
 
@@ -189,7 +209,7 @@ def whole(pieces: Sequence[Any]) -> dict[str, Any]:
 
 def at(pieces: Iterable[Any], name: str) -> list[Any]:
     """What each piece has of this name."""
-    return [mapping(piece).get(name) for piece in pieces]
+    return [piece.get(name) if isinstance(piece, dict) else None for piece in pieces]
 
 
 def last(pieces: Iterable[Any], name: str) -> Any:
@@ -197,9 +217,11 @@ def last(pieces: Iterable[Any], name: str) -> Any:
     return next(filter(None, reversed(at(pieces, name))), None)
 
 
-def joined(pieces: Iterable[Any], name: str) -> list[Any] | None:
+def joined(pieces: Iterable[Any], name: str) -> Sequence[Any] | None:
     """The lists there, one after the other; None if no piece has one."""
-    lists = [found for found in at(pieces, name) if isinstance(found, list)]
+    lists = [found for found in at(pieces, name) if isinstance(found, list | array)]
+    if len(lists) == 1:
+        return lists[0]
     return [item for found in lists for item in found] if lists else None
 
 

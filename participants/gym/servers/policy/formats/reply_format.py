@@ -31,9 +31,9 @@ class Output:
     generation from a lost one. versions: empty unless the model server reports them for all ids.
     routed_experts: as the model server encodes them."""
 
-    ids: list[int] | None
+    ids: Sequence[int] | None
     logprobs: list[float | None] | None
-    prompt_ids: list[int] | None
+    prompt_ids: Sequence[int] | None
     chars: int = 0
     versions: tuple[VersionSpan, ...] = ()
     routed_experts: Any = None
@@ -135,7 +135,7 @@ class ReplyFormat:
     brought: fields of the reply by what a request says to get them (`include:x`: x in the list or
     object `include`). strip: makes a reply or an event what it would be without the named ones, and
     empties an event that would not have come. Servers differ in that, so it also gets the stream's
-    first event, or the reply itself.
+    first event, or the reply itself. It must not change anything inside a brought field.
 
     outputs: the generations in a reply. fold: the events of a stream as the reply that would have
     come at once. is_last: does a reader know after this event that the reply is whole? has_failed:

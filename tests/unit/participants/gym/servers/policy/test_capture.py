@@ -9,6 +9,7 @@ from typing import Any
 import httpx
 import pytest
 
+from quiesce.participants.data_plane.packed import unpack_row
 from quiesce.participants.data_plane.plane import check_row
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.servers.http import sse
@@ -16,6 +17,8 @@ from quiesce.participants.gym.servers.policy.asking import ModelRequest, asked_f
 from quiesce.participants.gym.servers.policy.capture import is_captured, row_of
 from quiesce.participants.gym.servers.policy.formats import format_of
 from quiesce.participants.gym.servers.policy.labels import CallVersions
+from quiesce.participants.gym.servers.policy.loop_request import read_request
+from quiesce.participants.gym.servers.policy.prompt_ids import PromptParser
 from quiesce.participants.gym.servers.policy.server import PolicyServer
 from quiesce.participants.testing.in_process import InProcess, body_of
 from tests import loop_table
@@ -78,7 +81,9 @@ def before(sample: Sample, root: Any, **options: Any) -> Policy:
 
 
 def row_of_reply(reply: Any, path: str = CHAT, request: bytes = b"{}") -> Any:
-    return row_of(format_of(path), request, reply, CallVersions(9, 9))
+    return unpack_row(
+        row_of(read_request(path, request, PromptParser()), reply, CallVersions(9, 9))
+    )
 
 
 def chat_of(*tokens: dict[str, Any]) -> dict[str, Any]:
@@ -163,10 +168,12 @@ def test_only_what_the_loop_did_not_ask_for_is_taken_out(tmp_path):
 
 def test_includes_of_responses_are_added_to(tmp_path):
     known = format_of("/v1/responses")
-    asked = asked_for(b'{"include": ["x"]}', known, known.asks[0])
+    asked = asked_for(
+        read_request(known.path, b'{"include": ["x"]}', PromptParser()), known.asks[0]
+    )
     assert json.loads(asked.body)["include"] == ["x", "message.output_text.logprobs"]
     assert "logprobs" in asked.extra
-    own = asked_for(asked.body, known, known.asks[0])
+    own = asked_for(read_request(known.path, asked.body, PromptParser()), known.asks[0])
     assert (own.body, own.extra) == (asked.body, frozenset())
 
 
@@ -193,7 +200,7 @@ def test_a_request_that_is_wrong_by_itself_is_refused_as_the_loop_sent_it(tmp_pa
 
 @pytest.mark.parametrize("body", [b"not json", b"[]", b"", b"[" * 100_000])
 def test_requests_that_are_no_objects_go_on_as_they_are(body):
-    assert asked_for(body, format_of(CHAT), {"logprobs": True}).body == body
+    assert asked_for(read_request(CHAT, body, PromptParser()), {"logprobs": True}).body == body
 
 
 # -- replies that lack something --------------------------------------------------------------
@@ -328,6 +335,6 @@ def test_logprobs_that_are_not_finite_are_kept_apart(tmp_path):
 
 def test_what_is_taken_out_of_an_event_leaves_its_other_lines():
     event = b'event: x\nid: 7\ndata: {"choices": [{"token_ids": [1]}]}\n\n'
-    asked = ModelRequest(b"", format_of(CHAT), frozenset({"token_ids"}))
-    less = asked.stripped(sse.text_of(event))
+    asked = ModelRequest(b"", format_of(CHAT), PromptParser(), frozenset({"token_ids"}))
+    less = asked.stripped(sse.text_of(event), sse.data_of(event))
     assert sse.with_text(event, less) == b'event: x\nid: 7\ndata: {"choices": [{}]}\n\n'

@@ -153,7 +153,7 @@ def test_an_upstream_that_is_away_is_502(tmp_path):
         async def down(request):
             raise httpx.ConnectError("refused")
 
-        policy.server._upstream.client._transport = httpx.MockTransport(down)
+        policy.server._upstream._transport = httpx.MockTransport(down)
         assert code(await policy.call(1)) == (502, "upstream_unreachable")
         plain = await policy.client.post(PATH, json=ask())
         assert code(plain) == (502, "upstream_unreachable")

@@ -4,15 +4,20 @@ from __future__ import annotations
 
 import asyncio
 import signal
+from array import array
 from collections.abc import Awaitable, Callable
 from typing import Any
 
 import httpx
 import pytest
+from starlette.responses import Response
 
 from quiesce.participants.data_plane.memory import MemoryDataPlane
+from quiesce.participants.data_plane.packed import SharedPrefix, unpack_row
 from quiesce.participants.data_plane.plane import CAPTURE
+from quiesce.participants.gym.servers.policy import row_codec
 from quiesce.participants.gym.servers.policy.sink import PATH, HttpSink, receiver, receiving
+from tests.gym_world import Rows
 
 TOKEN = "secret"
 
@@ -100,3 +105,89 @@ def test_a_trainer_that_is_away_is_an_os_error(failure: Exception, raised: type[
 
     with pytest.raises(raised, match="capture row k: "):
         through(httpx.MockTransport(away), lambda sink: sink.put("k", {"x": 1}))
+
+
+# -- packed rows -----------------------------------------------------------------------------------
+
+PROMPT = list(range(1000))
+BASE = {"prompt_token_ids": PROMPT[:900], "token_ids": PROMPT[900:950]}
+SHARED = SharedPrefix("call-1", 950)
+ROW = {
+    "prompt_token_ids": array("i", PROMPT),
+    "finish_reason": "stop\n\ud800",
+    "logprobs": array("d", [-0.1, -0.0]),
+    "token_ids": array("i"),
+    "span_lengths": [2],
+}
+
+
+class Measured(httpx.ASGITransport):
+    def __init__(self, app: Any) -> None:
+        super().__init__(app)
+        self.sizes: list[int] = []
+
+    async def handle_async_request(self, request: httpx.Request) -> httpx.Response:
+        self.sizes.append(len(request.content))
+        return await super().handle_async_request(request)
+
+
+@pytest.mark.parametrize(
+    ("base", "whole"),
+    [
+        (BASE, [False]),
+        (None, [False, True]),
+        (BASE | {"token_ids": [*PROMPT[900:949], 7]}, [False, True]),
+        (BASE | {"token_ids": []}, [False, True]),
+        ({"prompt_token_ids": [0.5]}, [False, True]),
+        ({"x": 1}, [False, True]),
+    ],
+    ids=["equal", "missing", "different", "shorter", "no ids", "no prompt"],
+)
+async def test_a_prompt_is_sent_whole_only_if_its_base_does_not_fit(base, whole) -> None:
+    plane = MemoryDataPlane()
+    if base is not None:
+        await plane.put("call-1", base)
+    network = Measured(receiver(plane, TOKEN))
+    await HttpSink("http://trainer", TOKEN, inner=network).put_capture("call-2", ROW, SHARED)
+    assert repr(await plane.get_rows(CAPTURE, ["call-2"])) == repr({"call-2": unpack_row(ROW)})
+    assert [size > 4 * len(PROMPT) for size in network.sizes] == whole
+
+
+@pytest.mark.parametrize("only_json", [False, True])
+async def test_a_receiver_that_needs_whole_rows_costs_one_extra_request(only_json) -> None:
+    rows = Rows()
+    current = receiver(rows, TOKEN)
+
+    async def app(scope: Any, receive: Any, send: Any) -> None:
+        refused = only_json and (b"content-type", b"application/json") not in scope["headers"]
+        await (Response(status_code=415) if refused else current)(scope, receive, send)
+
+    network = Measured(app)
+    sink = HttpSink("http://trainer", TOKEN, inner=network)
+    for key in ("call-2", "call-3"):
+        await sink.put_capture(key, ROW, SHARED)
+    assert repr(rows.rows) == repr(dict.fromkeys(("call-2", "call-3"), unpack_row(ROW)))
+    assert len(network.sizes) == 3
+
+
+ENCODED = row_codec.encode("k", ROW, None)
+
+
+@pytest.mark.parametrize(
+    "body",
+    [
+        b"",
+        ENCODED[:-1],
+        ENCODED + b"\0",
+        ENCODED.replace(b'"d"', b'"u"', 1),
+        ENCODED.replace(b"[2]", b"{}", 1),
+        row_codec.encode("k", {"logprobs": array("d", [float("nan")])}, None),
+    ],
+    ids=["empty", "cut", "longer", "unknown type", "no column", "not finite"],
+)
+async def test_a_damaged_binary_row_is_refused(body: bytes) -> None:
+    plane = MemoryDataPlane()
+    headers = {"authorization": f"Bearer {TOKEN}", "content-type": row_codec.CONTENT_TYPE}
+    async with httpx.AsyncClient(transport=served(plane), base_url="http://t") as http:
+        assert (await http.post(PATH, content=body, headers=headers)).status_code == 400
+    assert await plane.keys(CAPTURE) == {}

@@ -65,7 +65,7 @@ class Job:
     def __init__(self, root, model, **options):
         self.requests, self._model = [], model
         self.world = World(root, lambda task, http: self._loop(http), policy=options)
-        self.world.policy._upstream.client._transport = httpx.MockTransport(self._answer)
+        self.world.policy._upstream._transport = httpx.MockTransport(self._answer)
 
     def _answer(self, request):
         self.requests.append(request)

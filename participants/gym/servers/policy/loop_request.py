@@ -1,0 +1,84 @@
+"""A loop's request to the model, which is parsed once for everything that its call needs."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Container, Mapping, Sequence
+from typing import Any
+
+from attrs import frozen
+
+from quiesce.participants.gym.protocol.loose_json import mapping
+from quiesce.participants.gym.servers.policy import model_inputs
+from quiesce.participants.gym.servers.policy.formats import format_of
+from quiesce.participants.gym.servers.policy.formats.fields import first_ids, text_length
+from quiesce.participants.gym.servers.policy.formats.reply_format import ReplyFormat
+from quiesce.participants.gym.servers.policy.prompt_ids import IN_REQUEST, PromptParser, dumps
+
+
+@frozen
+class LoopRequest:
+    """What is needed of a request while the model generates. Its parsed JSON would be far larger.
+
+    Attributes:
+        parser: Knows the prompts of the rollout's earlier calls.
+        options: Its fields, or None if it is no JSON object. The prompt and the tools are only
+            True or False.
+        prompt_ids: The token ids that it carries, if any.
+        image_columns: The columns of its capture row that describe images.
+    """
+
+    body: bytes
+    format: ReplyFormat
+    parser: PromptParser
+    options: Mapping[str, Any] | None
+    prompt_ids: Sequence[int] | None
+    prompt_chars: int
+    image_columns: Mapping[str, str]
+
+    def body_with(self, fields: Mapping[str, Any]) -> bytes:
+        """Return the body of a JSON object with these fields added or replaced."""
+        body, are_new = self.body, self.options and self.options.keys().isdisjoint(fields)
+        if are_new and body.startswith(b'{"') and body.endswith(b"}"):
+            return b"".join([memoryview(body)[:-1], b", ", dumps(fields)[1:].encode()])
+        return dumps(self.parser.shorten(body, IN_REQUEST).parse() | fields).encode()
+
+
+def read_request(
+    path: str,
+    body: bytes,
+    parser: PromptParser,
+    overrides: Mapping[str, str] = {},
+    stored_images: Container[str] = (),
+) -> LoopRequest:
+    """Parse a request.
+
+    Args:
+        path: Decides its format, together with its fields.
+        body: Its body.
+        parser: The parser of its rollout.
+        overrides: Fields to set in it.
+        stored_images: The images that an earlier row of its rollout has.
+    """
+    data = parser.shorten(body, IN_REQUEST).parse()
+    if overrides and isinstance(data, dict):
+        data |= overrides
+        body = dumps(data).encode()
+    fields, known = mapping(data), format_of(path, data)
+    large = {name: bool(fields[name]) for name in (known.prompt, "tools") if name in fields}
+    return LoopRequest(
+        body,
+        known,
+        parser,
+        options=data | large if isinstance(data, dict) else None,
+        prompt_ids=first_ids(map(fields.get, IN_REQUEST.keys)),
+        prompt_chars=text_length(fields.get(known.prompt)),
+        image_columns=_image_columns(model_inputs.images_in(fields, known.prompt), stored_images),
+    )
+
+
+def _image_columns(images: Sequence[Any], stored: Container[str]) -> dict[str, str]:
+    """Each prompt repeats the images of the one before, so only the new ones are stored."""
+    ids = list(map(model_inputs.image_id, images))
+    new = {name: image for name, image in zip(ids, images, strict=True) if name not in stored}
+    return {"image_ids": " ".join(ids), "new_images": json.dumps(new)}

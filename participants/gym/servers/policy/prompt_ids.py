@@ -1,0 +1,139 @@
+"""Reads and writes JSON that repeats a prompt's token ids, and parses only the ids that are new.
+
+Each long array of prompt ids is cut out of the text, and compared with those of the rollout's
+earlier calls. In the parsed value it is a `PromptIds` instead of a list. Whatever is unusual is
+parsed in full.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+import secrets
+from array import array
+from collections.abc import Mapping
+from typing import Annotated, Any, NamedTuple
+
+import msgspec
+from attrs import frozen
+
+from quiesce.participants.data_plane.tokens import TOKEN_TYPE, shared_bytes
+from quiesce.participants.gym.protocol.loose_json import json_of
+from quiesce.participants.gym.servers.http.id_arrays import id_array_spans
+from quiesce.participants.gym.servers.policy.formats.fields import MAX_ID
+
+MAX_PROMPTS = 3  # that a rollout can interleave, and still have only their new ids parsed
+_KEY = re.compile(rb'"(\w+)"\s*:\s*\Z')
+_KEY_BYTES = 64
+_MARK = f"ids-{secrets.token_hex(16)}-"  # Random, so that no other string begins with it.
+_DECODE_IDS = msgspec.json.Decoder(list[Annotated[int, msgspec.Meta(ge=0, lt=MAX_ID)]]).decode
+
+
+class Places(NamedTuple):
+    """The keys whose values may be prompt ids, and the keys of the objects that may have them."""
+
+    keys: tuple[str, ...]
+    parents: tuple[str, ...] = ()
+
+
+IN_REQUEST = Places(("prompt_token_ids", "input_ids", "token_ids", "prompt"))
+IN_REPLY = Places(
+    ("prompt_token_ids", "input_ids", "tokens"),
+    (
+        "choices", "message", "delta", "provider_specific_fields", "sglext", "meta_info",
+        "response", "output", "item", "content", "content_block", "input_messages",
+        "output_messages",
+    ),
+)  # fmt: skip
+
+
+class PromptIds(array):  # type: ignore[type-arg]
+    """Token ids, and the JSON `text` that they were parsed from. Nobody may change them."""
+
+    text: bytes
+
+
+@frozen
+class Shortened:
+    """JSON text with a placeholder in place of each array in `arrays`."""
+
+    original: bytes
+    text: bytes
+    arrays: Mapping[str, PromptIds]
+    places: Places
+
+    def parse(self) -> Any:
+        """Return what `json_of` makes of the original, with `PromptIds` for the arrays."""
+        value = json_of(self.text)
+        if not self.arrays or self._fill_in(value) == len(self.arrays):
+            return value
+        return json_of(self.original)
+
+    def _fill_in(self, value: Any) -> int:
+        filled, pending = 0, [value]
+        while pending:
+            if isinstance(holder := pending.pop(), list):
+                pending += holder
+            elif isinstance(holder, dict):
+                pending += filter(None, map(holder.get, self.places.parents))
+                for key in self.places.keys:
+                    if isinstance(mark := holder.get(key), str) and mark in self.arrays:
+                        holder[key] = self.arrays[mark]
+                        filled += 1
+        return filled
+
+
+class PromptParser:
+    """Remembers the latest prompts of one rollout. Threads may use it at the same time."""
+
+    def __init__(self) -> None:
+        self._known: tuple[PromptIds, ...] = ()
+
+    def shorten(self, text: bytes, places: Places) -> Shortened:
+        """Cut the prompt ids out of `text`.
+
+        A quote that follows a letter closes a string, so an array behind `key":` is never inside
+        one. The rest is therefore valid JSON exactly if `text` is.
+        """
+        pieces, arrays, done = list[bytes](), dict[str, PromptIds](), 0
+        for start, end in id_array_spans(text):
+            key = _KEY.search(text, max(0, start - _KEY_BYTES), start)
+            if key and key[1].decode() in places.keys and (ids := self._parse(text[start:end])):
+                mark = f"{_MARK}{len(arrays)}"
+                pieces += text[done:start], f'"{mark}"'.encode()
+                arrays[mark], done = ids, end
+        return Shortened(text, b"".join([*pieces, text[done:]]), arrays, places)
+
+    def _parse(self, text: bytes) -> PromptIds | None:
+        """Return None unless `text` is an array of token ids."""
+        matches = [(shared_bytes(known.text, text), known) for known in self._known]
+        shared, base = max(matches, key=lambda match: match[0], default=(0, None))
+        if base is not None and shared == len(text):
+            return base
+        ids, comma = PromptIds(TOKEN_TYPE), text.rfind(b",", 0, shared)
+        if base is not None and comma >= 0:
+            ids += base[: len(base) - base.text.count(b",", comma)]
+        try:
+            new_ids = _DECODE_IDS(b"[" + text[max(comma, 0) + 1 :])
+        except ValueError:
+            return None
+        if not new_ids:  # The array is empty, or has a trailing comma.
+            return None
+        ids.fromlist(new_ids)
+        ids.text = text
+        # A prompt replaces the one that it mostly repeats. Otherwise the oldest goes.
+        others = [old for length, old in matches if 2 * length < len(old.text)]
+        self._known = (*others, ids)[-MAX_PROMPTS:]
+        return ids
+
+
+def dumps(value: Any, **options: Any) -> str:
+    """Like `json.dumps`, but write each `PromptIds` as it came, on one line."""
+    texts = list[str]()
+
+    def mark(ids: PromptIds) -> str:
+        texts.append(ids.text.replace(b"\n", b"").decode())
+        return _MARK
+
+    pieces = json.dumps(value, default=mark, **options).split(f'"{_MARK}"')
+    return "".join([text for pair in zip(pieces, [*texts, ""], strict=True) for text in pair])

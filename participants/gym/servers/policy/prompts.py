@@ -1,0 +1,29 @@
+"""What a policy server remembers of a rollout's prompts, so that it handles only new tokens."""
+
+from __future__ import annotations
+
+from array import array
+
+from quiesce.participants.data_plane.packed import GENERATED, PROMPT, PackedRow, SharedPrefix
+from quiesce.participants.data_plane.tokens import TOKEN_BYTES, TOKEN_TYPE, shared_bytes
+from quiesce.participants.gym.servers.policy.prompt_ids import PromptParser
+
+
+class Prompts:
+    """The parser of one rollout's calls, and the token ids of its latest capture row."""
+
+    def __init__(self) -> None:
+        self.parser = PromptParser()
+        self._key = ""
+        self._prompt = self._generated = array(TOKEN_TYPE)
+
+    def remember(self, key: str, row: PackedRow) -> None:
+        self._key, self._prompt, self._generated = key, row[PROMPT], row[GENERATED]
+
+    def shared_with(self, key: str, row: PackedRow) -> SharedPrefix | None:
+        """Return what the prompt of `row` repeats of the row `key`, if that is the latest one."""
+        if key != self._key:
+            return None
+        known = b"".join([self._prompt, self._generated])
+        length = shared_bytes(known, row[PROMPT].tobytes()) // TOKEN_BYTES
+        return SharedPrefix(key, length) if length else None
