@@ -9,7 +9,7 @@ from typing import Any, Literal
 
 import msgspec
 
-from quiesce.participants.data_plane.packed import PACKED_TYPES, PackedRow
+from quiesce.participants.data_plane.packed import PACKED_TYPES, PackedRow, chunks_of
 from quiesce.participants.data_plane.tokens import TOKEN_TYPE, Chunk, Span, TokenSpans
 
 
@@ -55,15 +55,9 @@ def decode_columns(data: Any, chunks: Mapping[str, Chunk]) -> dict[str, Any]:
     }
 
 
-def chunks_of(columns: PackedRow) -> list[Chunk]:
-    """Return the chunks that these columns refer to directly."""
-    spans = [value.spans for value in columns.values() if type(value) is TokenSpans]
-    return list({span.chunk.id: span.chunk for some in spans for span in some}.values())
-
-
-def with_ancestors(chunks: Iterable[Chunk], known: dict[str, Chunk]) -> None:
-    """Add these chunks and their ancestors to `known`."""
-    for last in chunks:
+def collect_chunks(row: PackedRow, known: dict[str, Chunk]) -> None:
+    """Add the chunks that the row needs to `known`."""
+    for last in chunks_of(row):
         chunk: Chunk | None = last
         while chunk is not None and chunk.id not in known:
             known[chunk.id], chunk = chunk, chunk.parent

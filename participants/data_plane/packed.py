@@ -14,14 +14,29 @@ from collections.abc import Hashable, Iterable, Mapping, Sequence
 from itertools import accumulate, pairwise
 from typing import Any, NamedTuple, Protocol, cast
 
-from quiesce.participants.data_plane.plane import CaptureSink, DataPlane, Row, Tag, check_row
-from quiesce.participants.data_plane.tokens import TOKEN_BYTES, TOKEN_TYPE, PrefixTree, TokenSpans
+from quiesce.participants.data_plane.plane import (
+    SCALAR_TYPES,
+    CaptureSink,
+    DataPlane,
+    Row,
+    Tag,
+    check_columns,
+)
+from quiesce.participants.data_plane.tokens import (
+    TOKEN_BYTES,
+    TOKEN_TYPE,
+    Chunk,
+    PrefixTree,
+    TokenSpans,
+)
 
 PackedRow = Mapping[str, Any]
 PACKED_TYPES = (array, TokenSpans)
 PROMPT, GENERATED = "prompt_token_ids", "token_ids"
 MIN_PACKED = 16  # Shorter lists are smaller and faster as they are.
 
+_VALID_TYPES = SCALAR_TYPES | set(PACKED_TYPES)
+_IMMUTABLE_TYPES = SCALAR_TYPES | {TokenSpans}
 _PLAIN_METHODS = ("put", "put_rows", "get_rows")
 
 
@@ -89,9 +104,15 @@ async def get_packed(plane: DataPlane, partition: str, keys: Iterable[str]) -> d
     return dict(await plane.get_rows(partition, keys))
 
 
+def chunks_of(row: PackedRow) -> list[Chunk]:
+    """Return the chunks that the row refers to directly."""
+    spans = [value.spans for value in row.values() if type(value) is TokenSpans]
+    return list({span.chunk.id: span.chunk for some in spans for span in some}.values())
+
+
 def check_packed(key: str, row: PackedRow) -> None:
     """Like `check_row`."""
-    check_row(key, {name: 0 if type(it) in PACKED_TYPES else it for name, it in row.items()})
+    check_columns(key, row, _VALID_TYPES)
 
 
 def unpack_row(row: PackedRow) -> dict[str, Any]:
@@ -106,13 +127,13 @@ def unpack(value: Any) -> Any:
 def pack_row(row: Row, tree: PrefixTree) -> dict[str, Any]:
     """Return a packed copy of a plain or packed row, which shares token ids through `tree`."""
     packed = with_packed_lists(row)
-    tree.adopt(packed.values())
+    tree.adopt(chunks_of(packed))
     return packed | _shared_tokens(packed, tree)
 
 
 def with_packed_lists(row: Row) -> dict[str, Any]:
     """Return a copy of the row in which long lists are arrays, if that keeps their items' types."""
-    return {name: _packed(value) for name, value in row.items()}
+    return {name: it if type(it) in _IMMUTABLE_TYPES else _packed(it) for name, it in row.items()}
 
 
 def _packed(value: Any) -> Any:
@@ -153,10 +174,9 @@ def concatenate(values: Sequence[Any]) -> Any:
 
 
 def _copied(value: Any) -> Any:
-    kind = type(value)
-    if kind in (str, int, float, bool, TokenSpans):
+    if type(value) in _IMMUTABLE_TYPES:
         return value
-    if kind is list and not (value and isinstance(value[0], list | tuple)):
+    if type(value) is list and (not value or type(value[0]) in SCALAR_TYPES):
         return value[:]
     return copy.deepcopy(value)
 

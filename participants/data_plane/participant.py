@@ -14,11 +14,11 @@ from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import Refused, SnapshotRejected
 from quiesce.fsm.ports.participant import Attempt, Facts, Participant, Restore
 from quiesce.fsm.ports.store import Fence, Location, PartWriter, RestoredRecords, SavedPart
-from quiesce.participants.data_plane.encoding import chunks_of, encode_chunk
+from quiesce.participants.data_plane.encoding import encode_chunk
 from quiesce.participants.data_plane.packed import (
     PackedPlane,
     PackedRow,
-    check_packed,
+    chunks_of,
     get_packed,
     offers,
     pack_row,
@@ -303,8 +303,7 @@ class DataPlanePart(Participant):
                 await self._put(restore, partition, records)
                 locations[partition] |= {record.key: location for record, location in some}
                 self._references.update(partition, {it.key: chunks_of(it.packed) for it in records})
-                for record in records:
-                    self._tokens.adopt(record.packed.values())
+        self._tokens.adopt(self._references.chunks.values())
         # The rows of earlier releases hold whole prompts, so they are worth writing again.
         return {**locations, TOKENS: saved.chunk_locations} if saved.has(TOKENS) else {}
 
@@ -435,6 +434,5 @@ def _by_tag(records: Iterable[Record]) -> dict[str, dict[str, PackedRow]]:
         if isinstance(record, TypedRecord) and record.pickled:
             raise ValueError(f"row {record.key!r} holds objects that only TransferQueue keeps")
         _, row = content_of(record)
-        check_packed(record.key, row)
         by_tag.setdefault(record.tag, {})[record.key] = row
     return by_tag

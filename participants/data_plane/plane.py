@@ -6,7 +6,7 @@ rows are in `capture`, under the key `<capture key>/<model call>`.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Container, Iterable, Iterator, Mapping
 from contextlib import AbstractAsyncContextManager
 from itertools import islice, repeat
 from typing import Any, Protocol
@@ -17,6 +17,9 @@ CAPTURE = "capture"
 """The partition of token-capture rows, one for each model call."""
 BATCH_ROWS = 512  # rows per call: bounds memory, and a dead line's damage
 MAX_DIMENSIONS = 64  # of a column: tensors have no more
+_LIST_TYPES = list, tuple
+_NUMBER_TYPES = frozenset({int, float, bool})
+SCALAR_TYPES = _NUMBER_TYPES | {str}
 
 # A row: column name to a list of numbers, a number, or a text. Plain data, so that a policy
 # server needs no tensor library to capture a call.
@@ -83,12 +86,17 @@ def check_row(key: str, row: Row) -> None:
         ValueError: The key is not a non-empty text, the row has no columns, or a value is not a
             number, a list of numbers or a text.
     """
+    check_columns(key, row, SCALAR_TYPES)
+
+
+def check_columns(key: str, row: Row, valid_types: Container[type]) -> None:
+    """Like `check_row`. Values of these types are valid whatever they hold."""
     if not isinstance(key, str) or not key:
         raise ValueError(f"a row's key must be a text that is not empty, not {key!r}")
     if not row:
         raise ValueError(f"row {key!r} has no column; put at least one")
     for column, value in row.items():
-        if not isinstance(column, str) or not is_value(value):
+        if not isinstance(column, str) or not (type(value) in valid_types or is_value(value)):
             raise ValueError(
                 f"row {key!r}, column {column!r}: expected a list of numbers, a number or a text, "
                 f"got {type(value).__name__}"
@@ -96,11 +104,11 @@ def check_row(key: str, row: Row) -> None:
 
 
 def is_value(value: Any, dimensions: int = MAX_DIMENSIONS) -> bool:
-    if not isinstance(value, list | tuple):
-        return type(value) in (int, float, bool, str)
-    kinds = set(map(type, value))
-    if kinds <= {int, float, bool}:
+    if not isinstance(value, _LIST_TYPES):
+        return type(value) in SCALAR_TYPES
+    if _NUMBER_TYPES.issuperset(map(type, value)):
         return True
+    kinds = set(map(type, value))
     # Lists of lists (top-k log-probabilities) must be rectangular: tensors are.
     rectangular = kinds <= {list, tuple} and len(set(map(len, value))) == 1
     return rectangular and dimensions > 1 and all(map(is_value, value, repeat(dimensions - 1)))

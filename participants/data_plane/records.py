@@ -113,7 +113,7 @@ class Aside:
 
     def write(self, partition: str, records: list[Record]) -> None:
         for record in records:
-            encoding.with_ancestors(encoding.chunks_of(record.packed), self._chunks)
+            encoding.collect_chunks(record.packed, self._chunks)
         self._file.write(json.dumps([partition, list(map(data_of, records))]) + "\n")
 
     def rewind(self) -> None:

@@ -155,10 +155,10 @@ class PrefixTree:
             chunk, offset = child, offset + shared_bytes(child.data, data, offset)
         return TokenSpans([] if chunk is None else [Span(chunk, 0, offset // TOKEN_BYTES)])
 
-    def adopt(self, values: Iterable[object]) -> None:
-        """Let later sequences share the chunks of the `TokenSpans` among these values."""
-        for span in [span for it in values if type(it) is TokenSpans for span in it.spans]:
-            chunk: Chunk | None = span.chunk
+    def adopt(self, chunks: Iterable[Chunk]) -> None:
+        """Let later sequences share these chunks and their ancestors, which another tree made."""
+        for last in chunks:
+            chunk: Chunk | None = last
             while chunk is not None:
                 key = _key(chunk.parent, chunk.start, chunk.data[:TOKEN_BYTES])
                 if key in self._chunks:

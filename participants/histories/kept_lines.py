@@ -165,7 +165,7 @@ def _encode_rows(rows: Mapping[str, Row]) -> dict[str, Any]:
     tree, chunks, records = PrefixTree(), dict[str, Chunk](), []
     for key, row in rows.items():
         columns, packed = encoding.split_row(pack_row(row, tree))
-        encoding.with_ancestors(encoding.chunks_of(packed), chunks)
+        encoding.collect_chunks(packed, chunks)
         records.append({"key": key, "columns": columns, "packed": encoding.encode_columns(packed)})
     return {"rows": records, "chunks": list(map(encoding.encode_chunk, chunks.values()))}
 

@@ -1,0 +1,244 @@
+"""Snapshots store each token once, share unchanged rows, and always restore exactly (F8, F10)."""
+
+import asyncio
+import contextlib
+import json
+import tempfile
+from pathlib import Path
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from quiesce import Config, Engine, FolderStore, Participant, Saved
+from quiesce.controller import CAPTURE, TRAIN, DataPlanePart, MemoryDataPlane
+from quiesce.participants.data_plane import encoding
+from quiesce.participants.data_plane.packed import pack_row, unpack_row
+from quiesce.participants.data_plane.tokens import PrefixTree
+from quiesce.storage.parts.log import Log
+from tests.unit.participants.data_plane.rows import capture_rows, rows
+from tests.unit.participants.data_plane.test_carried import Histories, Keeps, Plane
+
+
+class Counting(MemoryDataPlane):
+    """Notes which rows are read before the pause, and which in it."""
+
+    def __init__(self):
+        super().__init__()
+        self.read, self.read_in_pause, self.paused = [], [], False
+        self.on_read = None
+
+    async def get_packed(self, partition, keys):
+        if hook := self.on_read:
+            self.on_read = None
+            await hook()
+        found = await super().get_packed(partition, keys)
+        (self.read_in_pause if self.paused else self.read).extend(found)
+        return found
+
+
+class Pausing(Participant):
+    """Lets a test change rows between the precopy and the cut."""
+
+    name = "pausing"
+
+    def __init__(self, plane):
+        self.plane, self.meanwhile = plane, []
+
+    async def pause(self, _):
+        while self.meanwhile:
+            await self.meanwhile.pop()()
+        self.plane.paused = True
+
+    async def resume(self, _):
+        self.plane.paused = False
+
+
+class Job:
+    def __init__(self, root, plane):
+        self.root, self.plane, self.pausing = root, plane, Pausing(plane)
+        parts = [Histories(), DataPlanePart(plane), Keeps(), self.pausing]
+        self.engine = Engine(Config(), FolderStore(root), parts)
+
+    async def save(self):
+        """Return the bytes of the data plane's part, and of its new files."""
+        before = {file.stat().st_ino for file in self.root.glob("snapshot_*/data_plane/*")}
+        saved = await self.engine.save()
+        assert isinstance(saved, Saved), saved
+        files = [file.stat() for file in (self.root / saved.snapshot / "data_plane").iterdir()]
+        new = [file for file in files if file.st_ino not in before]
+        return sum(file.st_size for file in files), sum(file.st_size for file in new)
+
+
+@contextlib.asynccontextmanager
+async def restored(root, plane=None):
+    job = Job(root, plane or Counting())
+    try:
+        await job.engine.restore(if_none="start")
+        yield job
+    finally:
+        await job.engine.close()
+
+
+async def content(plane):
+    found = {}
+    for partition in (TRAIN, CAPTURE):
+        tags = await plane.keys(partition)
+        for key, row in (await plane.get_rows(partition, sorted(tags))).items():
+            found[partition, key] = tags[key], repr(row)
+    return found
+
+
+async def fill(plane, rollouts=6, turns=30):
+    for number in range(rollouts):
+        calls = capture_rows(f"p{number}", turns, number, per_turn=300)
+        if number % 2:
+            await plane.put_rows(CAPTURE, calls, {})
+        else:
+            names = next(iter(calls.values()))
+            row = {name: [it for call in calls.values() for it in call[name]] for name in names}
+            await plane.put_rows(TRAIN, {f"p{number}": row}, {"group": number})
+
+
+@pytest.mark.parametrize("kind", [MemoryDataPlane, Plane])
+async def test_a_snapshot_grows_with_the_tokens_on_any_plane(tmp_path, kind):
+    sizes = []
+    for turns in (6, 60):
+        async with restored(tmp_path / str(turns), kind()) as job:
+            await fill(job.plane, 2, turns)
+            sizes.append((await job.save())[0])
+    assert sizes[1] < 11 * sizes[0]
+    assert sizes[1] < 2 * 60 * 300 * (2 * 4 + 11) * 1.1  # ids and logprobs, in base64
+
+
+async def test_only_what_changes_after_the_precopy_is_written_in_the_pause(tmp_path):
+    async with restored(tmp_path) as job:
+        plane = job.plane
+        await fill(plane)
+        job.pausing.meanwhile = [
+            lambda: plane.put("late/call-1", {"token_ids": [1]}),
+            lambda: plane.put("p1/call-3", {"token_ids": [2]}),
+            lambda: plane.clear(TRAIN, ["p0"]),
+        ]
+        await job.save()
+        assert sorted(plane.read_in_pause) == ["late/call-1", "p1/call-3"]
+    async with restored(tmp_path) as again:
+        assert await content(again.plane) == await content(plane)
+
+
+async def test_a_rollout_that_ends_during_the_precopy_costs_the_others_nothing(tmp_path):
+    async with restored(tmp_path) as job:
+        await fill(job.plane)
+        job.plane.on_read = lambda: job.plane.clear(TRAIN, ["p2"])
+        await job.save()
+        assert job.plane.read_in_pause == []
+
+
+async def test_a_precopy_that_fails_does_not_fail_the_save(tmp_path):
+    async def fail():
+        raise OSError("the data plane is away")
+
+    async with restored(tmp_path) as job:
+        await fill(job.plane)
+        job.plane.on_read = fail
+        await job.save()
+    async with restored(tmp_path) as again:
+        assert await content(again.plane) == await content(job.plane)
+
+
+async def test_unchanged_rows_are_not_written_again_even_after_a_restore(tmp_path):
+    async with restored(tmp_path) as job:
+        await fill(job.plane)
+        size_bytes, _ = await job.save()
+        assert await job.save() == (size_bytes, 0)
+    async with restored(tmp_path) as job:
+        assert await job.save() == (size_bytes, 0)
+        assert job.plane.read == job.plane.read_in_pause == []
+        *_, (key, row) = capture_rows("p1", 31, 1, per_turn=300).items()
+        await job.plane.put(key, row)
+        assert (await job.save())[1] < 600 * 4 + 300 * 11 + 1000
+    async with restored(tmp_path) as again:
+        assert await content(again.plane) == await content(job.plane)
+
+
+async def test_the_tokens_of_cleared_rows_leave_the_snapshot(tmp_path):
+    async with restored(tmp_path) as job:
+        await fill(job.plane)
+        await job.save()
+        for partition in (TRAIN, CAPTURE):
+            await job.plane.clear(partition, await job.plane.keys(partition))
+        assert await job.save() == (0, 0)
+
+
+ROWS = [row for seed in range(3) for row in capture_rows("r", 4, seed).values()]
+places = st.sampled_from([TRAIN, CAPTURE]), st.sampled_from("abcd")
+changes = st.lists(st.tuples(*places, st.none() | st.sampled_from(ROWS) | rows), max_size=4)
+saves = st.tuples(changes, changes, st.sampled_from(["continue", "restart", "go back"]))
+
+
+@given(st.sampled_from([Counting, Plane]), st.lists(saves, min_size=1, max_size=5))
+@settings(max_examples=15, deadline=None)
+def test_every_snapshot_restores_what_the_plane_held(kind, saves):
+    async def change(plane, changes):
+        for number, (partition, key, row) in enumerate(changes):
+            if row is None:
+                await plane.clear(partition, [key])
+            else:
+                await plane.put_rows(partition, {key: row}, {"number": number})
+
+    async def check(root):
+        async with contextlib.AsyncExitStack() as stack:
+            job = await stack.enter_async_context(restored(root, kind()))
+            for before, meanwhile, then in saves:
+                await change(job.plane, before)
+                job.pausing.meanwhile = [lambda j=job, c=meanwhile: change(j.plane, c)]
+                saved = await job.engine.save()
+                expected = await content(job.plane)
+                if then == "restart":
+                    await job.engine.close()
+                    job = await stack.enter_async_context(restored(root, kind()))
+                elif then == "go back":
+                    await change(job.plane, before)
+                    await job.engine.restore(snapshot=saved.snapshot)
+                assert await content(job.plane) == expected
+        async with restored(root) as last:
+            assert await content(last.plane) == expected
+
+    with tempfile.TemporaryDirectory() as root, pytest.MonkeyPatch.context() as patch:
+        patch.setattr(Log, "forget_if_small", lambda _: None)
+        asyncio.run(check(Path(root)))
+
+
+def encoded(row):
+    plain, packed = encoding.split_row(pack_row(row, PrefixTree()))
+    encoding.collect_chunks(packed, chunks := {})
+    saved = encoding.encode_columns(packed), list(map(encoding.encode_chunk, chunks.values()))
+    return plain, *json.loads(json.dumps(saved))
+
+
+@given(rows)
+def test_encoding_keeps_every_value(row):
+    plain, columns, chunks = encoded(row)
+    decoded = encoding.decode_columns(columns, encoding.decode_chunks(chunks))
+    assert repr(unpack_row(plain | decoded)) == repr(row)
+
+
+@pytest.mark.parametrize(
+    "damage",
+    [
+        lambda columns, chunks: chunks.clear(),
+        lambda columns, chunks: chunks[0].update(start=1),
+        lambda columns, chunks: chunks[0].update(parent="0" * 32),
+        lambda columns, chunks: chunks[0]["tokens"].update(data="AAAA"),
+        lambda columns, chunks: columns["token_ids"][0].__setitem__(2, 10**6),
+        lambda columns, chunks: columns["logprobs"].update(planes=[8]),
+        lambda columns, chunks: columns["logprobs"].update(planes=[]),
+        lambda columns, chunks: columns["logprobs"].update(type="u"),
+        lambda columns, chunks: columns.update(logprobs=3),
+    ],
+)
+def test_invalid_columns_and_chunks_are_refused(damage):
+    _, columns, chunks = encoded(ROWS[0])
+    damage(columns, chunks)
+    with pytest.raises(ValueError, match=r"chunk|planes|Invalid|Expected"):
+        encoding.decode_columns(columns, encoding.decode_chunks(chunks))
