@@ -29,6 +29,7 @@ class LocalJob(LocalRollouts):
         checkpoints: Returns the steps of the trainer's complete checkpoints.
         config: The engine's configuration. The default takes a snapshot every ten minutes.
         catch_up_timeout_s: As for `LocalRollouts`.
+        write_ahead: Append each turn to a log, so that a crash repeats no finished turn.
 
     Attributes:
         engine: The job's `Engine`, for `paused` and other direct calls.
@@ -41,8 +42,9 @@ class LocalJob(LocalRollouts):
         config: EngineConfig | None = None,
         *,
         catch_up_timeout_s: Duration = "30m",
+        write_ahead: bool = False,
     ) -> None:
-        super().__init__(catch_up_timeout_s=catch_up_timeout_s)
+        super().__init__(catch_up_timeout_s=catch_up_timeout_s, write_ahead=write_ahead)
         self._checkpoints: Callable[[], list[int]] = lambda: [0, *checkpoints()]
         self.engine = Engine(
             config or EngineConfig(snapshot_attempt_interval_s="10m"),
@@ -65,8 +67,8 @@ class LocalJob(LocalRollouts):
 
         Args:
             step: The checkpoint that the trainer resumes from, if it has already chosen one, or 0
-                for none. The default is the newest snapshot's checkpoint, or the newest checkpoint
-                if that one is gone.
+                for none. The default is the checkpoint of the newest snapshot or logged turn, or
+                the newest checkpoint if that one is gone.
 
         Raises:
             SnapshotRejected: Every snapshot belongs to a later checkpoint.
@@ -75,7 +77,8 @@ class LocalJob(LocalRollouts):
             anchor = (await self.engine.restore(if_none="start")).anchor
             if step is None:
                 kept = self._checkpoints()
-                step = anchor.step if anchor and anchor.step in kept else max(kept)
+                known = (anchor.step if anchor else None, self._logged_checkpoint())
+                step = max([one for one in kept if one in known] or kept)
                 if step < max(kept):
                     log.warning("checkpoint %d has no snapshot: resuming from %d", max(kept), step)
             if anchor and anchor.step > step:

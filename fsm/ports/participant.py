@@ -19,7 +19,15 @@ from typing import Any, Literal, Protocol, TypeVar
 from attrs import field, frozen
 
 from quiesce.fsm.ports.outcome import Anchor
-from quiesce.fsm.ports.store import Draft, Fence, FileEntry, PartWriter, SavedPart, SavedSnapshot
+from quiesce.fsm.ports.store import (
+    Draft,
+    Fence,
+    FileEntry,
+    LogAccess,
+    PartWriter,
+    SavedPart,
+    SavedSnapshot,
+)
 
 T = TypeVar("T")
 Facts = Mapping[str, Any]  # values that a snapshot can hold (S12), but for keys that begin with `_`
@@ -210,6 +218,8 @@ class Restore(Context):
             abandoned, and is set aside (R9).
         root: The folder that holds the snapshots, or None if the store has none.
         if_diverged: What to do with rollouts whose agents no longer repeat their saved calls.
+        log_access: A blocking function for participants that keep a write-ahead log, or None if
+            the store has no place for one.
     """
 
     _snapshot: SavedSnapshot | None
@@ -217,6 +227,7 @@ class Restore(Context):
     going_back: bool = False
     root: Path | None = None
     if_diverged: IfDiverged = "start_over"
+    log_access: Callable[[], LogAccess] | None = None
 
     @property
     def snapshot(self) -> SavedSnapshot | None:

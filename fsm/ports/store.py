@@ -90,6 +90,21 @@ class RestoredRecords:
     records: Mapping[str, tuple[Any, Location]]
 
 
+@frozen
+class LogAccess:
+    """What a participant needs to keep a write-ahead log beside the snapshots.
+
+    Attributes:
+        key: Authenticates the log. It is derived from the store's key, and cannot sign a snapshot.
+        first_incarnation: That of the last restore that went back on purpose. What earlier
+            incarnations have logged is abandoned (R9).
+    """
+
+    root: Path
+    key: bytes = field(repr=False)
+    first_incarnation: int
+
+
 class PartWriter(Protocol):
     """One participant's folder while it is written; files are hashed as they are written,
     fsynced on leaving the context. An error inside leaves a part that will not be sealed."""

@@ -102,7 +102,7 @@ class Restoring(Performing, tables=RESTORES):
         root = getattr(self.setting.store, "root", None)
         return Restore(
             participant.name, self.operation, self.snapshot, foreign, going_back, root,
-            self.choices.if_diverged,
+            self.choices.if_diverged, getattr(self.setting.store, "log_access", None),
         )  # fmt: skip
 
     async def discover(self) -> None:

@@ -45,6 +45,9 @@ class CallAccounts:
     def published(self) -> None:
         self._in_snapshot = self._at_cut
 
+    def logged(self, histories: Iterable[History]) -> None:
+        self._in_snapshot = self._at_cut = _call_counts(histories)
+
     def restored(self, histories: Iterable[History]) -> None:
         self._in_snapshot, self._discarded, self._checkpoint = _call_counts(histories), {}, None
 

@@ -8,25 +8,32 @@ from __future__ import annotations
 
 import msgspec
 
-SAMPLE_BYTES, MAX_SEARCHES = 64, 256
+SAMPLE_BYTES, GAP_BYTES, MAX_PIECES = 64, 16, 512
 Piece = bytes | tuple[int, int]  # new bytes, or a range of the old ones
 
 
 def encode(new: bytes, old: bytes) -> bytes:
     pieces: list[Piece] = []
     at, expected, stride = 0, 0, SAMPLE_BYTES
-    while at < len(new) and len(pieces) < MAX_SEARCHES:
+    while at < len(new) and len(pieces) < MAX_PIECES:
         sample = new[at : at + SAMPLE_BYTES]
         if (start := old.find(sample, expected)) < 0:
-            start = old.find(sample)
+            start = old.find(sample, 0, expected + SAMPLE_BYTES)
         if start < 0:
             pieces.append(new[at : at + stride])
             at, stride = at + stride, stride * 2  # unlike replies cost few searches
         else:
+            if pieces and isinstance(skipped := pieces[-1], bytes):
+                # A long stride may have passed the place where the match begins.
+                behind = old[max(0, start - len(skipped)) : start]
+                extra = _shared(skipped[::-1], 0, behind[::-1], 0)
+                pieces[-1], at, start = skipped[: len(skipped) - extra], at - extra, start - extra
             expected = start + _shared(new, at, old, start)
-            pieces.append((start, expected))
-            at, stride = at + expected - start, SAMPLE_BYTES
-    return msgspec.msgpack.encode([*pieces, new[at:]])
+            at += expected - start
+            # Most matches end at a length or a frame header. A search for that would read all.
+            pieces += [(start, expected), new[at : at + GAP_BYTES]]
+            at, stride = at + GAP_BYTES, SAMPLE_BYTES
+    return msgspec.msgpack.encode([piece for piece in (*pieces, new[at:]) if piece])
 
 
 def decode(delta: bytes, old: bytes) -> bytes:

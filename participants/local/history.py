@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from typing import Any, Literal
+from typing import Literal, TypeVar
 
-import msgspec
 from attrs import evolve, field, frozen
 
-from quiesce.participants.local import deltas
+from quiesce.participants.local.replies import Reply
 
+T = TypeVar("T")
 UNKNOWN_VERSION = -1
 
 
@@ -49,6 +49,14 @@ class Session:
             self.replies + later.replies, self.arguments + later.arguments, states, rerun
         )
 
+    def since(self, before: Session) -> Session:
+        return Session(
+            self.replies[len(before.replies) :],
+            self.arguments[len(before.arguments) :],
+            self.states[len(before.states) :],
+            self.rerun,
+        )
+
 
 @frozen
 class Label:
@@ -65,10 +73,10 @@ class Label:
 
 @frozen
 class Called:
-    """A recorded call and its pickled reply."""
+    """A recorded call and its reply."""
 
     call: str
-    reply: bytes
+    reply: Reply
 
 
 @frozen
@@ -97,13 +105,16 @@ class History:
     """Never changed in place, so a snapshot can write it while its rollout goes on (E2).
 
     Attributes:
+        calls: The id of each recorded call's reply.
+        replies: By id. One that no call has any more stays, because it may be the base of others.
         started_over: Why an earlier history of this rollout was last dropped, or "".
     """
 
     group: str
     member: int
     task: str
-    calls: Mapping[str, bytes] = field(factory=dict)
+    calls: Mapping[str, str] = field(factory=dict)
+    replies: Mapping[str, Reply] = field(factory=dict)
     sessions: Mapping[str, Session] = field(factory=dict)
     labels: Mapping[str, Label] = field(factory=dict)
     restores: int = 0
@@ -125,41 +136,44 @@ class History:
         return evolve(self.labelled({call: label}), calls=calls)
 
     def after(self, changes: Iterable[Change]) -> History:
-        calls, sessions = dict(self.calls), dict(self.sessions)
+        calls, replies, sessions = dict(self.calls), dict(self.replies), dict(self.sessions)
         for change in changes:
             if isinstance(change, Called):
-                calls[change.call] = change.reply
+                calls[change.call] = reply_id = change.reply.id()
+                replies.setdefault(reply_id, change.reply)
             elif isinstance(change, Moved):
                 before = sessions.pop(change.name, Session())
                 if change.session is not None:
                     sessions[change.name] = before.followed_by(change.session)
-        return evolve(self, calls=calls, sessions=sessions)
+        return evolve(self, calls=calls, replies=replies, sessions=sessions)
+
+    def since(self, before: History) -> History | None:
+        """Return what `before` must be followed by to equal this history, or None if nothing is."""
+        gained = evolve(
+            self,
+            calls=_new_items(self.calls, before.calls),
+            replies=_new_items(self.replies, before.replies),
+            labels=_new_items(self.labels, before.labels),
+            sessions={
+                name: session.since(before.sessions.get(name, Session()))
+                for name, session in _new_items(self.sessions, before.sessions).items()
+            },
+        )
+        return gained if before.followed_by(gained) == self else None
+
+    def followed_by(self, later: History) -> History:
+        continued = {
+            name: self.sessions.get(name, Session()).followed_by(session)
+            for name, session in later.sessions.items()
+        }
+        return evolve(
+            later,
+            calls={**self.calls, **later.calls},
+            replies={**self.replies, **later.replies},
+            labels={**self.labels, **later.labels},
+            sessions={**self.sessions, **continued},
+        )
 
 
-@frozen
-class _LastState:
-    """What the first release saved of a session in place of `states`."""
-
-    state: bytes | None = None
-
-
-@frozen
-class _LastStates:
-    sessions: Mapping[str, _LastState] = field(factory=dict)
-
-
-def to_record(history: History) -> Any:
-    """With bytes in base64."""
-    return msgspec.to_builtins(history)
-
-
-def from_record(record: Any) -> History:
-    """Raises ValueError. Nothing is unpickled here."""
-    history = msgspec.convert(record, History)
-    sessions = dict(history.sessions)
-    for name, last in msgspec.convert(record, _LastStates).sessions.items():
-        if last.state is not None:
-            replies = sessions[name].replies
-            state = State(len(replies), deltas.encode(last.state, b""))
-            sessions[name] = Session(replies, ("",) * len(replies), (state,))
-    return evolve(history, sessions=sessions)
+def _new_items(now: Mapping[str, T], before: Mapping[str, T]) -> dict[str, T]:
+    return {key: value for key, value in now.items() if before.get(key) is not value}

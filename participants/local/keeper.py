@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import itertools
 from collections import Counter
 from collections.abc import Iterable, Sequence
 from typing import get_args
@@ -21,8 +20,10 @@ from quiesce.participants.local.history import (
     History,
     Label,
 )
+from quiesce.participants.local.log_entries import Entry
 from quiesce.participants.local.run import warn_once
 from quiesce.participants.local.versions import PolicyVersions, Provenance, with_rollback
+from quiesce.participants.local.write_ahead import Unlogged, WriteAhead
 
 log = logger("quiesce.local")
 
@@ -33,19 +34,20 @@ class Keeper:
 
     def __init__(self, catch_up_timeout_s: float) -> None:
         self._catch_up_timeout_s = catch_up_timeout_s
-        self._numbers, self.accounts = itertools.count(), CallAccounts()
+        self.accounts = CallAccounts()
         self._playing: dict[str, Counter[str]] = {}  # with their recorded calls in flight
         self._overlapping: set[tuple[str, str]] = set()  # calls in flight in the current pause
         self._events = Counter[str]()
         self._open, self._answered = asyncio.Event(), asyncio.Event()
         self._open.set()
+        self._log: WriteAhead | None = None
+        self._logged: dict[str, History] = {}  # as the log has them
         self._take((), Schedule(sets_versions=False))
 
     def _take(self, histories: Iterable[History], schedule: Schedule) -> None:
-        self._histories: dict[str, History] = {}
-        self._versions: dict[str, int] = {}
-        for history in histories:
-            self._put(history)
+        self._histories = {history.name: history for history in histories}
+        self._is_untouched = True  # since the restore
+        self._has_unlogged_failure = False
         self.accounts.restored(self._histories.values())
         self._unclaimed = set(self._histories)
         self._consumed: dict[str, int] = {}
@@ -59,7 +61,7 @@ class Keeper:
 
     def _put(self, history: History) -> None:
         self._histories[history.name] = history
-        self._versions[history.name] = next(self._numbers)
+        self._note_rollouts([history.name])
 
     def _schedule(self) -> Schedule:
         """A group with a failure may go another way next time, so nobody waits for it (E7)."""
@@ -78,6 +80,45 @@ class Keeper:
             {str(step): version for step, version in self._policy.by_step.items()},
         )
 
+    # -- the write-ahead log -------------------------------------------------------------------
+
+    def _changing(self) -> Unlogged:
+        self._is_untouched = False
+        return Unlogged() if self._log is None else self._log.changing()
+
+    def _note_rollouts(self, names: Iterable[str]) -> None:
+        for name in names:
+            changed = self._changing().rollouts
+            changed[name] = changed.pop(name, None)
+
+    def _note_schedule(self) -> None:
+        self._changing().has_schedule, self._has_unlogged_failure = True, False
+
+    async def _until_logged(self) -> None:
+        if self._log is not None:
+            await self._log.written()
+
+    def _entry(self, changed: Unlogged) -> Entry:
+        schedule = self._schedule() if changed.has_schedule else None
+        entry = Entry(sorted(changed.forgotten), sorted(changed.dropped), schedule=schedule)
+        for name in changed.dropped:
+            self._logged.pop(name, None)
+        for name in filter(self._histories.__contains__, changed.rollouts):
+            # After a crash in the middle of a pause, nobody can tell whether the weights changed.
+            history, before = self._without_certainty(self._histories[name]), self._logged.get(name)
+            if before is None or (gained := history.since(before)) is None:
+                entry.replaced.append(history)
+            else:
+                entry.continued.append(gained)
+            self._logged[name] = history
+            if group_of(name) in self._failed:
+                continue
+            if name in self._finished:
+                entry.finished.append(name)
+            elif name in self._playing:
+                entry.unfinished.append(name)
+        return entry
+
     # -- policy versions -----------------------------------------------------------------------
 
     def _set_version(self, version: int) -> None:
@@ -89,6 +130,7 @@ class Keeper:
             for name in {name for name, _ in self._overlapping} & self._histories.keys():
                 self._put(self._without_certainty(self._histories[name]))
         self._policy.set(version)
+        self._note_schedule()
         if not self._played:
             self._policy.note_step(self._saved_step)
 
@@ -101,6 +143,8 @@ class Keeper:
 
     def _without_certainty(self, history: History) -> History:
         """A call that overlaps a weight update has no certain version (E13)."""
+        if not self._overlapping:
+            return history
         return history.labelled(
             {
                 call: evolve(label, policy_version=UNKNOWN_VERSION)
@@ -110,7 +154,9 @@ class Keeper:
         )
 
     def unsaved_calls(self) -> int:
-        """Return how many recorded calls the newest snapshot lacks."""
+        """Return how many recorded calls the newest snapshot and the write-ahead log lack."""
+        if self._log is not None and self._log.is_current:
+            self.accounts.logged(self._histories.values())
         return self.accounts.unsaved_calls(self._histories)
 
     # -- the trainer ---------------------------------------------------------------------------
@@ -129,6 +175,7 @@ class Keeper:
         if step > self._saved_step:
             self._mark_rollback(self._policy.of_checkpoint(self._saved_step))
         self._policy.note_step(step)
+        self._note_schedule()
 
     def saved(self, step: int) -> None:
         """Report that the trainer's checkpoint of this step is complete.
@@ -147,6 +194,7 @@ class Keeper:
                 f"restore(anchor=lambda anchor: anchor.step == {step}) or an empty root"
             )
         self._saved_step = step
+        self._note_schedule()
         self._policy.forget_before(step)
         consumed = self._catch_up.consumed | self._consumed
         trained = {group for group, at in consumed.items() if at <= step}
@@ -167,6 +215,7 @@ class Keeper:
         gone = _checked(groups)
         self._consumed = {g: step for g, step in self._consumed.items() if g not in gone}
         self._failed -= gone
+        self._changing().forgotten |= gone
         self.accounts.forgotten(gone)
         self._catch_up.release_groups(gone)
         self._drop({name for name in self._histories if group_of(name) in gone})
@@ -204,9 +253,10 @@ class Keeper:
 
     def _drop(self, names: set[str]) -> None:
         for name in names:
-            del self._histories[name], self._versions[name]
+            del self._histories[name]
             self._finished.pop(name, None)
         self._unclaimed -= names
+        self._changing().dropped |= names
         self._catch_up.release(names)
 
     # -- a rollout -----------------------------------------------------------------------------
@@ -233,6 +283,9 @@ class Keeper:
         self._playing[name], self._played = Counter(), True
         self._unclaimed.discard(name)
         self._catch_up.begins(name, known=saved is not None)
+        self._note_rollouts([name])
+        if self._has_unlogged_failure:
+            self._note_schedule()
         return self._histories[name]
 
     async def add(self, name: str, changes: Sequence[Change]) -> None:
@@ -254,6 +307,11 @@ class Keeper:
         if (history := self._histories.get(name)) is not None:
             label = Label(self._policy.current, restores=history.restores)
             self._put(history.asking(call, label))
+        try:
+            await self._until_logged()
+        except asyncio.CancelledError:
+            self._count(name, call, -1)
+            raise
         return True
 
     async def until_open(self, name: str) -> None:
@@ -264,6 +322,7 @@ class Keeper:
     async def answered(self, name: str, changes: Sequence[Change], call: str = "") -> None:
         await self.add(name, changes)
         self._count(name, call, -1)
+        await self._until_logged()
 
     async def start_over(self, name: str, changes: Sequence[Change], reason: str = "") -> None:
         await self.add(name, changes)
@@ -277,14 +336,19 @@ class Keeper:
         await self._catch_up.until_due(name)
         if name in self._histories and name in self._playing:
             self._finished[name] = returned
+            self._note_rollouts([name])
         self._is_repeating |= group_of(name) in self._catch_up.consumed
         self._leave(name)
+        await self._until_logged()
 
     async def leave(self, name: str) -> None:
         """It raised or was cancelled. Its history stays, for whoever plays it again."""
         self._finished.pop(name, None)
         if name in self._histories:
             self._failed.add(group_of(name))
+            # A trainer that is dying cancels all rollouts, and they must still wait for the next
+            # catch-up. So the log gets the failure only when the trainer moves on (E16).
+            self._has_unlogged_failure = True
         self._leave(name)
 
     def _leave(self, name: str) -> None:

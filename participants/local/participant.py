@@ -4,19 +4,40 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from functools import partial
+from hashlib import sha256
 from typing import Any
 
-from quiesce.fsm.ports import strict
+from attrs import frozen
+
 from quiesce.fsm.ports.config import Duration, seconds
+from quiesce.fsm.ports.daemons import to_daemon
 from quiesce.fsm.ports.outcome import Refused, SnapshotRejected
 from quiesce.fsm.ports.participant import Attempt, Facts, Participant, Pause, Restore
-from quiesce.fsm.ports.store import PartWriter, SavedPart
+from quiesce.fsm.ports.store import Fence, LogAccess, SavedPart
+from quiesce.participants.local import log_entries, log_files, records
 from quiesce.participants.local.catch_up import Schedule
-from quiesce.participants.local.history import History, from_record, to_record
+from quiesce.participants.local.history import History
 from quiesce.participants.local.keeper import Keeper, log
+from quiesce.participants.local.log_entries import Cut
 from quiesce.participants.local.run import warn_once
+from quiesce.participants.local.write_ahead import WriteAhead
 
-HISTORIES, SCHEDULE = "histories", "schedule"
+LOG_POSITION = "log_position"  # among a snapshot's facts
+
+
+@frozen
+class _Recovered:
+    """What a restore has read.
+
+    Attributes:
+        cuts: The last cut of each trainer checkpoint, beginning with the snapshot's checkpoint.
+        has_log: The log had entries after the snapshot.
+    """
+
+    fence: Fence
+    access: LogAccess | None
+    cuts: list[Cut]
+    has_log: bool
 
 
 class LocalRollouts(Keeper, Participant):
@@ -26,15 +47,43 @@ class LocalRollouts(Keeper, Participant):
         catch_up_timeout_s: After a restore, unfinished rollouts wait while the trainer repeats the
             steps since its checkpoint. This is how long they wait if it makes no progress. It must
             exceed the time of one step with its checkpoint and evaluation.
+        write_ahead: Append each turn to a log beside the snapshots, so that a crash repeats no
+            finished turn. The log begins with `Engine.restore`, and needs a store with a folder.
     """
 
     name = "local_rollouts"
     saves_hold_rollouts = False
 
-    def __init__(self, *, catch_up_timeout_s: Duration = "30m") -> None:
+    def __init__(self, *, catch_up_timeout_s: Duration = "30m", write_ahead: bool = False) -> None:
         super().__init__(seconds("catch_up_timeout_s", catch_up_timeout_s))
-        self._staged: tuple[list[History], Schedule] | None = None
-        self._is_released = True
+        if type(write_ahead) is not bool:
+            raise ValueError(f"write_ahead must be True or False, not {write_ahead!r}")
+        self._writes_ahead = write_ahead
+        self._staged: _Recovered | None = None
+        self._later: _Recovered | None = None  # with the cuts of checkpoints after the snapshot's
+        self._log_access: LogAccess | None = None  # set if there may be log files to delete
+        self._is_released, self._writer = True, records.SnapshotWriter()
+
+    def saved(self, step: int) -> None:
+        later, self._later = self._later, None
+        if later is not None and self._is_untouched and type(step) is int:
+            cuts = [cut for cut in later.cuts if cut.schedule.saved_step <= step]
+            if cuts:
+                self._take(cuts[-1].histories, cuts[-1].schedule)
+                self._start_log(later, cuts[-1])
+        super().saved(step)
+
+    def _logged_checkpoint(self) -> int | None:
+        """Return the step of the checkpoint that the restored log ends with, if there is a log."""
+        return self._later.cuts[-1].schedule.saved_step if self._later else None
+
+    async def begin(self, empty: History) -> History:
+        if self._writes_ahead and self._log is None:
+            warn_once(
+                "write_ahead=True has no effect, so a crash loses all turns since the snapshot",
+                "use a FolderStore or a BucketStore, and call engine.restore() before play()",
+            )
+        return await super().begin(empty)
 
     async def prepare(self, attempt: Attempt) -> None:
         self._is_released = False
@@ -63,14 +112,16 @@ class LocalRollouts(Keeper, Participant):
         self._set_version(pause.policy_version)
 
     async def cut(self, attempt: Attempt) -> Facts:
-        histories, versions = dict(self._histories), dict(self._versions)
-        schedule = self._schedule()
+        histories, schedule = dict(self._histories), self._schedule()
+        position = {LOG_POSITION: self._log.rotate(attempt.fence).hex()} if self._log else {}
+        self._later = None
         self.accounts.cut(histories.values(), attempt.anchor)
         async with attempt.part() as part:
-            await attempt.in_thread(partial(_write, part, histories, versions, schedule))
-        return {"rollouts": len(histories), "finished": len(schedule.finished), **self.counts()}
+            await attempt.in_thread(partial(self._writer.write, part, histories, schedule))
+        sizes = {"rollouts": len(histories), "finished": len(schedule.finished)}
+        return sizes | self.counts() | position
 
-    async def after_publish(self, attempt: Attempt) -> None:  # noqa: ARG002
+    async def after_publish(self, attempt: Attempt) -> None:
         self.accounts.published()
         if not self._is_released:
             warn_once(
@@ -78,30 +129,56 @@ class LocalRollouts(Keeper, Participant):
                 "they continue, and their later calls are not in that snapshot. Hold their model "
                 "calls with engine.paused()",
             )
+        if self._log_access is not None:
+            await self._until_logged()  # a write in flight may still create an older file
+            await to_daemon(log_files.remove_older, self._log_access.root, attempt.fence)
 
     async def resume(self, attempt: Attempt | Restore) -> None:
         if isinstance(attempt, Restore) and self._staged is not None:
-            (histories, schedule), self._staged = self._staged, None
-            self._take(histories, schedule)
-            if steps := sorted(set(schedule.consumed.values())):
-                log.info("unfinished rollouts go on when steps %s have been repeated", steps)
+            staged, self._staged = self._staged, None
+            self._activate(staged, has_snapshot=attempt.snapshot is not None)
         if isinstance(attempt, Restore) and attempt.if_diverged == "go_back":
             warn_once(
                 'restore(if_diverged="go_back") does nothing for local rollouts',
                 "one that leaves a saved session halfway starts over",
             )
+        self._note_rollouts({name for name, _ in self._overlapping})
         self._is_released, self._overlapping = True, set()
         self._open.set()
 
-    async def fence(self, restore: Restore) -> None:  # noqa: ARG002
+    def _activate(self, staged: _Recovered, *, has_snapshot: bool) -> None:
+        cut = staged.cuts[0]
+        self._log_access = staged.access if self._writes_ahead or staged.has_log else None
+        self._later = staged if staged.has_log else None
+        self._start_log(staged, cut)
+        if has_snapshot or staged.has_log:
+            self._take(cut.histories, cut.schedule)
+        elif not self._is_untouched:  # what was played before this restore stays
+            self._note_rollouts(self._histories)
+            self._note_schedule()
+        if steps := sorted(set(cut.schedule.consumed.values())):
+            log.info("unfinished rollouts go on when steps %s have been repeated", steps)
+
+    def _start_log(self, recovered: _Recovered, cut: Cut) -> None:
+        if self._log is not None:
+            self._log.close()
+        self._log, self._logged = None, {}
+        if self._writes_ahead and recovered.access is not None:
+            self._log = WriteAhead(recovered.access, recovered.fence, cut.position, self._entry)
+            self._logged = {history.name: history for history in cut.histories}
+
+    async def fence(self, restore: Restore) -> None:
         if self._playing:
             detail = f"{min(self._playing)} is being played: restore before the first play()"
             raise Refused("playing", detail)
         self._open.clear()
+        await self._until_logged()
+        if restore.snapshot is None:  # the engine then skips `restore`, but there may be a log
+            await self.restore(restore)
 
     async def restore(self, restore: Restore) -> Facts:
-        self._staged = await restore.in_thread(partial(_read, restore.saved()))
-        return {"rollouts": len(self._staged[0])}
+        self._staged = await restore.in_thread(partial(_recover, restore))
+        return {"rollouts": len(self._staged.cuts[0].histories)}
 
     async def take_over(self, restore: Restore) -> None:
         await self.fence(restore)
@@ -126,21 +203,23 @@ class LocalRollouts(Keeper, Participant):
         }
 
 
-def _write(
-    part: PartWriter,
-    histories: Mapping[str, History],
-    versions: Mapping[str, int],
-    schedule: Schedule,
-) -> None:
-    changed, write = part.keyed(HISTORIES, versions)
-    for name in changed:
-        write(name, to_record(histories[name]))
-    part.document(SCHEDULE, strict.write(schedule))
+def _recover(restore: Restore) -> _Recovered:
+    snapshot = restore.snapshot
+    histories, schedule = (
+        _read(restore.saved()) if snapshot else ([], Schedule(sets_versions=False))
+    )
+    position = sha256(snapshot.id.encode() if snapshot else b"").digest()
+    if snapshot and (noted := snapshot.facts.get(restore.participant, {}).get(LOG_POSITION)):
+        position = bytes.fromhex(noted)
+    cuts = [Cut(histories, schedule, position)]
+    access = restore.log_access() if restore.log_access else None
+    if access is not None:
+        cuts = log_entries.replay(access, cuts[0], snapshot.fence if snapshot else None)
+    return _Recovered(restore.fence, access, cuts, has_log=cuts[-1].position != position)
 
 
 def _read(saved: SavedPart) -> tuple[list[History], Schedule]:
     try:
-        schedule = strict.read(Schedule, saved.document(SCHEDULE), f"{SCHEDULE}.json")
-        return [from_record(record) for record in saved.records(HISTORIES)], schedule
+        return records.read(saved)
     except ValueError as error:
         raise SnapshotRejected("", LocalRollouts.name, str(error)) from error

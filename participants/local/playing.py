@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Collection, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from contextvars import ContextVar
 from functools import partial
 from hashlib import sha256
@@ -28,7 +28,8 @@ class Playing:
     def __init__(self, keeper: Any, history: History, not_reset: Collection[object] = ()) -> None:
         self._not_reset = not_reset
         self._keeper, self.name, self.run = keeper, history.name, Run(history)
-        self._in_order = asyncio.Lock()  # Ray may reorder calls to an asynchronous actor
+        # Ray may reorder calls to an asynchronous actor. A local keeper takes changes at once.
+        self._in_order = asyncio.Lock() if hasattr(keeper.add, "remote") else nullcontext()
         self._loop = asyncio.get_running_loop()
         self._owned: list[int] = []
         self.over = False

@@ -19,6 +19,7 @@ from quiesce.participants.local.history import (
     State,
 )
 from quiesce.participants.local.pickles import Named
+from quiesce.participants.local.replies import ReplyCodec
 from quiesce.participants.local.states import Export, SessionState, Untrusted
 
 log = logger("quiesce.local")
@@ -60,7 +61,7 @@ class Run:
 
     def __init__(self, history: History) -> None:
         self._history, self._counts = history, Counter[str]()
-        self.unused = dict(history.calls)
+        self.unused, self._codec = dict(history.calls), ReplyCodec(history.replies)
         self.returned: dict[str, bool] = {}
         self.sessions: dict[int, LiveSession] = {}  # by the id of their holder
         self.changes = deque[Change]()
@@ -73,15 +74,21 @@ class Run:
 
     def replayed(self, call: str) -> Outcome | None:
         """None: the call is to be made (E1)."""
-        reply = self.unused.pop(call, None)
-        return None if reply is None else self.outcome(reply, {})
+        reply = self._history.replies.get(self.unused.pop(call, ""))
+        if reply is None or (pickled := self._codec.decode(reply)) is None:
+            return None
+        outcome = self.outcome(pickled, {})
+        self._codec.remember(reply, pickled, outcome.value)
+        return outcome
 
     def record(self, call: str, outcome: Outcome) -> None:
         self.is_live = True
         try:
-            self.changes.append(Called(call, outcome.pickled({})))
+            pickled = outcome.pickled({})
         except Exception as error:  # noqa: BLE001  whatever its class raises
             _warn_of_unsaved_reply(outcome, error)
+        else:
+            self.changes.append(Called(call, self._codec.encode(pickled, outcome.value)))
 
     def outcome(self, reply: bytes, outside: Named) -> Outcome:
         try:

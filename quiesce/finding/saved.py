@@ -13,7 +13,6 @@ from quiesce import inspection
 from quiesce.finding import rows
 from quiesce.finding.kept_files import Warn
 from quiesce.finding.servers import servers_with, sessions_of
-from quiesce.fsm.ports import strict
 from quiesce.fsm.ports.outcome import SnapshotRejected
 from quiesce.fsm.ports.store import SavedPart
 from quiesce.participants.controller.join import BEGAN_AFTER
@@ -25,9 +24,8 @@ from quiesce.participants.gym.servers.runs.known import KeptResult
 from quiesce.participants.histories.forking import ForkPoint
 from quiesce.participants.histories.found import Found, Kind, generated
 from quiesce.participants.histories.history import History, turns_of
-from quiesce.participants.local.catch_up import Schedule, group_of
-from quiesce.participants.local.history import from_record
-from quiesce.participants.local.participant import HISTORIES, SCHEDULE
+from quiesce.participants.local import records as local_records
+from quiesce.participants.local.catch_up import group_of
 from quiesce.rehearsal import predict_restore
 from quiesce.storage.folder.reader import opened, read_manifest
 from quiesce.storage.format.fit import check_formats
@@ -163,9 +161,9 @@ class _Snapshot:
 
     def _local(self, part: SavedPart) -> Iterator[Found]:
         """Their replies are pickles, so they can only be counted."""
-        schedule = strict.read(Schedule, part.document(SCHEDULE), f"{SCHEDULE}.json")
+        histories, schedule = local_records.read(part)
         ended = set(schedule.finished)
-        for played in map(from_record, part.records(HISTORIES)):
+        for played in histories:
             finished, claimed = played.name in ended, group_of(played.name) in schedule.consumed
             yield self._new(
                 history=History(rollout_id=played.name, finished=finished),

@@ -312,6 +312,12 @@ def remove_file(path: Path) -> None:
         os.unlink(path)
 
 
+def remove_below(root: Path, parts: tuple[str, ...]) -> None:
+    """Delete the file `root/parts...` without following a link below `root`."""
+    with opened(open_below(root, parts[:-1])) as fd, step("delete", root.joinpath(*parts)):
+        os.unlink(parts[-1], dir_fd=fd)
+
+
 def status_of(path: Path) -> os.stat_result:
     """Of a root, which may be a link, or of a file in it."""
     with step("look at", path):

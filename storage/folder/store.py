@@ -10,12 +10,13 @@ the thread to finish; `close` waits for it before it lets the root go.
 from __future__ import annotations
 
 import errno
+import hmac
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any, TypeVar
 
 from quiesce.fsm.ports.logs import logger
-from quiesce.fsm.ports.store import Fence, Publication
+from quiesce.fsm.ports.store import Fence, LogAccess, Publication
 from quiesce.storage.base.store import BaseStore
 from quiesce.storage.disk import durable
 from quiesce.storage.folder.access import Access
@@ -24,8 +25,9 @@ from quiesce.storage.folder.executor import DiskExecutor
 from quiesce.storage.folder.key import key_of
 from quiesce.storage.folder.location import root_path
 from quiesce.storage.folder.publish import Publisher
-from quiesce.storage.folder.root import Root
+from quiesce.storage.folder.root import Root, read_records
 from quiesce.storage.format import names
+from quiesce.storage.format.keys import normalized
 from quiesce.storage.parts.log import Log
 
 log = logger("quiesce.storage")
@@ -81,6 +83,13 @@ class FolderStore(BaseStore[FolderDraft]):
     @property
     def root(self) -> Path:
         return self._root.path
+
+    def log_access(self) -> LogAccess:
+        """Return what a participant needs for a write-ahead log. It reads from the disk."""
+        purpose = f"write-ahead log of {self._root.uuid}".encode()
+        key = hmac.digest(normalized(self._root.key or b""), purpose, "sha256")
+        went_back = (record.at[0] for record in read_records(self.root) if record.on_purpose)
+        return LogAccess(self.root, key, max(went_back, default=0))
 
     async def _run(self, function: Callable[..., T], *arguments: Any) -> T:
         return await self._executor.run(function, *arguments)

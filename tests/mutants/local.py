@@ -14,6 +14,8 @@ OF_STATES = "tests/unit/participants/local/test_states.py"
 OF_VERSIONS = "tests/unit/participants/local/test_versions.py"
 PARTIAL = f"{OF_STATES}::test_a_partial_pickle_is_not_trusted"
 SHARED = f"{OF_STATES}::test_an_object_that_the_loop_shares_with_its_session_stays_shared"
+FILES = "participants/local/log_files.py"
+OF_LOG = "tests/unit/participants/local/test_write_ahead.py"
 
 # fmt: off
 ROWS = (
@@ -85,5 +87,20 @@ ROWS = (
     Safeguard(PLAYING, " and not (repeat_if and repeat_if(reply))", "",
               "E15: an aborted generation is not saved",
               f"{OF_PLAYING}::test_an_aborted_generation_is_repeated_and_never_saved"),
+    Safeguard(KEEPER, "before = self._without_certainty(", "before = (",
+              "E16: a crash during a weight update leaves no wrong version",
+              f"{OF_LOG}::test_a_call_that_overlaps_an_unfinished_pause_has_no_version"),
+    Safeguard(FILES, "if not hmac.compare_digest(", "if False and not hmac.compare_digest(",
+              "E17: the log is no way around the signature",
+              f"{OF_LOG}::test_a_signed_root_takes_only_a_log_with_its_key"),
+    Safeguard(FILES, "(access.first_incarnation, 0)", "(0, 0)",
+              "E17: going back abandons the log",
+              f"{OF_LOG}::test_going_back_abandons_the_log_for_good"),
+    Safeguard("participants/local/log_entries.py", "cuts.append(state.cut(position))", "pass",
+              "E18: an older checkpoint keeps the rollouts that a newer one dropped",
+              f"{OF_LOG}::test_a_checkpoint_without_its_snapshot_loses_nothing_to_either_choice"),
+    Safeguard("participants/local/write_ahead.py", "self._is_lagging = True", "pass",
+              "E19: a disk that hangs does not stop the rollouts",
+              f"{OF_LOG}::test_rollouts_wait_once_for_a_disk_that_hangs"),
 )
 # fmt: on

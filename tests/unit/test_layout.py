@@ -34,7 +34,9 @@ MAY_IMPORT = {
     "participants/gym/client": (
         *("fsm/ports", "fsm/tables/hold", "storage/format", "participants/gym/protocol"),
     ),
-    "participants/local": ("fsm/ports", "participants/gym/protocol/values"),
+    "participants/local": (
+        *("fsm/ports", "storage/disk", "participants/trouble", "participants/gym/protocol/values"),
+    ),
     "participants/replay": (
         *("fsm/ports/logs", "fsm/tables/run", "fsm/running/machine", "fsm/running/heap"),
         *("participants/gym/protocol/reply", "participants/gym/protocol/growing"),

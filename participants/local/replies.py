@@ -1,0 +1,92 @@
+"""The pickled replies of a rollout's recorded calls, each as a delta to an earlier one.
+
+Many model clients return the prompt's ids with every reply. Stored in full, those replies would
+grow with the square of the turns.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Mapping
+from hashlib import sha256
+from typing import Any
+
+from attrs import frozen
+
+from quiesce.participants.local import deltas
+
+MIN_BYTES = 1024  # a smaller pickle is not worth a search
+GOOD_SHARE = 0.05  # of a pickle: with a delta this small, no other base is tried
+MAX_BASES = 8  # of each kind of reply: two for each conversation that runs in parallel
+
+
+@frozen
+class Reply:
+    """A pickle, or its delta to the reply whose id is `base`."""
+
+    data: bytes
+    base: str = ""
+
+    def id(self) -> str:
+        """Return a digest of the content, so that no delta is ever applied to another base."""
+        return sha256(f"{self.base}:".encode() + self.data).hexdigest()[:32]
+
+
+class ReplyCodec:
+    """Encodes and decodes the replies of one run, and caches the pickles of the recent ones.
+
+    Args:
+        saved: The replies of earlier runs, by id.
+    """
+
+    def __init__(self, saved: Mapping[str, Reply]) -> None:
+        self._saved = saved
+        # By kind, so that the replies of tools do not evict those of the model.
+        self._recent: dict[object, dict[str, bytes]] = defaultdict(dict)
+        self._bases: dict[str, str] = {}
+
+    def encode(self, pickled: bytes, value: Any) -> Reply:
+        reply = Reply(pickled)
+        if len(pickled) >= MIN_BYTES:
+            for base, old in reversed(self._recent[_kind(value)].items()):
+                delta = deltas.encode(pickled, old)
+                if len(delta) + MIN_BYTES // 2 < len(reply.data):
+                    reply = Reply(delta, base)
+                if len(reply.data) < GOOD_SHARE * len(pickled):
+                    break
+            self.remember(reply, pickled, value)
+        return reply
+
+    def decode(self, reply: Reply) -> bytes | None:
+        """Return the pickle, or None if a reply that it depends on was never saved."""
+        chain = []
+        while reply.base:
+            chain.append(reply.data)
+            if (cached := self._cached(reply.base)) is not None:
+                reply = Reply(cached)
+            elif reply.base in self._saved:
+                reply = self._saved[reply.base]
+            else:
+                return None
+        pickled = reply.data
+        for delta in reversed(chain):
+            pickled = deltas.decode(delta, pickled)
+        return pickled
+
+    def remember(self, reply: Reply, pickled: bytes, value: Any) -> None:
+        """Offer a reply as a base for later ones."""
+        if len(pickled) < MIN_BYTES:
+            return
+        recent, reply_id = self._recent[_kind(value)], reply.id()
+        # The base stays, because a parallel branch may continue from it. Its own base is outdated.
+        recent.pop(self._bases.get(reply.base, ""), None)
+        recent[reply_id], self._bases[reply_id] = pickled, reply.base
+        if len(recent) > MAX_BASES:
+            del recent[next(iter(recent))]
+
+    def _cached(self, reply_id: str) -> bytes | None:
+        return next((one[reply_id] for one in self._recent.values() if reply_id in one), None)
+
+
+def _kind(value: Any) -> object:
+    return type(value), next(iter(value), None) if type(value) is dict else None
