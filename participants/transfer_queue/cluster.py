@@ -29,11 +29,13 @@ def start(
     num_cpus: int | None = None,
     sampler: Any = "SequentialSampler",
     timeout_s: float = 60.0,
+    pack_training_rows: bool = False,
 ) -> TransferQueuePlane:
     """Start a new, empty TransferQueue. Blocks for about 10 s; call it before the event loop runs.
 
     Uses this process's Ray, or starts one with num_cpus (default: as many as are needed, and two
     to spare). sampler: a name, or an instance. timeout_s: of the plane's calls.
+    pack_training_rows: see `TransferQueuePlane`.
     Raises ValueError when CPUs are too few, naming the number needed, and when one runs already.
     """
     needed = num_storage_units + 1  # the controller is an actor too, each takes a whole CPU
@@ -48,14 +50,17 @@ def start(
             f"has {free:g}: start Ray with num_cpus={needed + 2} or more, or use fewer units"
         )
     tq.init(_configuration(num_storage_units, sampler))
-    return TransferQueuePlane(_topology(), timeout_s)
+    return TransferQueuePlane(_topology(), timeout_s, pack_training_rows=pack_training_rows)
 
 
-def connect(address: str | None = None, *, timeout_s: float = 60.0) -> TransferQueuePlane:
+def connect(
+    address: str | None = None, *, timeout_s: float = 60.0, pack_training_rows: bool = False
+) -> TransferQueuePlane:
     """Join a TransferQueue that another process started. Blocks for some seconds.
 
     address: of its Ray (host:port); None: this process's Ray. With Ray's token authentication
     both processes need the same RAY_AUTH_MODE and RAY_AUTH_TOKEN.
+    pack_training_rows: see `TransferQueuePlane`.
     Raises `Unavailable` when there is none at that address.
     """
     if not ray.is_initialized():
@@ -67,7 +72,7 @@ def connect(address: str | None = None, *, timeout_s: float = 60.0) -> TransferQ
             f"no TransferQueue runs in the Ray at {address or 'hand'}: start it first"
         )
     tq.init()
-    return TransferQueuePlane(_topology(), timeout_s)
+    return TransferQueuePlane(_topology(), timeout_s, pack_training_rows=pack_training_rows)
 
 
 def stop(plane: TransferQueuePlane) -> None:

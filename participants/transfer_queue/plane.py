@@ -34,10 +34,15 @@ class TransferQueuePlane:
     timeout_s: of each call. After a TimeoutError nothing is known of what the call did; to repeat
     a put is safe, its key is the same. Overwriting a row is not atomic: until the new tag is
     there, the new columns stand under the old one.
+
+    pack_training_rows: whether the controller's training rows may store each token once. Then only
+    a plane can read them, and TransferQueue's own API cannot.
     """
 
-    def __init__(self, topology: Topology, timeout_s: float = 60.0) -> None:
-        self.topology = topology
+    def __init__(
+        self, topology: Topology, timeout_s: float = 60.0, *, pack_training_rows: bool = False
+    ) -> None:
+        self.topology, self.pack_training_rows = topology, pack_training_rows
         self._timeout_s = timeout_s
         self._kinds: dict[str, dict[str, str]] = {}
         self._loop = asyncio.new_event_loop()
