@@ -1,1 +1,1 @@
-"""Training and token-capture rows: the participant, its port and the barrier for the cut."""
+"""Training and token-capture rows: their port, packed tokens, participant and barrier."""

@@ -8,7 +8,7 @@ from quiesce import history
 from quiesce.cli import command, listing
 from quiesce.fsm.ports import store, strict
 from quiesce.participants.controller import recovering
-from quiesce.participants.data_plane import participant as data_plane
+from quiesce.participants.data_plane import plane as data_plane
 from quiesce.participants.gym.client import retiring
 from quiesce.participants.gym.protocol import reply
 from quiesce.participants.gym.servers.hold import gate, writing

@@ -17,6 +17,7 @@ FIT = "storage/format/fit.py"
 MANIFEST = "storage/format/manifest.py"
 LINEAGE = "storage/format/lineage.py"
 CHOICE = "storage/format/selection.py"
+OF_ROWS = "tests/unit/participants/data_plane/test_sharing.py"
 OF_FOLDER = "tests/unit/storage/folder/test_root_and_retention.py"
 OF_STORE = "tests/unit/storage/test_every_store.py"
 OF_PART = "tests/unit/storage/parts/test_part.py"
@@ -83,6 +84,12 @@ ROWS = (
     Safeguard(LOG, "{segment.number for segment in self._segments if segment.wasteful}", "set()",
               "F8.5: a segment that is mostly waste goes",
               f"{OF_LOG}::test_what_is_left_of_a_segment_that_is_mostly_waste_is_written_anew"),
+    Safeguard(LOG, "self._segments = used", "return",
+              "F8.7: the first save after a restore shares the restored segments",
+              f"{OF_ROWS}::test_unchanged_rows_are_not_written_again_even_after_a_restore"),
+    Safeguard("participants/data_plane/memory.py", "{key: entry.version for", "{key: 0 for",
+              "F10.4: a row that changes after the precopy is written again",
+              f"{OF_ROWS}::test_only_what_changes_after_the_precopy_is_written_in_the_pause"),
 
     Safeguard(PART, "digest.hexdigest() != entry.sha256", "False",
               "F2.3: digests are checked while reading",

@@ -112,7 +112,10 @@ class DataPlaneConformance:
     @in_loop
     async def test_a_repeat_overwrites_the_row_and_its_whole_tag(self, plane: DataPlane) -> None:
         await plane.put_rows(TRAIN, {"k": {"token_ids": [1], "name": "old"}}, {"a": 1})
+        row_versions = getattr(plane, "row_versions", None)  # It is optional.
+        before = row_versions and (await row_versions(TRAIN))["k"]
         await plane.put_rows(TRAIN, {"k": {"token_ids": [2]}}, {"b": 2})
+        assert not row_versions or (await row_versions(TRAIN))["k"] != before
         assert await plane.get_rows(TRAIN, ["k"]) == {"k": {"token_ids": [2]}}
         assert await plane.keys(TRAIN) == {"k": {"b": 2}}
 

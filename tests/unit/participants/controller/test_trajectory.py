@@ -65,12 +65,15 @@ class Call:
         return {**row, "incarnation": 1}
 
 
-def assembled(captured):
-    reply = RunReply(
+def reply_of(captured):
+    return RunReply(
         rollout_id="p0_g0", attempt_index=0, result={"reward": 1}, result_digest="", rows=(),
         turns=len(captured), replayed=0,
     )  # fmt: skip
-    row = {**assemble(captured, reply), "rollout": "p0_g0"}
+
+
+def assembled(captured):
+    row = {**assemble(captured, reply_of(captured)), "rollout": "p0_g0"}
     check_row("p0_g0", row)
     return row
 
