@@ -1,4 +1,4 @@
-"""Packed columns and the chunks of their tokens as JSON values (specs/folder.md, F10)."""
+"""Packed columns and the chunks of their tokens as JSON values (specs/folder.md, F11)."""
 
 from __future__ import annotations
 

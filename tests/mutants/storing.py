@@ -88,7 +88,7 @@ ROWS = (
               "F8.7: the first save after a restore shares the restored segments",
               f"{OF_ROWS}::test_unchanged_rows_are_not_written_again_even_after_a_restore"),
     Safeguard("participants/data_plane/memory.py", "{key: entry.version for", "{key: 0 for",
-              "F10.4: a row that changes after the precopy is written again",
+              "F11.4: a row that changes after the precopy is written again",
               f"{OF_ROWS}::test_only_what_changes_after_the_precopy_is_written_in_the_pause"),
 
     Safeguard(PART, "digest.hexdigest() != entry.sha256", "False",

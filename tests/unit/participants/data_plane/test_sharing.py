@@ -1,4 +1,4 @@
-"""Snapshots store each token once, share unchanged rows, and always restore exactly (F8, F10)."""
+"""Snapshots store each token once, share unchanged rows, and always restore exactly (F8, F11)."""
 
 import asyncio
 import contextlib
