@@ -32,7 +32,7 @@ from quiesce.participants.gym.servers.agent.streams import NO_SUBSCRIPTION
 from quiesce.participants.gym.servers.agent.waiting import in_own_time, within_read_timeout
 from quiesce.participants.gym.servers.hold.state import GateView
 from quiesce.participants.gym.servers.http.sse import subscribes
-from quiesce.participants.gym.servers.runs.calls import DELAYED, UNSENDABLE, Calls, Outcome
+from quiesce.participants.gym.servers.runs.calls import DELAYED, UNSENDABLE, Calls, Outcome, replaced
 from quiesce.participants.gym.servers.runs.known import RESOURCE, RETRY, STATELESS, STEP
 from quiesce.participants.gym.servers.runs.neighbours import Neighbours
 from quiesce.participants.replay.journal import Entry, Failure
@@ -287,9 +287,16 @@ class OutgoingCalls(Calls):
 
 
 def _outgoing(url: httpx.URL, request: httpx.Request, body: bytes) -> httpx.Request:
-    headers = httpx.Headers(request.headers)
-    headers.update(UNCOMPRESSED)
-    headers["host"] = url.netloc.decode("ascii")
-    headers.pop("transfer-encoding", None)  # a loop may send it in pieces: here it is whole
-    extensions = dict(request.extensions)
-    return httpx.Request(request.method, url, headers=headers, content=body, extensions=extensions)
+    # A loop may send its body in chunks, but here it is complete.
+    headers = replaced(request.headers.raw, UNCOMPRESSED, without=(b"host", b"transfer-encoding"))
+    headers.insert(0, (b"host", url.netloc))
+    has_length = any(name.lower() == b"content-length" for name, _ in headers)
+    if not has_length and (body or request.method in ("POST", "PUT", "PATCH")):
+        headers.append((b"content-length", b"%d" % len(body)))
+    # Given `content`, httpx would work out these headers again, at several times the cost.
+    stream, extensions = httpx.ByteStream(body), dict(request.extensions)
+    outgoing = httpx.Request(
+        request.method, url, headers=headers, stream=stream, extensions=extensions
+    )
+    outgoing.read()
+    return outgoing

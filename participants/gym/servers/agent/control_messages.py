@@ -8,6 +8,7 @@ import httpx
 from quiesce.fsm.ports.outcome import Refused
 from quiesce.fsm.ports.secrets import redacted_url
 from quiesce.participants.gym.protocol import wire
+from quiesce.participants.gym.protocol.loose_json import json_of, mapping
 from quiesce.participants.gym.servers.http import paths
 from quiesce.participants.gym.servers.http.asgi import message_of
 
@@ -33,6 +34,8 @@ def _is_run(url: httpx.URL) -> bool:
 
 
 def _is_run_request(body: bytes) -> bool:
+    if "rollout_id" not in mapping(json_of(body)):
+        return False  # as for most calls to a tool's /run; finding all that is wrong is slow
     try:
         message_of(wire.RunRequest, body, "")
     except Refused:

@@ -13,6 +13,8 @@ def for_service_name(reply: Reply, base: httpx.URL) -> Reply:
 
     The loop's client would otherwise reject the cookie, or never send it back.
     """
+    if all(name != "set-cookie" for name, _ in reply.headers):
+        return reply
     prefix = base.raw_path.decode("latin-1").rstrip("/")
     headers = (
         (name, _rewritten(value, prefix) if name == "set-cookie" else value)

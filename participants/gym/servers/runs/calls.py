@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import re
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
 import httpx
@@ -106,8 +106,8 @@ class Calls:
         """The outcome, the reply's headers, and whether it is certain that nothing was sent."""
         self._move(entry, place)
         neighbours = self._neighbours
-        request.headers.pop(recovery.REWIND, None)
-        request.headers.update({**self._identity(entry), **more})
+        ours, stale = {**self._identity(entry), **more}, (recovery.REWIND.encode(),)
+        request.headers = httpx.Headers(replaced(request.headers.raw, ours, without=stale))
         server = neighbours.server_for(entry.server, self._run.rollout_id)
         neighbours.send_to(server, request)
         try:
@@ -188,6 +188,15 @@ class Calls:
             raise self._run.cancel(code, detail_of(outcome))
         if code in wire.LOST or (code == wire.RESTART_ONLY and self._run.recovering):
             raise self._run.cancel(code, "a server refused to go on with this history")
+
+
+def replaced(
+    headers: Iterable[tuple[bytes, bytes]], new: Mapping[str, str], *, without: Iterable[bytes]
+) -> list[tuple[bytes, bytes]]:
+    """As `httpx.Headers.update` and `pop`, in one pass. The names given are in lower case."""
+    added = [(name.encode(), value.encode("ascii")) for name, value in new.items()]
+    gone = {*without, *dict(added)}
+    return [pair for pair in headers if pair[0].lower() not in gone] + added
 
 
 def request_id(lineage: int, entry: Entry) -> str:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
 from collections.abc import Iterable, Mapping
 from contextvars import Context
 
@@ -17,6 +18,8 @@ from quiesce.participants.gym.servers.http.asgi import App
 from quiesce.participants.gym.servers.http.paths import below
 
 NOTIFY_DELAY_S, NOTIFY_TIMEOUT_S = 0.1, 30.0
+# Loops call few routes, and building a URL takes a tenth of a call.
+_url_below = functools.lru_cache(256)(below)
 
 
 class Neighbours:
@@ -69,6 +72,8 @@ class Neighbours:
     def server_for(self, service: str, rollout_id: str) -> str:
         """A rollout that had to leave its home stays where it went, also when that is back."""
         replicas = self.services[service]
+        if len(replicas) == 1:
+            return replicas[0]
         server = self._displaced.get(rollout_id, {}).get(service)
         server = server or placement.home(rollout_id, replicas)
         if server in self._lost and (others := {*replicas} - self._lost):
@@ -114,7 +119,7 @@ class Neighbours:
 
     def url_for(self, service: str, rollout_id: str, route: bytes) -> httpx.URL:
         """Raises Refused(bad_request) for a route that could leave the server's own path."""
-        return below(self.urls[self.server_for(service, rollout_id)], route)
+        return _url_below(self.urls[self.server_for(service, rollout_id)], route)
 
 
 def _authority(url: httpx.URL) -> tuple[str, str, int | None]:
