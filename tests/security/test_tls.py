@@ -82,8 +82,8 @@ async def served(app: Any) -> AsyncIterator[str]:
         await task
 
 
-async def ask(url: str, *, whole: bool) -> str:
-    async with httpx.AsyncClient(transport=Connections(whole=whole)) as http:
+async def ask(url: str) -> str:
+    async with httpx.AsyncClient(transport=Connections()) as http:
         return (await http.get(url)).text
 
 
@@ -143,10 +143,10 @@ def test_serve_speaks_https_and_asks_for_certificates(tmp_path, ca, environment)
     cert = certificate(tmp_path, "127.0.0.1")
     with process.served(tmp_path, **{tls.CERT: cert, tls.CA: ca}) as port:
         environment(cert, ca)
-        assert asyncio.run(ask(f"https://127.0.0.1:{port}", whole=True)) == "done"
+        assert asyncio.run(ask(f"https://127.0.0.1:{port}")) == "done"
         environment(None, ca)
         with pytest.raises(httpx.TransportError, match=f"ask for a certificate, .* see {tls.CERT}"):
-            asyncio.run(ask(f"https://127.0.0.1:{port}", whole=True))
+            asyncio.run(ask(f"https://127.0.0.1:{port}"))
 
 
 async def test_authorities_of_the_usual_variable_are_believed(
@@ -158,7 +158,7 @@ async def test_authorities_of_the_usual_variable_are_believed(
         monkeypatch.setenv("SSL_CERT_FILE", ca)
         tls._files.cache_clear()  # as in a process that was started with it
         try:
-            assert await ask(f"https://{address}", whole=True) == "done"
+            assert await ask(f"https://{address}") == "done"
         finally:
             tls._files.cache_clear()
 
@@ -173,17 +173,14 @@ async def test_the_commands_of_the_page_make_good_certificates(tmp_path, environ
         environment(trainer, ca)
         tls.for_calls().verify_flags |= ssl.VERIFY_X509_STRICT
         port = address.rpartition(":")[2]
-        assert await ask(f"https://localhost:{port}", whole=True) == "done"
+        assert await ask(f"https://localhost:{port}") == "done"
 
 
 # -- what is wrong, and what to do -----------------------------------------------------------------
 
 
 @pytest.mark.tries("a server that is not the one that was meant")
-@pytest.mark.parametrize("whole", [True, False])
-async def test_an_error_says_what_is_wrong_with_the_other_side(
-    tmp_path, ca, environment, whole, tried
-):
+async def test_an_error_says_what_is_wrong_with_the_other_side(tmp_path, ca, environment, tried):
     for cert, scheme, said in [
         (certificate(tmp_path, "127.0.0.1"), "http", "write https:// in its URL"),
         (None, "https", "speaks http: write http:// in its URL"),
@@ -195,7 +192,7 @@ async def test_an_error_says_what_is_wrong_with_the_other_side(
         async with served(DONE) as address:
             environment(None, ca)
             with pytest.raises(httpx.TransportError, match=said):
-                await ask(f"{scheme}://{address}", whole=whole)
+                await ask(f"{scheme}://{address}")
             tried()
 
 
@@ -248,7 +245,7 @@ async def test_files_in_the_home_folder_as_windows_saves_them(
             tls.check()
         return
     async with served(DONE) as address:
-        assert await ask(f"https://{address}", whole=True) == "done"
+        assert await ask(f"https://{address}") == "done"
 
 
 async def test_a_renewed_certificate_is_taken_without_a_new_start(
@@ -258,11 +255,11 @@ async def test_a_renewed_certificate_is_taken_without_a_new_start(
     environment(cert, ca)
     async with served(DONE) as address:
         with pytest.raises(httpx.TransportError, match="expired"):
-            await ask(f"https://{address}", whole=True)
+            await ask(f"https://{address}")
         os.replace(newer, cert)
-        assert await ask(f"https://{address}", whole=True) == "done"
+        assert await ask(f"https://{address}") == "done"
         assert caplog.messages == []
         os.truncate(cert, 100)  # somebody writes the next one
-        assert await ask(f"https://{address}", whole=True) == "done"
+        assert await ask(f"https://{address}") == "done"
         assert all(cert in message and "is used" in message for message in caplog.messages)
         assert len(caplog.messages) == 2  # the server's, and ours

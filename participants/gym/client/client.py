@@ -93,7 +93,7 @@ class GymClient:
             if server.socket is not None
         }
         control, runs = bearer(token), bearer(run_token, "run_token")
-        self._control = Caller(transport or Connections(sockets=sockets, whole=True), control)
+        self._control = Caller(transport or Connections(sockets=sockets, keep_idle=True), control)
         self._runs = Caller(transport or Connections(sockets=sockets), runs)
 
     def of(self, kind: wire.Kind) -> tuple[GymServer, ...]:

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import functools
 import logging
+import math
 import time
 from collections import defaultdict, deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from functools import partial
 from http.cookiejar import CookieJar, DefaultCookiePolicy
-from socket import IPPROTO_TCP, SO_KEEPALIVE, SOL_SOCKET, TCP_KEEPCNT, TCP_KEEPIDLE, TCP_KEEPINTVL
 from typing import Any
 
 import httpx
@@ -17,21 +17,13 @@ from attrs import define
 
 from quiesce.fsm.ports.secrets import redacted
 from quiesce.participants.gym.client import tls
-from quiesce.participants.gym.client.http1 import CONNECT_TIMEOUT_S, Http1Connection
+from quiesce.participants.gym.client.http1 import Http1Connection
 from quiesce.participants.gym.protocol.reply import UNCOMPRESSED
 
 NEW_CONNECTION = "quiesce.new_connection"  # extension of a request that takes no idle one
-TIMEOUT = httpx.Timeout(None, connect=CONNECT_TIMEOUT_S)
+TIMEOUT = httpx.Timeout(None, connect=5.0)
 # Idle connections of one server. Those that are idle for longer are closed with a later request.
 MAX_IDLE, MAX_IDLE_S = 256, 5.0
-# A run is one request that may take hours, and a machine that loses its power ends no connection:
-# without probes the caller waits for ever, also when that machine is back at the same address.
-KEEP_ALIVE = (
-    (SOL_SOCKET, SO_KEEPALIVE, 1),
-    (IPPROTO_TCP, TCP_KEEPIDLE, 30),
-    (IPPROTO_TCP, TCP_KEEPINTVL, 10),
-    (IPPROTO_TCP, TCP_KEEPCNT, 3),
-)
 
 _Origin = tuple[str, str, int | None]
 _Idle = deque[tuple[float, httpx.AsyncBaseTransport]]  # since when, in seconds; the newest is last
@@ -43,15 +35,15 @@ class Connections(httpx.AsyncBaseTransport):
     each connection is a pool of its own, and whoever needs one takes the one that was used last.
 
     retries: of connecting. sockets: by URL, the path of the Unix socket that its server listens on.
-    whole: for messages that are sent whole and wanted whole (`Http1Connection`); no retries.
+    keep_idle: reuse a connection however long it was idle, as our own servers allow.
     Servers are neighbours: never through a proxy. Raises ValueError for wrong files of TLS.
     """
 
     def __init__(
-        self, *, retries: int = 0, sockets: Mapping[str, str] | None = None, whole: bool = False
+        self, *, retries: int = 0, sockets: Mapping[str, str] | None = None, keep_idle: bool = False
     ) -> None:
         tls.check()
-        self._retries, self._whole = retries, whole
+        self._retries, self._keep_idle = retries, keep_idle
         self._sockets = {_origin(httpx.URL(url)): path for url, path in (sockets or {}).items()}
         self._idle: dict[_Origin, _Idle] = defaultdict(deque)
         self._answered = set[_Origin]()
@@ -61,8 +53,10 @@ class Connections(httpx.AsyncBaseTransport):
         origin = _origin(request.url)
         idle = self._idle[origin]
         reused = idle and not request.extensions.get(NEW_CONNECTION)
-        connection = idle.pop()[1] if reused else self._connection(origin)
+        since_s, connection = idle.pop() if reused else (math.inf, self._connection(origin))
         try:
+            if not self._keep_idle and since_s < time.monotonic() - MAX_IDLE_S:
+                await connection.aclose()  # its server may be about to close it
             response = await connection.handle_async_request(request)
         except BaseException as error:
             await connection.aclose()
@@ -83,16 +77,7 @@ class Connections(httpx.AsyncBaseTransport):
                 await idle.pop()[1].aclose()
 
     def _connection(self, origin: _Origin) -> httpx.AsyncBaseTransport:
-        socket = self._sockets.get(origin)
-        if self._whole:
-            return Http1Connection(tls.for_calls, socket)
-        return httpx.AsyncHTTPTransport(
-            verify=tls.for_calls(),
-            trust_env=False,
-            uds=socket,
-            retries=self._retries,
-            socket_options=KEEP_ALIVE if socket is None else None,
-        )
+        return Http1Connection(tls.for_calls, self._sockets.get(origin), self._retries)
 
     async def _take_back(self, idle: _Idle, connection: httpx.AsyncBaseTransport) -> None:
         now_s = time.monotonic()

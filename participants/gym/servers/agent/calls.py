@@ -32,7 +32,13 @@ from quiesce.participants.gym.servers.agent.streams import NO_SUBSCRIPTION
 from quiesce.participants.gym.servers.agent.waiting import in_own_time, within_read_timeout
 from quiesce.participants.gym.servers.hold.state import GateView
 from quiesce.participants.gym.servers.http.sse import subscribes
-from quiesce.participants.gym.servers.runs.calls import DELAYED, UNSENDABLE, Calls, Outcome, replaced
+from quiesce.participants.gym.servers.runs.calls import (
+    DELAYED,
+    UNSENDABLE,
+    Calls,
+    Outcome,
+    replaced,
+)
 from quiesce.participants.gym.servers.runs.known import RESOURCE, RETRY, STATELESS, STEP
 from quiesce.participants.gym.servers.runs.neighbours import Neighbours
 from quiesce.participants.replay.journal import Entry, Failure

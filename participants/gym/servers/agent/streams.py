@@ -13,6 +13,8 @@ from quiesce.participants.gym.servers.http.asgi import encoded
 from quiesce.participants.gym.servers.http.sse import is_stream
 from quiesce.participants.replay.event_loop import in_good_time
 
+_DECODING_HEADERS = frozenset({"content-encoding", "content-length", "transfer-encoding"})
+
 
 class Replayed(httpx.AsyncByteStream):
     """A stream that is here as a whole, event by event: the loop may stop reading anywhere."""
@@ -33,7 +35,15 @@ NO_SUBSCRIPTION = Reply(
 
 def response_of(reply: Reply) -> httpx.Response:
     """What the loop gets of a reply."""
-    headers = httpx.Headers(encoded(reply.headers))
-    if is_stream(headers):
-        return httpx.Response(reply.status, headers=headers, stream=Replayed(reply.body))
-    return httpx.Response(reply.status, headers=headers, content=reply.body)
+    headers, body, named = encoded(reply.headers), reply.body, dict(reply.headers[::-1])
+    if is_stream(named):
+        return httpx.Response(reply.status, headers=headers, stream=Replayed(body))
+    if not _DECODING_HEADERS.isdisjoint(named):
+        return httpx.Response(reply.status, headers=headers, content=body)
+    # The same result, without the decoders that httpx would send the body through.
+    if body:
+        headers.append((b"Content-Length", b"%d" % len(body)))
+    response = httpx.Response(reply.status, headers=headers, stream=httpx.ByteStream(body))
+    response._content = body
+    response.is_stream_consumed = response.is_closed = True
+    return response

@@ -9,7 +9,7 @@ from __future__ import annotations
 import json
 import re
 from codecs import BOM_UTF8
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any
 
 import httpx
@@ -118,7 +118,7 @@ def event_of(data: Any) -> bytes:
     return f"{name}data: {json.dumps(data)}\n\n".encode()
 
 
-def is_stream(headers: httpx.Headers) -> bool:
+def is_stream(headers: Mapping[str, str]) -> bool:
     return str(headers.get("content-type", "")).lower().startswith("text/event-stream")
 
 

@@ -73,7 +73,7 @@ class HttpSink:
         self._url = str(base_url(url, "HttpSink")).rstrip("/") + PATH
         if login := with_login(httpx.Request("POST", self._url)).headers.get("authorization"):
             authorization = login.encode()
-        self._http = Caller(inner or Connections(whole=True), authorization)
+        self._http = Caller(inner or Connections(keep_idle=True), authorization)
         self._timeout_s = timeout_s
         self._takes_binary = self._completes_prompts = True  # until the receiver says otherwise
 

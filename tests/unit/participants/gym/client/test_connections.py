@@ -8,12 +8,12 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
 
-import httpcore
 import httpx
 import pytest
 
-from quiesce.participants.gym.client import connections
+from quiesce.participants.gym.client import connections, http1
 from quiesce.participants.gym.client.connections import Connections
+from quiesce.participants.gym.client.http1 import Http1Connection
 from tests.gym_support import run, until
 from tests.waiting import hung_up
 
@@ -62,9 +62,9 @@ async def at_once(http: httpx.AsyncClient, url: str, server: Server, count: int)
 
 def test_a_request_does_not_look_at_other_connections(monkeypatch: pytest.MonkeyPatch) -> None:
     looks = list[object]()
-    real = httpcore.AsyncHTTPConnection.is_idle
+    real = http1._Protocol.is_reusable
 
-    def seen(self: httpcore.AsyncHTTPConnection) -> bool:
+    def seen(self: http1._Protocol) -> bool:
         looks.append(self)
         return real(self)
 
@@ -76,15 +76,16 @@ def test_a_request_does_not_look_at_other_connections(monkeypatch: pytest.Monkey
             assert len(server.writers) == count
             return len(looks)
 
-    monkeypatch.setattr(httpcore.AsyncHTTPConnection, "is_idle", seen)
-    assert run(lambda: looks_beside(20)) == run(lambda: looks_beside(1))
+    monkeypatch.setattr(http1._Protocol, "is_reusable", seen)
+    assert run(lambda: looks_beside(20)) == run(lambda: looks_beside(1)) == 1
 
 
 async def test_a_machine_that_is_gone_is_noticed_by_a_call_that_waits() -> None:
     """It ends no connection, and a run may take hours: only probes tell."""
     async with serving() as (_, url), httpx.AsyncClient(transport=Connections()) as http:
-        reply = await http.get(url)
-        sock = reply.extensions["network_stream"].get_extra_info("socket")
+        await http.get(url)
+        [[(_, connection)]] = http._transport._idle.values()
+        sock = connection._protocol.transport.get_extra_info("socket")
         assert sock.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE)
         assert sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE) <= 60
 
@@ -143,24 +144,35 @@ async def test_a_reply_that_is_cut_off_as_it_is_closed_leaves_no_connection(
         async def aclose(self) -> None:
             raise asyncio.CancelledError
 
-    real = httpx.AsyncHTTPTransport.handle_async_request
+    real = Http1Connection.handle_async_request
 
-    async def cut_off(self: httpx.AsyncHTTPTransport, request: httpx.Request) -> httpx.Response:
+    async def cut_off(self: Http1Connection, request: httpx.Request) -> httpx.Response:
         await real(self, request)
         return httpx.Response(200, stream=CutOff())
 
-    monkeypatch.setattr(httpx.AsyncHTTPTransport, "handle_async_request", cut_off)
+    monkeypatch.setattr(Http1Connection, "handle_async_request", cut_off)
     async with serving() as (server, url), httpx.AsyncClient(transport=Connections()) as http:
         with pytest.raises(asyncio.CancelledError):
             await http.get(url)
         await until(lambda: server.open == 0)
 
 
-@pytest.mark.parametrize("whole", [False, True])
-async def test_a_url_may_be_a_unix_socket(tmp_path: Path, whole: bool) -> None:
+async def test_a_url_may_be_a_unix_socket(tmp_path: Path) -> None:
     server, path = Server(), str(tmp_path / "tools")
     listener = await asyncio.start_unix_server(server.handle, path)
-    transport = Connections(sockets={"http://tools": path}, whole=whole)
+    transport = Connections(sockets={"http://tools": path})
     async with httpx.AsyncClient(transport=transport) as http:
         assert (await http.get("http://tools/call")).text == "ok"
     await hung_up(listener, server.writers)
+
+
+@pytest.mark.parametrize(("keep_idle", "opened"), [(False, 2), (True, 1)])
+async def test_an_old_connection_is_reused_only_with_keep_idle(
+    monkeypatch: pytest.MonkeyPatch, keep_idle: bool, opened: int
+) -> None:
+    transport = Connections(keep_idle=keep_idle)
+    async with serving() as (server, url), httpx.AsyncClient(transport=transport) as http:
+        await http.get(url)
+        monkeypatch.setattr(connections, "MAX_IDLE_S", -1.0)
+        await http.get(url)
+        assert len(server.writers) == opened

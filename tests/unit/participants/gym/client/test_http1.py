@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import gzip
+import socket
 import ssl
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+import struct
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager, suppress
+from typing import Any
 
 import httpx
 import pytest
@@ -50,7 +53,7 @@ async def asking(
 ) -> AsyncIterator[httpx.AsyncClient]:
     listener = await asyncio.start_server(server.handle, "127.0.0.1", 0)
     url = f"http://127.0.0.1:{listener.sockets[0].getsockname()[1]}"
-    through = transport or Connections(whole=True)
+    through = transport or Connections()
     async with httpx.AsyncClient(transport=through, base_url=url) as http:
         yield http
     await hung_up(listener, server.writers)
@@ -104,7 +107,7 @@ async def test_half_an_answer_is_an_error_and_the_next_question_has_a_new_connec
 
 async def test_a_control_message_asks_for_no_coding_and_undoes_one_that_comes() -> None:
     server = Server(OK + b"Content-Encoding: gzip\r\n\r\n" + gzip.compress(b"ok"), hang_up=True)
-    caller = Caller(Connections(whole=True), None)
+    caller = Caller(Connections(), None)
     async with asking(server, caller.transport) as http:
         assert (await caller.request("POST", str(http.base_url), b"{}")).text == "ok"
     assert b"accept-encoding: identity\r\n" in server.heard[0]
@@ -121,7 +124,7 @@ async def test_a_request_for_a_new_connection_takes_no_idle_one() -> None:
 async def test_a_server_that_is_away_is_an_error_with_a_reason() -> None:
     async with asking(Server(PLAIN)) as http:
         url = http.base_url
-    async with httpx.AsyncClient(transport=Connections(whole=True)) as http:
+    async with httpx.AsyncClient(transport=Connections()) as http:
         with pytest.raises(httpx.ConnectError, match=r"\w"):
             await http.post(url, content=b"{}")
 
@@ -140,6 +143,86 @@ async def test_over_tls_only_a_server_that_it_trusts_is_told_anything() -> None:
             await http.post(url, content=b"{}")
     assert len(server.heard) == 1
     listener.close()
+
+
+Script = Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]]
+
+
+def sending(*chunks: bytes, then: str = "wait") -> Script:
+    """Return a server that reads only the request's head before it sends these chunks."""
+
+    async def script(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        await reader.readuntil(b"\r\n\r\n")
+        for chunk in chunks:
+            writer.write(chunk)
+            await writer.drain()
+        if then == "reset":
+            linger = struct.pack("ii", 1, 0)
+            writer.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, linger)
+        if then != "wait":
+            writer.close()
+
+    return script
+
+
+async def outcome(transport: httpx.AsyncBaseTransport, script: Script, **request: Any) -> Any:
+    writers = list[asyncio.StreamWriter]()
+
+    async def handle(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        writers.append(writer)
+        with suppress(asyncio.IncompleteReadError):
+            await script(reader, writer)
+
+    listener = await asyncio.start_server(handle, "127.0.0.1", 0)
+    url = f"http://127.0.0.1:{listener.sockets[0].getsockname()[1]}"
+    try:
+        async with httpx.AsyncClient(transport=transport, timeout=None) as http:
+            reply = await http.post(url, **request)
+        return reply.status_code, reply.reason_phrase, reply.headers.raw, reply.content
+    except httpx.TransportError as error:
+        return type(error)
+    finally:
+        listener.close()
+        for writer in writers:
+            writer.transport.abort()
+
+
+SHORT_READ, SHORT_WRITE = httpx.Timeout(None, read=0.05), httpx.Timeout(None, write=0.05)
+CHUNKED, MEGABYTE = OK + b"Transfer-Encoding: chunked\r\n\r\n", b"x" * (1 << 20)
+CASES = {
+    "headers": (sending(OK + b"A: 1\r\na: \xe9\r\nContent-Length: 0\r\n\r\n"), {}),
+    "long body": (sending(OK + b"\r\n", *[MEGABYTE] * 8, then="close"), {}),
+    "silence": (sending(), {"timeout": SHORT_READ}),
+    "silence in the body": (sending(CHUNKED), {"timeout": SHORT_READ}),
+    "unread request": (sending(), {"content": 32 * MEGABYTE, "timeout": SHORT_WRITE}),
+    "closed": (sending(then="close"), {}),
+    "closed in the body": (sending(CHUNKED + b"5\r\nok", then="close"), {}),
+    "reset": (sending(then="reset"), {}),
+    "reset in a body without a length": (sending(OK + b"\r\nok", then="reset"), {}),
+    "illegal header": (sending(PLAIN), {"headers": {"a": "b\nc"}}),
+}
+
+
+@pytest.mark.parametrize("case", CASES)
+async def test_responses_and_errors_are_those_of_httpxs_own_transport(case: str) -> None:
+    script, request = CASES[case]
+    expected = await outcome(httpx.AsyncHTTPTransport(), script, **request)
+    assert await outcome(Connections(), script, **request) == expected
+
+
+async def test_a_response_that_is_closed_early_does_not_reach_the_next_request() -> None:
+    server = Server(CHUNKED + b"2\r\nno\r\n", PLAIN)
+    async with asking(server) as http:
+        async with http.stream("POST", "/", content=b"{}") as reply:
+            assert reply.status_code == 200
+        assert (await http.post("/", content=b"{}")).text == "ok"
+    assert len(server.writers) == 2
+
+
+async def test_bytes_after_a_response_are_not_taken_for_the_next_one() -> None:
+    server = Server(PLAIN + PLAIN.replace(b"\nok", b"\nno"), PLAIN)
+    async with asking(server) as http:
+        assert [(await http.post("/", content=b"{}")).text for _ in range(2)] == ["ok", "ok"]
 
 
 def _tls(purpose: ssl.Purpose = ssl.Purpose.CLIENT_AUTH) -> ssl.SSLContext:

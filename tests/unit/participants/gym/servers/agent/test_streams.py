@@ -11,6 +11,8 @@ import httpx
 import pytest
 
 from quiesce.participants.gym.protocol import wire
+from quiesce.participants.gym.protocol.reply import Reply
+from quiesce.participants.gym.servers.agent.streams import response_of
 from tests.gym_world import World, code, drain, fence, lines, prepare, release, until
 from tests.streaming import (
     DONE,
@@ -220,3 +222,14 @@ async def test_a_plain_answer_to_a_request_for_a_stream_is_handed_on(tmp_path):
     world.upstream.fail = [503]
     answer = await world.start("p8")
     assert "KeyError" in answer.json()["error"]
+
+
+@pytest.mark.parametrize("body", [b"", "é".encode("utf-16")])
+@pytest.mark.parametrize("headers", [(), (("content-type", "text/plain; charset=utf-16"),)])
+def test_a_loop_gets_the_response_that_httpx_would_build(headers, body):
+    def state(response):
+        public = {key: value for key, value in vars(response).items() if key[0] != "_"}
+        return public | {"stream": list(response.stream), "text": response.text}
+
+    expected = httpx.Response(201, headers=headers, content=body)
+    assert state(response_of(Reply(201, headers, body))) == state(expected)
