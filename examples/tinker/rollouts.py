@@ -31,7 +31,8 @@ class Rollouts(LocalJob, RolloutStrategy):
     catches_group_errors = property(lambda self: self.strategy.catches_group_errors)
 
     def __init__(self, config: train.Config, settings: Config | None = None) -> None:
-        super().__init__(Path(config.log_path, "snapshots"), lambda: [self.checkpoint()], settings)
+        folder = Path(config.log_path, "snapshots")
+        super().__init__(folder, lambda: [self.checkpoint()], settings, write_ahead=True)
         self.config, self.strategy = config, config.effective_rollout_strategy()
         self.data = json.dumps(dump_config(config.dataset_builder), default=lambda _: None)
 

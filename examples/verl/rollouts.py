@@ -10,7 +10,6 @@ import transfer_queue as tq
 from verl.experimental.agent_loop.tool_agent_loop import ToolAgentLoop
 from verl.trainer.ppo.v1 import AgentLoopManagerTQ
 
-from quiesce import Config
 from quiesce.local import LocalJob, play, recorded
 
 
@@ -30,7 +29,7 @@ class Loop(ToolAgentLoop):
 class Job(LocalJob):  # an actor in which all rollouts may wait at once
     def __init__(self, verl: Any) -> None:
         self.folder, self.restored = Path(verl.trainer.default_local_dir), asyncio.Event()
-        super().__init__(self.folder / "snapshots", self.checkpoints, Config(**verl.quiesce))
+        super().__init__(self.folder / "snapshots", self.checkpoints, write_ahead=True)
 
     def checkpoints(self) -> list[int]:
         return [int(path.parent.name.split("_")[-1]) for path in self.folder.glob("global_*/actor")]

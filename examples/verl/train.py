@@ -20,7 +20,6 @@ QUIESCE = [
     "+actor_rollout_ref.rollout.agent.agent_loop_manager_class=rollouts.Manager",
     f"actor_rollout_ref.rollout.agent.agent_loop_config_path={HERE}/loops.yaml",
     "actor_rollout_ref.rollout.agent.default_agent_loop=saved_tool_agent",
-    "+quiesce.snapshot_attempt_interval_s=10",  # ten minutes, where a rollout takes hours
 ]
 JOB = [
     "algorithm.adv_estimator=grpo",

@@ -59,10 +59,14 @@ def of(event, *lives):
     return [told for life in lives for told in life if told["event"] == event]
 
 
+def turns_in(*lives):
+    return [tuple(told["turn"]) for told in of("turn", *lives)]
+
+
 def redone(*lives):
     """Turns and tokens that the last life generated again, and seconds to its first new turn."""
     *before, last = lives
-    known = {tuple(told["turn"]) for told in of("turn", *before)}
+    known = set(turns_in(*before))
     again = [told for told in of("turn", last) if tuple(told["turn"]) in known]
     new = [told["at"] for told in of("turn", last) if tuple(told["turn"]) not in known]
     seconds = f"{new[0] - of('begins', last)[0]['at']:.1f}"
@@ -80,6 +84,13 @@ def check(whole, lives):
         # A rollout may have been saved between its model call and its move.
         moves, turns = len(of("move", life)), len(of("turn", life))
         assert moves <= turns + 2 * GROUPS * SIBLINGS, "environments made saved moves again"
+    newest = {}
+    for life in lives:
+        # Only a rollout's newest reply can have been on its way to the log.
+        turns = [((group, member), turn) for group, member, turn in turns_in(life)]
+        lost = [(name, turn) for name, turn in turns if turn < newest.get(name, 0)]
+        assert not lost, f"finished turns were generated again: {lost}"
+        newest |= dict(turns)
     assert of("move", whole), "no move was observed"
 
 

@@ -43,7 +43,6 @@ SETTINGS = [
     "data.dataloader_num_workers=0",
     "data.filter_overlong_prompts=false",
     "transfer_queue.backend.SimpleStorage.num_data_storage_units=1",
-    "quiesce.snapshot_attempt_interval_s=1h",  # the model takes the timer's snapshots
 ]
 ALONE = [
     "actor_rollout_ref.rollout.agent.agent_loop_manager_class=null",

@@ -13,7 +13,7 @@ from tokenizers import Tokenizer, decoders, models, pre_tokenizers
 from transformers import PreTrainedTokenizerFast, Qwen2Config
 
 STEPS, CHECKPOINT_EVERY, GROUPS, SIBLINGS, TURNS = 12, 3, 2, 4, 6
-SNAPSHOT_EVERY_TURNS = 10  # in place of the timer
+SNAPSHOT_EVERY_TURNS = 40  # in place of the timer; the turns in between are in the log
 CHAT = (
     "{% for said in messages %}<|im_start|>{{ said.role }}\n{{ said.content }}<|im_end|>\n"
     "{% endfor %}{% if add_generation_prompt %}<|im_start|>assistant\n{% endif %}"
