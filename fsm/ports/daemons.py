@@ -8,12 +8,14 @@ import asyncio
 import contextvars
 import errno
 import threading
+from collections import deque
 from collections.abc import Callable
 from concurrent.futures import Executor, Future
 from functools import partial
 from typing import Any, TypeVar
 
 T = TypeVar("T")
+IDLE_S = 2.0
 
 
 class Daemons(Executor):
@@ -32,11 +34,38 @@ class Daemons(Executor):
             except BaseException as error:  # noqa: BLE001  handed to whoever waits
                 future.set_exception(error)
 
+        self._start(work)
+        return future
+
+    def _start(self, work: Callable[[], None]) -> None:
         try:
             threading.Thread(target=work, name="quiesce aside", daemon=True).start()
         except RuntimeError as error:
             raise OSError(errno.EAGAIN, str(error)) from error
-        return future
+
+
+class SerialDaemon(Daemons):
+    """One thread for all calls, which are too frequent to start one each. It ends when idle."""
+
+    def __init__(self) -> None:
+        self._queue, self._changed = deque[Callable[[], None]](), threading.Condition()
+        self._is_running = False
+
+    def _start(self, work: Callable[[], None]) -> None:
+        with self._changed:
+            if not self._is_running:
+                super()._start(self._serve)
+                self._is_running = True
+            self._queue.append(work)
+            self._changed.notify()
+
+    def _serve(self) -> None:
+        while True:
+            with self._changed:
+                if not self._changed.wait_for(lambda: self._queue, IDLE_S):
+                    self._is_running = False
+                    return
+            self._queue.popleft()()
 
 
 DAEMONS = Daemons()

@@ -306,7 +306,7 @@ class Keeper:
             )
         if (history := self._histories.get(name)) is not None:
             label = Label(self._policy.current, restores=history.restores)
-            self._put(history.asking(call, label))
+            self._histories[name] = history.asking(call, label)  # the log gets it with the reply
         try:
             await self._until_logged()
         except asyncio.CancelledError:

@@ -36,6 +36,7 @@ class _Recovered:
 
     fence: Fence
     access: LogAccess | None
+    stored: records.StoredHistories
     cuts: list[Cut]
     has_log: bool
 
@@ -62,7 +63,7 @@ class LocalRollouts(Keeper, Participant):
         self._staged: _Recovered | None = None
         self._later: _Recovered | None = None  # with the cuts of checkpoints after the snapshot's
         self._log_access: LogAccess | None = None  # set if there may be log files to delete
-        self._is_released, self._writer = True, records.SnapshotWriter()
+        self._is_released, self._stored = True, records.StoredHistories()
 
     def saved(self, step: int) -> None:
         later, self._later = self._later, None
@@ -117,7 +118,7 @@ class LocalRollouts(Keeper, Participant):
         self._later = None
         self.accounts.cut(histories.values(), attempt.anchor)
         async with attempt.part() as part:
-            await attempt.in_thread(partial(self._writer.write, part, histories, schedule))
+            await attempt.in_thread(partial(self._stored.write, part, histories, schedule))
         sizes = {"rollouts": len(histories), "finished": len(schedule.finished)}
         return sizes | self.counts() | position
 
@@ -147,7 +148,7 @@ class LocalRollouts(Keeper, Participant):
         self._open.set()
 
     def _activate(self, staged: _Recovered, *, has_snapshot: bool) -> None:
-        cut = staged.cuts[0]
+        cut, self._stored = staged.cuts[0], staged.stored
         self._log_access = staged.access if self._writes_ahead or staged.has_log else None
         self._later = staged if staged.has_log else None
         self._start_log(staged, cut)
@@ -193,7 +194,8 @@ class LocalRollouts(Keeper, Participant):
 
     @classmethod
     def inspect(cls, saved: SavedPart) -> Mapping[str, Any]:
-        histories, schedule = _read(saved)
+        stored, schedule = _read(saved)
+        histories = stored.histories.values()
         return {
             "rollouts": len(histories),
             "finished": len(schedule.finished),
@@ -205,20 +207,20 @@ class LocalRollouts(Keeper, Participant):
 
 def _recover(restore: Restore) -> _Recovered:
     snapshot = restore.snapshot
-    histories, schedule = (
-        _read(restore.saved()) if snapshot else ([], Schedule(sets_versions=False))
-    )
+    stored, schedule = records.StoredHistories(), Schedule(sets_versions=False)
+    if snapshot is not None:
+        stored, schedule = _read(restore.saved())
     position = sha256(snapshot.id.encode() if snapshot else b"").digest()
     if snapshot and (noted := snapshot.facts.get(restore.participant, {}).get(LOG_POSITION)):
         position = bytes.fromhex(noted)
-    cuts = [Cut(histories, schedule, position)]
+    cuts = [Cut(list(stored.histories.values()), schedule, position)]
     access = restore.log_access() if restore.log_access else None
     if access is not None:
         cuts = log_entries.replay(access, cuts[0], snapshot.fence if snapshot else None)
-    return _Recovered(restore.fence, access, cuts, has_log=cuts[-1].position != position)
+    return _Recovered(restore.fence, access, stored, cuts, has_log=cuts[-1].position != position)
 
 
-def _read(saved: SavedPart) -> tuple[list[History], Schedule]:
+def _read(saved: SavedPart) -> tuple[records.StoredHistories, Schedule]:
     try:
         return records.read(saved)
     except ValueError as error:

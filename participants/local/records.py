@@ -6,8 +6,6 @@ that they have in common, so a save writes only the new turns.
 
 from __future__ import annotations
 
-import itertools
-from collections import defaultdict
 from collections.abc import Mapping
 from functools import reduce
 from typing import Any
@@ -16,7 +14,7 @@ import msgspec
 from attrs import evolve, field, frozen
 
 from quiesce.fsm.ports import strict
-from quiesce.fsm.ports.store import PartWriter, SavedPart
+from quiesce.fsm.ports.store import PartWriter, RestoredRecords, SavedPart
 from quiesce.participants.local import deltas
 from quiesce.participants.local.catch_up import Schedule
 from quiesce.participants.local.history import History, Session, State
@@ -26,65 +24,71 @@ PARTS, SCHEDULE = "history_parts", "schedule"
 WHOLE_HISTORIES = "histories"  # what earlier releases wrote in place of the parts
 
 
-@frozen
+@frozen(eq=False)
 class _Part:
-    """What a history gained between two saves. The first part has the number 0."""
+    """What a history gained between two saves. Each instance is its own version as a record."""
 
     number: int
     history: History
 
+    @property
+    def key(self) -> str:
+        return f"{self.history.name}#{self.number}"
 
-class SnapshotWriter:
-    """Remembers how the histories were divided in the last snapshot."""
+
+class StoredHistories:
+    """The histories of the last snapshot that was written or read, and their parts."""
 
     def __init__(self) -> None:
-        self._versions = itertools.count()
-        self._histories: Mapping[str, History] = {}
-        self._parts: dict[str, list[tuple[int, _Part]]] = {}  # each with its version
+        self.histories: Mapping[str, History] = {}
+        self._parts: dict[str, list[_Part]] = {}
+        self._restored: RestoredRecords | None = None
 
     def write(self, part: PartWriter, histories: Mapping[str, History], schedule: Schedule) -> None:
         self._parts = {name: self._divided(history) for name, history in histories.items()}
-        self._histories = histories
-        by_key = {
-            f"{name}#{one.number}": (version, one)
-            for name, parts in self._parts.items()
-            for version, one in parts
-        }
-        changed, write = part.keyed(PARTS, {key: version for key, (version, _) in by_key.items()})
+        self.histories, restored, self._restored = histories, self._restored, None
+        by_key = {one.key: one for parts in self._parts.values() for one in parts}
+        changed, write = part.keyed(PARTS, by_key, restored)
         for key in changed:
-            write(key, msgspec.to_builtins(by_key[key][1]))
+            write(key, msgspec.to_builtins(by_key[key]))
         part.document(SCHEDULE, strict.write(schedule))
 
-    def _divided(self, history: History) -> list[tuple[int, _Part]]:
-        before, parts = self._histories.get(history.name), self._parts.get(history.name, [])
-        if before is history:
-            return parts
-        if before is None or (gained := history.since(before)) is None:
-            parts, gained = [], history
-        return [*parts, (next(self._versions), _Part(len(parts), gained))]
+    def _divided(self, history: History) -> list[_Part]:
+        if parts := self._parts.get(history.name):
+            if (before := self.histories[history.name]) is history:
+                return parts
+            if (gained := history.since(before)) is not None:
+                return [*parts, _Part(len(parts), gained)]
+        return [_Part(0, history)]
+
+    def _read(self, saved: SavedPart) -> None:
+        located = [(msgspec.convert(record, _Part), at) for record, at in saved.located(PARTS)]
+        for part, _ in sorted(located, key=lambda pair: pair[0].number):
+            parts = self._parts.setdefault(part.history.name, [])
+            if part.number != len(parts):
+                raise ValueError(f"part {len(parts)} of {part.history.name} is missing or repeated")
+            parts.append(part)
+        self.histories = {
+            name: reduce(History.followed_by, (part.history for part in parts))
+            for name, parts in self._parts.items()
+        }
+        self._restored = RestoredRecords(saved, PARTS, {one.key: (one, at) for one, at in located})
 
 
-def read(saved: SavedPart) -> tuple[list[History], Schedule]:
+def read(saved: SavedPart) -> tuple[StoredHistories, Schedule]:
     """Read a snapshot's part without unpickling anything.
 
     Raises:
         ValueError: A record is invalid or missing.
     """
+    stored = StoredHistories()
     schedule = strict.read(Schedule, saved.document(SCHEDULE), f"{SCHEDULE}.json")
     if any(file.path.rpartition("/")[2].startswith(WHOLE_HISTORIES) for file in saved.files()):
-        return list(map(_from_whole_record, saved.records(WHOLE_HISTORIES))), schedule
-    by_name: dict[str, list[_Part]] = defaultdict(list)
-    for record in saved.records(PARTS):
-        part = msgspec.convert(record, _Part)
-        by_name[part.history.name].append(part)
-    return [_joined(name, parts) for name, parts in by_name.items()], schedule
-
-
-def _joined(name: str, parts: list[_Part]) -> History:
-    parts.sort(key=lambda part: part.number)
-    if [part.number for part in parts] != list(range(len(parts))):
-        raise ValueError(f"a part of the history of {name} is missing or repeated")
-    return reduce(History.followed_by, (part.history for part in parts))
+        whole = map(_from_whole_record, saved.records(WHOLE_HISTORIES))
+        stored.histories = {history.name: history for history in whole}
+    else:
+        stored._read(saved)
+    return stored, schedule
 
 
 @frozen

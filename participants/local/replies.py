@@ -48,7 +48,11 @@ class ReplyCodec:
     def encode(self, pickled: bytes, value: Any) -> Reply:
         reply = Reply(pickled)
         if len(pickled) >= MIN_BYTES:
+            quarter = len(pickled) // 4
+            samples = [pickled[n * quarter : n * quarter + deltas.SAMPLE_BYTES] for n in (1, 2, 3)]
             for base, old in reversed(self._recent[_kind(value)].items()):
+                if not any(sample in old for sample in samples):
+                    continue
                 delta = deltas.encode(pickled, old)
                 if len(delta) + MIN_BYTES // 2 < len(reply.data):
                     reply = Reply(delta, base)

@@ -10,7 +10,7 @@ from contextvars import Context
 import msgspec
 from attrs import define, field
 
-from quiesce.fsm.ports.daemons import to_daemon
+from quiesce.fsm.ports.daemons import SerialDaemon, to_daemon
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.store import Fence, LogAccess
 from quiesce.participants.local.log_entries import Entry
@@ -19,7 +19,7 @@ from quiesce.participants.trouble import Trouble
 
 log = logger("quiesce.local")
 
-PATIENCE_S = 1.0  # a disk that hangs must not stop the rollouts, or use up their time limits
+PATIENCE_S = 5.0  # a disk that hangs must not stop the rollouts
 SYNC_INTERVAL_S = 1.0  # a power cut loses this much; a killed process loses nothing
 
 
@@ -55,7 +55,7 @@ class WriteAhead:
         entry_of: Callable[[Unlogged], Entry],
     ) -> None:
         self._access, self._entry_of = access, entry_of
-        self._loop = asyncio.get_running_loop()
+        self._loop, self._writer = asyncio.get_running_loop(), SerialDaemon()
         self._file: LogFile | None = LogFile(access, fence, position)  # None after a failure
         self._unlogged: Unlogged | None = None
         self._records: list[tuple[LogFile, bytes]] = []  # framed, and not written yet
@@ -134,7 +134,7 @@ class WriteAhead:
         started_s = self._loop.time()
         for file, record in records:
             try:
-                await to_daemon(file.write, record)
+                await self._loop.run_in_executor(self._writer, file.write, record)
             except OSError as error:
                 self._fail(file, error)
             else:

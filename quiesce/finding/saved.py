@@ -161,9 +161,9 @@ class _Snapshot:
 
     def _local(self, part: SavedPart) -> Iterator[Found]:
         """Their replies are pickles, so they can only be counted."""
-        histories, schedule = local_records.read(part)
+        stored, schedule = local_records.read(part)
         ended = set(schedule.finished)
-        for played in histories:
+        for played in stored.histories.values():
             finished, claimed = played.name in ended, group_of(played.name) in schedule.consumed
             yield self._new(
                 history=History(rollout_id=played.name, finished=finished),

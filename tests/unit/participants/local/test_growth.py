@@ -56,7 +56,7 @@ async def test_prompt_ids_in_replies_are_stored_about_once(store, loop, conversa
         assert await second.play(loop) == before
 
 
-async def test_a_save_after_one_more_turn_writes_about_one_turn(tmp_path):
+async def test_a_save_after_one_more_turn_writes_about_one_turn_also_after_a_restore(tmp_path):
     def files():
         found = (path.stat() for path in tmp_path.glob("snapshot_*/local_rollouts/*"))
         return {one.st_ino: one.st_size for one in found}
@@ -68,9 +68,12 @@ async def test_a_save_after_one_more_turn_writes_about_one_turn(tmp_path):
         old = files()
         before = await playing
         await first.save()
-    assert sum(size for file, size in files().items() if file not in old) < sum(old.values()) / 30
     async with life(FolderStore(tmp_path)) as second:
-        assert await second.play(lambda: converse(101)) == before
+        after = await second.play(lambda: converse(102))
+        await second.save()
+    assert sum(size for file, size in files().items() if file not in old) < sum(old.values()) / 20
+    async with life(FolderStore(tmp_path)) as third:
+        assert await third.play(lambda: converse(102)) == [*before, after[-1]]
 
 
 async def test_a_reply_that_is_rejected_after_a_restore_stays_the_base_of_others(store):

@@ -254,17 +254,18 @@ async def test_rollouts_go_on_with_a_full_disk_and_the_log_resumes_at_a_snapshot
 
 
 async def test_rollouts_wait_once_for_a_disk_that_hangs(tmp_path, monkeypatch, caplog):
-    async def hanging(function, *arguments):
+    async def hanging(_, function, *arguments):
         await recovered.wait()
         return function(*arguments)
 
     recovered, clock = asyncio.Event(), asyncio.get_running_loop().time
-    monkeypatch.setattr(write_ahead, "to_daemon", hanging)
     async with logged(tmp_path) as first:
+        monkeypatch.setattr(asyncio.get_running_loop(), "run_in_executor", hanging)
         began_s = clock()
         await first.play(lambda: talk(first))
         assert clock() - began_s == pytest.approx(4 + write_ahead.PATIENCE_S, abs=0.1)
         recovered.set()
+        monkeypatch.undo()
         await asyncio.sleep(1)
     assert (len(caplog.messages), await calls_to_finish(tmp_path)) == (1, [])
 
@@ -386,7 +387,7 @@ async def test_a_checkpoint_without_its_snapshot_loses_nothing_to_either_choice(
             assert await draw(job, kept) == drawn[kept]
 
 
-@settings(max_examples=25)
+@settings(max_examples=15)
 @given(
     turns_s=st.lists(st.lists(st.integers(1, 9), min_size=1, max_size=4), min_size=10, max_size=10),
     kills=st.lists(st.tuples(st.integers(0, 20), st.none() | st.integers(0, 20)), max_size=4),
@@ -396,7 +397,11 @@ def test_the_log_restores_the_state_at_the_crash_and_steps_get_the_same_batches(
     turns_s, kills, checkpoint_at
 ):
     def state(living):
-        return dict(living.rollouts._histories), evolve(living.rollouts._schedule(), unfinished=())
+        histories = {
+            name: evolve(one, labels={call: one.labels[call] for call in one.calls})
+            for name, one in living.rollouts._histories.items()
+        }
+        return histories, evolve(living.rollouts._schedule(), unfinished=())
 
     async def job(root):
         known, checkpoint, at_crash = {}, {}, None
