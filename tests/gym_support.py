@@ -93,6 +93,7 @@ class Operation:
     facts: dict[str, Mapping[str, Any]] = field(factory=dict)
     unreleased: dict[str, frozenset[str]] = field(factory=dict)
     left_s: float = 5.0
+    waited_s: float | None = None
     waited_for: list[str] = field(factory=list)
     calls: list[tuple[str, str]] = field(factory=list)
 
@@ -104,6 +105,9 @@ class Operation:
 
     def called(self, participant: str, server: str, operation: str, **times: Any) -> None:
         self.calls.append((server, operation))
+
+    def report_wait(self, mean_s: float) -> None:
+        self.waited_s = mean_s
 
     async def in_thread(self, function: Callable[[], T]) -> T:
         return function()

@@ -76,6 +76,7 @@ class ScriptedPart:
         self.records: dict[str, Iterable[Any]] = {}
         self.report = wire.Report("")
         self.did: list[Any] = []
+        self._staged: dict[str, Any] = {}
         self._books: dict[str, TrackedDict[Any]] = defaultdict(TrackedDict)
 
     def begin(self) -> None:

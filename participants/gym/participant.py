@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Mapping, Sequence
 from typing import Any, TypeVar
 
@@ -29,6 +30,7 @@ log = logger("quiesce.gym")
 T = TypeVar("T")
 DISCOVER_TIMEOUT_S = 30.0
 SAY_EVERY_S = 5.0
+SHORT_ROUND_S = 0.2  # of the precopy: what changes in that time is left to the pause
 # What each finished step makes of a server: a hold in another phase does not stand (S4).
 CLOSED = frozenset({hold.CLOSING, hold.HELD, hold.COMMITTED})
 QUIET = frozenset({hold.HELD, hold.COMMITTED})
@@ -78,8 +80,16 @@ class Gym(Participant):
     # -- save ----------------------------------------------------------------------------------
 
     async def precopy(self, attempt: Attempt) -> None:
-        message = wire.Precopy(**_control(attempt))
+        """Copy again after a long round, because many rollouts have taken a turn meanwhile."""
+        before_s, took_s = math.inf, await self._precopy_round(attempt)
+        while SHORT_ROUND_S < took_s < min(before_s, attempt.remaining_s()) / 2:
+            before_s, took_s = took_s, await self._precopy_round(attempt)
+
+    async def _precopy_round(self, attempt: Attempt) -> float:
+        """Return how many seconds it took."""
+        left_s, message = attempt.remaining_s(), wire.Precopy(**_control(attempt))
         await self._ask(attempt, lambda actor: actor.precopy(message))
+        return left_s - attempt.remaining_s()
 
     async def prepare(self, attempt: Attempt) -> None:
         self._phases, self._saving = CLOSED, attempt.fence

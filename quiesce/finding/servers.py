@@ -44,5 +44,5 @@ def sessions_of(server: Server) -> Iterator[dict[str, Any]]:
             log = NOTHING_ASKED if log is None else strict.read(SavedLog, log, "a session")
             yield line["rollout_id"], number, line, Asked.of(log, (asked, events))
 
-    for line, asked in put_together(parts()):
-        yield line | {"requests": strict.write(asked.saved())}
+    for line, saved in put_together(parts()):
+        yield line | {"requests": strict.write(saved.whole.saved())}

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from pathlib import Path
+from random import Random
 from typing import Any
 
 import pytest
@@ -30,7 +31,9 @@ class Model(Upstream):
     async def answer(self, request: Request) -> JSONResponse:
         self.asked.append(await request.json())
         await self.turns.acquire()
-        return JSONResponse({"choices": [{"message": {"content": self.said}}]})
+        # A journal stores repeated text only once.
+        said = Random(len(self.asked)).randbytes(len(self.said) // 2).hex()
+        return JSONResponse({"choices": [{"message": {"content": said}}]})
 
 
 async def talk(task: dict[str, Any], http: Any) -> Any:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Set
 from typing import Any
 
@@ -13,6 +14,7 @@ from quiesce.participants.gym.servers.agent.runs import PARKED_AT, LoopRun
 from quiesce.participants.gym.servers.agent.waiting import stand_still
 from quiesce.participants.gym.servers.hold.part import Export, Read
 from quiesce.participants.gym.servers.hold.routes import Route
+from quiesce.participants.gym.servers.hold.state import now_s
 from quiesce.participants.gym.servers.runs.known import (
     MODEL,
     KeptResult,
@@ -20,6 +22,8 @@ from quiesce.participants.gym.servers.runs.known import (
 )
 from quiesce.participants.gym.servers.runs.saved import AgentPart, checked
 from quiesce.participants.gym.servers.runs.server import Mode, RunServer
+
+REPLAY_POLL_S = 0.02
 
 
 class Rollouts(RunServer[LoopRun]):
@@ -35,6 +39,18 @@ class Rollouts(RunServer[LoopRun]):
         self._part = AgentPart(self._known, saves_runs=mode == "export")
         self.app.routes[weights.STOP_CLOCKS] = Route(wire.Control, self._stop_clocks)
         self.app.routes[f"{wire.CHECKPOINT}/drain"] = Route(wire.Drain, self._drain)
+        precopy = f"{wire.CHECKPOINT}/precopy"
+        self.app.routes[precopy] = evolve(self.app.routes[precopy], work=self._precopy)
+
+    async def _precopy(self, message: wire.Precopy) -> wire.Report:
+        """Let replays end first. Otherwise the pause would wait for them, with everybody held."""
+        runs = map(self._known.entries.get, self._restless)
+        replaying = [run for run in runs if isinstance(run, LoopRun) and run.is_replaying]
+        end_s = now_s() + message.timeout_s / 3
+        while replaying and not self.gate.closed and now_s() < end_s:
+            await asyncio.sleep(REPLAY_POLL_S)
+            replaying = [run for run in replaying if run.is_replaying]
+        return await self.gate.precopy(message)
 
     async def _stop_clocks(self, message: wire.Control) -> wire.Report:
         if self.gate.closed and self.gate.fence == message.fence:

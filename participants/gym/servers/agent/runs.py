@@ -113,6 +113,10 @@ class LoopRun(Run):
         return self.scheduler.at_rest and bool(self.under_way or self.scheduler.clock.timers)
 
     @property
+    def is_replaying(self) -> bool:
+        return not self.over and self.journal.next_event() is not None
+
+    @property
     def waits_for_stateless_call(self) -> bool:
         return STATELESS in self.under_way.values()
 

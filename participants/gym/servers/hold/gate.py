@@ -20,7 +20,13 @@ from quiesce.fsm.ports.outcome import Refused
 from quiesce.fsm.ports.store import Fence
 from quiesce.fsm.tables import hold
 from quiesce.participants.gym.protocol import placement, wire
-from quiesce.participants.gym.servers.hold.part import Part, check_root, on_disk, read_part
+from quiesce.participants.gym.servers.hold.part import (
+    Part,
+    SavedLines,
+    check_root,
+    on_disk,
+    read_part,
+)
 from quiesce.participants.gym.servers.hold.state import Hold, now_s
 from quiesce.participants.gym.servers.hold.writing import Writer
 from quiesce.storage.folder.location import root_path
@@ -55,6 +61,7 @@ class Gate(Hold):
         self._give_up_at = math.inf
         place = placement.place_of(part.kind, placement.check_server(part.name))
         self._writer = Writer(self.root, place, part)
+        self._staged_lines: dict[str, SavedLines] = {}
         self._writing: asyncio.Task[wire.Report] | None = None
 
     def capabilities(
@@ -173,7 +180,9 @@ class Gate(Hold):
 
         async def resume(message: wire.Release) -> wire.Report:
             if self.phase == hold.STAGED:
+                staged = self.part._staged
                 self.part.activate(message.fence.incarnation)
+                self._writer.continue_from(self._staged_lines, staged)
             return await self._release(hold.RESUME)
 
         return await self._once("activate" if message.activate else "resume", message, resume)
@@ -248,17 +257,17 @@ class Gate(Hold):
         return self._report(report)
 
     async def _stage(self, message: wire.Stage) -> wire.Report:
-        checked = await on_disk(
+        checked, lines = await on_disk(
             read_part, self.root, message, self.part.kind, self.part.name, self.part.check
         )
         self._must_stand(message)
-        report = self.part.stage(checked)
+        report, self._staged_lines = self.part.stage(checked), lines
         self._machine.fire(hold.STAGE)
         return self._report(report)
 
     async def _release(self, event: str) -> wire.Report:
         writing = self._writing
-        counts = self._waits() if self.closed else {}
+        counts, self._staged_lines = self._waits() if self.closed else {}, {}
         if not self._ended_by:
             self._let_go(event)
         report = evolve(self._report(), counts=counts)

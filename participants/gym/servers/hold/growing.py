@@ -10,11 +10,11 @@ from collections.abc import Callable, Iterable, Iterator
 from functools import reduce
 from typing import Any, Generic, Protocol, Self, TypeVar
 
-from attrs import define, field
+from attrs import define, field, frozen
 
 from quiesce.participants.gym.protocol.tracked import TrackedDict
 
-LONG_BYTES = 1 << 14  # of a line that is not written again
+LONG_BYTES = 1 << 12  # of a line that is not written again
 
 
 class History(Protocol):
@@ -32,6 +32,21 @@ class History(Protocol):
 
 H = TypeVar("H", bound=History)
 S = TypeVar("S")
+
+
+@frozen
+class SavedParts(Generic[H]):
+    """The lines of one rollout in a snapshot.
+
+    Attributes:
+        parts: What each line holds, in order.
+        before: The history without the last line, or None if there is only one.
+        whole: The complete history.
+    """
+
+    parts: tuple[H, ...]
+    before: H | None
+    whole: H
 
 
 @define(eq=False)
@@ -102,6 +117,24 @@ class GrowingRecords(Generic[H]):
             self.versions.drop(_key(name, number))
         self.versions.put(_key(name, len(long.closed)), version)
 
+    def restore(self, name: str, saved: SavedParts[H], version: Any) -> dict[str, Any]:
+        """Continue from the lines of a restored snapshot, and return their versions by key.
+
+        `version` stands for the last line. Pass a new object if that line is out of date already.
+        """
+        self.drop(name)
+        *earlier, last = saved.parts
+        if earlier and not self._grows:
+            return {}
+        closed = [(object(), part) for part in earlier]
+        if self._grows:
+            self._long[name] = _Long(closed, saved.before, (version, last, saved.whole))
+        versions = {_key(name, number): its for number, (its, _) in enumerate(closed)}
+        versions[_key(name, len(closed))] = version
+        for key, its in versions.items():
+            self.versions.put(key, its)
+        return versions
+
     def drop(self, name: str) -> None:
         """Safe to repeat."""
         self.versions.drop(name)
@@ -140,21 +173,33 @@ def rollout_of(key: str) -> str:
     return key.partition("/")[0]  # which is in no name of a rollout
 
 
-def put_together(lines: Iterable[tuple[str, int, S, H]]) -> Iterator[tuple[S, H]]:
-    """Of each rollout what its last line says, and the whole history. lines: the rollout, the
-    part's number, what the line says besides, the part. Raises ValueError."""
+def key_of(record: Any) -> str:
+    """Return the key under which a saved line was written, or "" if the line is malformed."""
+    match record:
+        case {"rollout_id": str(name), "part": [int(number), *_]}:
+            return _key(name, number)
+        case {"rollout_id": str(name), "digest": str(digest)}:  # a file of a program's sandbox
+            return f"{name}/{digest}"
+        case {"rollout_id": str(name)}:
+            return name
+    return ""
+
+
+def put_together(lines: Iterable[tuple[str, int, S, H]]) -> Iterator[tuple[S, SavedParts[H]]]:
+    """Of each rollout what its last line says, and its history. lines: the rollout, the part's
+    number, what the line says besides, the part. Raises ValueError."""
     found: dict[str, dict[int, tuple[S, H]]] = {}
     for name, number, said, part in lines:
         if found.setdefault(name, {}).setdefault(number, (said, part))[1] is not part:
             raise ValueError(f"{name} is there twice")
-    for name, parts in found.items():
-        if max(parts) != len(parts) - 1:
+    for name, numbered in found.items():
+        if max(numbered) != len(numbered) - 1:
             raise ValueError(f"{name}: a part of it is missing")
-        said, whole = parts.pop(0)
-        for number in sorted(parts):
-            said, part = parts[number]
-            whole = whole.then(part)
-        yield said, whole
+        parts = tuple(numbered[number][1] for number in range(len(numbered)))
+        before, whole = None, parts[0]
+        for part in parts[1:]:
+            before, whole = whole, whole.then(part)
+        yield numbered[len(parts) - 1][0], SavedParts(parts, before, whole)
 
 
 def part_key(number: int, part: History) -> dict[str, tuple[int, ...]]:

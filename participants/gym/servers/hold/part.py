@@ -14,10 +14,11 @@ from attrs import asdict, field, frozen
 
 from quiesce.fsm.ports.daemons import to_daemon
 from quiesce.fsm.ports.outcome import Refused, SnapshotRejected
-from quiesce.fsm.ports.store import Fence
+from quiesce.fsm.ports.store import Fence, Location
 from quiesce.fsm.running import heap
 from quiesce.participants.gym.protocol import placement, wire
 from quiesce.participants.gym.protocol.tracked import TrackedDict, TrackedDicts
+from quiesce.participants.gym.servers.hold.growing import key_of
 from quiesce.participants.gym.servers.hold.last_seen import Still
 from quiesce.storage.folder.root import incarnation_name, read_identity
 from quiesce.storage.parts.part import SavedFolder
@@ -58,6 +59,18 @@ class Export:
     lists: TrackedDicts = field(factory=dict)
     still: Still = lambda _: True
     without: Callable[[Collection[str]], Export] | None = None
+
+
+@frozen
+class SavedLines:
+    """Where the lines of one file are in a snapshot, by key."""
+
+    folder: SavedFolder
+    locations: dict[str, Location] = field(factory=dict)
+
+    @property
+    def size_bytes(self) -> int:
+        return sum(location.length for location in self.locations.values())
 
 
 class Part(Protocol[T]):
@@ -102,6 +115,14 @@ class Part(Protocol[T]):
 
     def activate(self, incarnation: int) -> None:
         """Close every run of an older incarnation; replace what is here with what is staged."""
+
+    def share(self, file: str, restored: Mapping[str, T]) -> Mapping[str, Any]:  # noqa: ARG002
+        """Continue from the saved lines of what was just activated (F8.7).
+
+        Returns:
+            By key, the version that stands for each line of this file that can be kept.
+        """
+        return {}
 
     def drop(self) -> None:
         self._staged = {}
@@ -166,15 +187,17 @@ def check_root(root: Path, fence: Fence) -> None:
     raise Refused(wire.IO_ERROR, f"its snapshot root {problem}")
 
 
-def read_part(root: Path, stage: wire.Stage, kind: str, name: str, check: Callable[[Read], T]) -> T:
-    """`check` of what the server `name` is to stage; digests are verified while it is read. Runs
-    in a thread.
+def read_part(
+    root: Path, stage: wire.Stage, kind: str, name: str, check: Callable[[Read], T]
+) -> tuple[T, dict[str, SavedLines]]:
+    """`check` of what the server `name` is to stage, and by file the lines that its next snapshot
+    may share. Digests are verified while it is read. Runs in a thread.
 
     A start from nothing is an empty part. Raises Refused(invalid_checkpoint_state), naming the
     file and the reason; FileNotFoundError where the whole snapshot is not: the trainer has seen it.
     """
     if not stage.snapshot:
-        return check(lambda _: iter(()))
+        return check(lambda _: iter(())), {}
     try:
         saved = [
             SavedFolder(root, stage.snapshot, place, stage.files)
@@ -184,16 +207,20 @@ def read_part(root: Path, stage: wire.Stage, kind: str, name: str, check: Callab
         raise Refused(wire.BAD_REQUEST, str(error)) from None
     if not (root / stage.snapshot).is_dir():
         raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), stage.snapshot)
-    ours = _ours(stage, name)
+    ours, lines = _ours(stage, name), dict[str, SavedLines]()
 
     def read(file: str) -> Iterator[Any]:
         for part in saved:
-            records = part.records(file)
-            yield from records if ours is None else filter(ours, records)
+            lines[file] = found = SavedLines(part)
+            for record, location in part.located(file):
+                found.locations[key_of(record)] = location
+                if ours is None or ours(record):
+                    yield record
 
     try:
         with heap.building():
-            return check(read)
+            # Other replicas' files are mostly of rollouts that this server does not get.
+            return check(read), {} if stage.among else lines
     except (SnapshotRejected, ValueError) as error:
         raise Refused(wire.BAD_STATE, str(error)[:2000]) from error
 

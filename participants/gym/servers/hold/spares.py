@@ -62,7 +62,7 @@ class Spares(Generic[T]):
                 fence=Fence("", 0, 0), label="recall", timeout_s=0.0, snapshot=message.snapshot,
                 files=files, among=() if owner == part.name else message.among or (part.name,),
             )  # fmt: skip
-            read, _ = await on_disk(
+            (read, _), _ = await on_disk(
                 read_part, self._gate.root, stage, part.kind, part.name, part.check
             )
             read = {name: spare for name, spare in read.items() if self._useful(spare)}

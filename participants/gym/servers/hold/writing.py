@@ -16,14 +16,14 @@ from attrs import evolve, frozen
 
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import BadValue, Refused
-from quiesce.fsm.ports.store import FileEntry
+from quiesce.fsm.ports.store import FileEntry, RestoredRecords
 from quiesce.fsm.running import heap
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.protocol.deltas import DeltaSender, with_lists
 from quiesce.participants.gym.protocol.tracked import Changes
 from quiesce.participants.gym.servers.hold.growing import rollout_of
 from quiesce.participants.gym.servers.hold.last_seen import Still
-from quiesce.participants.gym.servers.hold.part import Export, Keyed, Part, on_disk
+from quiesce.participants.gym.servers.hold.part import Export, Keyed, Part, SavedLines, on_disk
 from quiesce.storage.disk import durable
 from quiesce.storage.disk.parallel import run_parallel
 from quiesce.storage.format import names
@@ -38,6 +38,7 @@ PIECES = 16  # of it between two looks at the clock, unless they are long
 LONG_BYTES = 1 << 16  # of a line
 BATCH_BYTES = 1 << 22  # of lines in memory: so many are written while as many are made
 MAX_LINE_BYTES = 1 << 30  # a restore holds one several times over
+_OUTDATED = object()  # the version of a restored line that cannot be kept
 
 
 class Writer:
@@ -51,9 +52,24 @@ class Writer:
         self._sender: DeltaSender | None = None  # of what the trainer's side knows
         self._logs: dict[str, Log] = {}
         self._news: dict[str, Changes] = {}  # what has changed since each was written
+        self._restored: dict[str, RestoredRecords] = {}  # what logs have yet to continue from
         self._warned = frozenset[str]()  # of rollouts that are still left out
         self._one = asyncio.Lock()
         self._stop_ahead = threading.Event()
+
+    def continue_from(self, files: Mapping[str, SavedLines], activated: Mapping[str, Any]) -> None:
+        """Let the next snapshot share the lines of the one that was just restored (F8.7)."""
+        self._restored = {}
+        if self._one.locked():  # A write from before the restore still uses the part's lines.
+            return
+        for name, lines in files.items():
+            if lines.size_bytes > self._small_bytes:
+                versions = self._part.share(name, activated)
+                records = {
+                    key: (versions.get(key, _OUTDATED), location)
+                    for key, location in lines.locations.items()
+                }
+                self._restored[name] = RestoredRecords(lines.folder, name, records)
 
     async def ahead(self, message: wire.Precopy) -> wire.Report:
         """Write what changed. Ends with `Refused` when a commit begins, which writes the rest. It
@@ -139,10 +155,10 @@ class Writer:
         try:
             for name, keyed in export.records.items():
                 if isinstance(keyed, Keyed):
-                    if name not in self._logs:
-                        self._logs[name] = Log(name, self._small_bytes)
-                        self._news[name] = keyed.versions.changes()
-                    log, records = self._logs[name], _Making(keyed, export.still, odd)
+                    log, records = (
+                        await self._log_of(name, keyed),
+                        _Making(keyed, export.still, odd),
+                    )
                     lines = await self._added(segments, log, records, turns, compact=compact)
                     if lines is not None:
                         few[name] = lines
@@ -151,6 +167,15 @@ class Writer:
             await segments.drop()
             raise
         return few
+
+    async def _log_of(self, name: str, keyed: Keyed) -> Log:
+        if name not in self._logs:
+            self._logs[name] = Log(name, self._small_bytes)
+            self._news[name] = keyed.versions.changes()
+        if (restored := self._restored.pop(name, None)) is not None:
+            self._news[name].update(dict.fromkeys([*restored.records, *keyed.versions.entries]))
+            self._logs[name] = await on_disk(self._restored_log, self._root, restored)
+        return self._logs[name]
 
     async def _added(
         self, new: Segments, log: Log, records: _Making, turns: _Turns, *, compact: bool
@@ -177,6 +202,12 @@ class Writer:
         return None
 
     # -- in a thread ---------------------------------------------------------------------------
+
+    def _restored_log(self, _: Path, restored: RestoredRecords) -> Log:
+        self._logs[restored.name].forget()
+        log = Log(restored.name, self._small_bytes)
+        log.continue_from(restored)
+        return log
 
     def _write(
         self,

@@ -16,6 +16,7 @@ from quiesce.participants.gym.protocol.reply import Reply, call_id, call_number
 from quiesce.participants.gym.protocol.tracked import TrackedDict
 from quiesce.participants.gym.servers.hold.growing import (
     GrowingRecords,
+    SavedParts,
     part_in,
     part_key,
     put_together,
@@ -43,12 +44,13 @@ class Call:
 @define(eq=False)
 class Ledger:
     """The calls of one rollout, of one lineage. recent: those whose replies may be asked for again,
-    or are under way."""
+    or are under way. lines: in the snapshot that it was read from, by file."""
 
     run: wire.RunId
     lineage: int
     calls: dict[int, Call] = field(factory=dict)
     recent: dict[int, Call] = field(factory=dict)
+    lines: dict[str, SavedParts[Any]] = field(factory=dict, kw_only=True, repr=False)
     recorded: int = 0  # replies so far: with `number` the version of what is saved
     number: int = field(factory=itertools.count().__next__)
     prompts: Prompts = field(factory=Prompts)  # only in memory
@@ -171,6 +173,14 @@ class LedgerPart(LastSeen):
         for book in (self._rows, self._lines, self._index_lines):
             book.drop(name)
 
+    def share(self, file: str, restored: Mapping[str, Ledger]) -> dict[str, Any]:
+        """As `Part.share`. Each ledger needs one more line, which has the number of its new run."""
+        records = self._lines if file == "ledger" else self._index_lines
+        versions: dict[str, Any] = {}
+        for name, ledger in restored.items():
+            versions |= records.restore(name, ledger.lines.pop(file), object())
+        return versions
+
     def _calls_of(self, name: str) -> tuple[Any, GrowingList[_Numbered]]:
         version, _, calls = self._seen[name]
         return version, GrowingList(calls)
@@ -222,9 +232,12 @@ def _index_line(name: str, rows: GrowingList[str], number: int) -> bytes:
 
 def checked(read: Read) -> tuple[dict[str, Ledger], wire.Report]:
     """A saved part, as a whole, and what is said of it. Raises ValueError."""
-    ledgers, index = dict(_ledgers(read("ledger"))), dict(_rows(read("rows")))
+    ledgers, rows = dict(_ledgers(read("ledger"))), dict(_rows(read("rows")))
+    index = {name: saved.whole.items for name, saved in rows.items()}
     if index != {name: ledger.rows() for name, ledger in ledgers.items()}:
         raise ValueError("rows.jsonl is not what the ledger says")
+    for name, ledger in ledgers.items():
+        ledger.lines["rows"] = rows[name]
     return ledgers, report_of(index)
 
 
@@ -234,25 +247,23 @@ def report_of(rows: Mapping[str, tuple[str, ...]]) -> wire.Report:
 
 
 def _ledgers(records: Iterable[Any]) -> Iterator[tuple[str, Ledger]]:
-    def lines() -> Iterator[tuple[str, int, _SavedLedger, GrowingList[_SavedCall]]]:
+    def lines() -> Iterator[tuple[str, int, _SavedLedger, GrowingList[_Numbered]]]:
         for number, record in enumerate(records, start=1):
             line, part, (kept,) = part_in(record, 1)
             saved = strict.read(_SavedLedger, line, f"ledger.jsonl:{number}")
-            yield saved.rollout_id, part, saved, GrowingList(saved.calls, (kept,))
+            calls = [(call_number(it.call), Call(it.digest, it.row, "")) for it in saved.calls]
+            yield saved.rollout_id, part, saved, GrowingList(tuple(calls), (kept,))
 
-    for saved, found in put_together(lines()):
-        calls = {
-            call_number(call.call): Call(call.digest, call.row, moving="") for call in found.items
-        }
-        yield saved.rollout_id, Ledger(wire.RunId(0, saved.attempt_index), saved.lineage, calls)
+    for saved, parts in put_together(lines()):
+        run, calls = wire.RunId(0, saved.attempt_index), dict(parts.whole.items)
+        yield saved.rollout_id, Ledger(run, saved.lineage, calls, lines={"ledger": parts})
 
 
-def _rows(records: Iterable[Any]) -> Iterator[tuple[str, tuple[str, ...]]]:
+def _rows(records: Iterable[Any]) -> Iterator[tuple[str, SavedParts[GrowingList[str]]]]:
     def lines() -> Iterator[tuple[str, int, str, GrowingList[str]]]:
         for number, record in enumerate(records, start=1):
             line, part, (kept,) = part_in(record, 1)
             saved = strict.read(_SavedRows, line, f"rows.jsonl:{number}")
             yield saved.rollout_id, part, saved.rollout_id, GrowingList(saved.rows, (kept,))
 
-    for name, found in put_together(lines()):
-        yield name, found.items
+    return put_together(lines())

@@ -473,6 +473,9 @@ class PolicyServer(Part[Ledger]):
         self._ledgers.become(self._staged)
         self._staged = {}
 
+    def share(self, file: str, restored: Mapping[str, Ledger]) -> Mapping[str, Any]:
+        return self._part.share(file, restored)
+
     def live_runs(self) -> int:
         return len(self._ledgers.entries)
 

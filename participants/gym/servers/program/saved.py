@@ -10,7 +10,7 @@ from __future__ import annotations
 import base64
 import hashlib
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any
 
 from attrs import asdict, define, evolve, field, frozen
@@ -137,6 +137,16 @@ class ProgramPart(of_runs.AgentPart):
             self.points.drop(name)
         else:
             self.points.put(name, point)
+
+    def share(self, file: str, restored: Mapping[str, Known]) -> dict[str, Any]:
+        if file != CONTENTS:
+            return super().share(file, restored)
+        return {
+            f"{name}/{digest}": None
+            for name, run in restored.items()
+            if isinstance(run, SavedProgram) and run.point is not None
+            for digest in run.point.needed()
+        }
 
     def _point_line(self, name: str) -> tuple[SavePoint, bytes]:
         point = self.points.entries[name]

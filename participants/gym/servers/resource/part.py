@@ -5,8 +5,9 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import itertools
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from pathlib import Path
+from typing import Any
 
 from attrs import evolve
 
@@ -196,6 +197,9 @@ class HeldSessions(Part[Session]):
         self._sessions.become(there)
         self._staged, self._left_out = {}, {}
         self._calls.end_runs()
+
+    def share(self, _: str, restored: Mapping[str, Session]) -> Mapping[str, Any]:
+        return self._part.share(restored)
 
     def _undo(self, rollout_id: str) -> None:
         """A call has ended that outlived a restore: what is saved of its rollout takes the place of

@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import asyncio
 import base64
 import itertools
 import json
 from collections import OrderedDict
-from collections.abc import Iterable, Iterator, Sized
+from collections.abc import Iterable, Iterator, Mapping, Sized
 from typing import Any, Literal, Protocol
 
 import msgspec
@@ -20,6 +19,7 @@ from quiesce.participants.gym.protocol.reply import Reply
 from quiesce.participants.gym.protocol.tracked import TrackedDict
 from quiesce.participants.gym.servers.hold.growing import (
     GrowingRecords,
+    SavedParts,
     part_in,
     part_key,
     put_together,
@@ -75,7 +75,7 @@ class Session:
     nobody knows what state it left. left_out: not in the present snapshot. log: the requests that
     make it again. state: as its codec saved it, until it is activated. chain: digest of its
     mutations and their answers; "" before the first. rewind: identifies the last time that it
-    was put back, or 0."""
+    was put back, or 0. lines: in the snapshot that it was read from."""
 
     run: wire.RunId
     lineage: int
@@ -87,7 +87,7 @@ class Session:
     state: Any = None
     chain: str = ""
     rewind: int = 0
-    lock: asyncio.Lock = field(factory=asyncio.Lock)
+    lines: SavedParts[Asked] | None = None
     number: int = field(factory=itertools.count().__next__)
 
     @property
@@ -113,7 +113,7 @@ class Session:
             raise Refused(wire.REVISION_MISMATCH, detail)
 
     def begin_anew(self, run: wire.RunId, lineage: int) -> None:
-        """Another history begins: nothing of the old one stays (but its lock, which we hold)."""
+        """Another history begins: nothing of the old one stays."""
         self.run, self.lineage, self.revision = run, lineage, 0
         self.answers.clear()
         self.uncertain, self.log, self.chain = False, RequestLog(), ""
@@ -195,6 +195,19 @@ class SessionsPart(LastSeen):
         self._lines.drop(name)
         self._revisions.drop(name)
 
+    def share(self, restored: Mapping[str, Session]) -> dict[str, Any]:
+        """As `Part.share`. A line stays until its session changes, though it names an earlier run.
+
+        That is harmless, because a session accepts every later run of its history.
+        """
+        versions: dict[str, Any] = {}
+        for name, session in restored.items():
+            lines, session.lines = session.lines, None
+            if lines is not None and self._sessions.entries.get(name) is session:
+                versions |= self._lines.restore(name, lines, (session.version, self.others))
+                self._revisions.put(name, session.revision)
+        return versions
+
     def export(self) -> Export:
         counts = _counts(self._revisions.entries, self._restarts)
         report = wire.Report("", counts=counts, restarts=tuple(self._restarts.values()))
@@ -272,10 +285,12 @@ def _sessions(records: Iterable[Any]) -> Iterator[tuple[str, Session]]:
             requests = saved.requests or NOTHING_ASKED
             yield saved.rollout_id, part, saved, Asked.of(requests, (asked, events))
 
-    for saved, asked in put_together(lines()):
+    for saved, parts in put_together(lines()):
         run = wire.RunId(0, saved.attempt_index)
-        log = RequestLog(asked.saved())
-        session = Session(run, saved.lineage, saved.revision, log=log, state=saved.state)
+        log = RequestLog(parts.whole.saved())
+        session = Session(
+            run, saved.lineage, saved.revision, log=log, state=saved.state, lines=parts
+        )
         for answer in saved.answers:
             session.record(answer.request_id, _answer(answer))
         yield saved.rollout_id, session

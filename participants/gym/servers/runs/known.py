@@ -14,6 +14,7 @@ from attrs import define, field, frozen
 from quiesce.fsm.ports.outcome import BadValue, Refused
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.protocol.values import as_json
+from quiesce.participants.gym.servers.hold.growing import SavedParts
 from quiesce.participants.replay.journal import Journal, Record
 from quiesce.participants.replay.records import record_of
 from quiesce.participants.replay.rewinding import rewound
@@ -119,13 +120,15 @@ class Run:
 
 @define(eq=False)
 class SavedRun:
-    """A saved continuation that nobody has claimed yet. run: as which it will be continued."""
+    """A saved continuation that nobody has claimed yet. run: as which it will be continued. lines:
+    of its journal in the snapshot, if the next one may share them."""
 
     rollout_id: str
     run: wire.RunId
     lineage: int
     task_digest: str
     journal: Journal
+    lines: SavedParts[Record] | None = field(default=None, kw_only=True, repr=False)
 
     def standing(self) -> SavedRun:
         return self

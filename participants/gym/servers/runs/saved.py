@@ -7,7 +7,7 @@ finished.jsonl        results that are kept until acknowledged
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sized
+from collections.abc import Iterable, Iterator, Mapping, Sized
 from typing import Any
 
 from attrs import frozen
@@ -32,7 +32,7 @@ from quiesce.participants.gym.servers.runs.known import (
     continuation_of,
 )
 from quiesce.participants.replay.journal import Entry, Journal, Record
-from quiesce.participants.replay.records import OLDER_FORM, journal_of, record_of
+from quiesce.participants.replay.records import OLDER_FORM, VERSION, journal_of, record_of
 from quiesce.storage.format import jsontext
 
 
@@ -112,6 +112,15 @@ class AgentPart(LastSeen):
             self._lists["continuations"].put(name, continuation)
             self._lists["rows"].put(name, run.journal.rows())
 
+    def share(self, file: str, restored: Mapping[str, Known]) -> dict[str, Any]:
+        """As `Part.share`. Each journal needs one more line, with the number of its new run."""
+        versions: dict[str, Any] = {}
+        for name, run in restored.items() if file == "journals" else ():
+            if isinstance(run, SavedRun) and run.lines is not None:
+                self._runs[name] = run
+                versions |= self._journals.restore(name, run.lines, object())
+        return versions
+
     def _journal(self, name: str) -> tuple[Any, Record]:
         run = self._runs[name]
         record = run.record()
@@ -189,15 +198,19 @@ def checked(read: Read) -> tuple[dict[str, SavedRun | KeptResult], wire.Report]:
 
 def runs_in(read: Read) -> dict[str, SavedRun]:
     """Of journals.jsonl. Raises ValueError."""
+    lines = list(_journals(read))
+    # Lines of earlier releases may hold credentials and whole prompts, so they are written again.
+    outdated = {name for name, _, saved, _ in lines if saved.journal["version"] != VERSION}
     return {
         saved.rollout_id: SavedRun(
             rollout_id=saved.rollout_id,
             run=wire.RunId(0, saved.attempt_index),
             lineage=saved.lineage,
             task_digest=saved.task_digest,
-            journal=Journal(record),
+            journal=Journal(parts.whole),
+            lines=None if saved.rollout_id in outdated else parts,
         )
-        for saved, record in put_together(_journals(read))
+        for saved, parts in put_together(lines)
     }
 
 

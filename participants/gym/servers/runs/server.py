@@ -6,7 +6,7 @@ import asyncio
 import json
 from abc import abstractmethod
 from collections import OrderedDict
-from collections.abc import Coroutine, Iterator, Sequence
+from collections.abc import Coroutine, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Generic, Literal, TypeVar
 
@@ -345,6 +345,9 @@ class RunServer(Part[SavedRun | KeptResult], Generic[R]):
             {name: _next_run(staged, incarnation) for name, staged in self._staged.items()}
         )
         self._staged = {}
+
+    def share(self, file: str, restored: Mapping[str, Known]) -> Mapping[str, Any]:
+        return self._part.share(file, restored)
 
     def live_runs(self) -> int:
         return sum(not run.over for run in self._runs())

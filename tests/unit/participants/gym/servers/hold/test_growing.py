@@ -61,7 +61,7 @@ class Saved:
                     GrowingList((*record["items"],), (kept,)),
                 )
 
-        return {name: list(whole.items) for name, whole in put_together(lines())}
+        return {name: list(saved.whole.items) for name, saved in put_together(lines())}
 
 
 def _line(name: str, part: GrowingList[int], number: int) -> bytes:

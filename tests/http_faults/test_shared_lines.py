@@ -1,0 +1,127 @@
+"""After a restore, servers continue from the lines of the restored snapshot (F8.7)."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from quiesce import Config, Saved
+from quiesce.fsm.running.budget import now_s
+from quiesce.inspection import verify
+from quiesce.participants.gym.protocol import wire
+from quiesce.participants.gym.servers.hold import growing
+from quiesce.participants.gym.servers.resource.server import ResourceServer
+from quiesce.participants.replay.scheduler import Scheduler
+from tests.gym_world import TOKEN, Counter
+from tests.http_faults import scenarios
+from tests.http_faults.job import MODEL_S, Job
+from tests.http_faults.processes import run
+
+
+class SharingJob(Job):
+    """Its servers share even the smallest files."""
+
+    config, replays_sessions = Config(drain="none"), False
+
+    def _server(self, kind: wire.Kind, name: str, neighbours: Any) -> Any:
+        if kind == "resource" and self.replays_sessions:
+            server = ResourceServer(name, Counter().app, root=self.root, token=TOKEN, mode="replay")
+        else:
+            server = super()._server(kind, name, neighbours)
+        server.gate._writer._small_bytes = 0
+        return server
+
+    async def save(self, *, precopy: bool = True) -> Saved:
+        engine = self.trainer.engine
+        saved = await self.trainer.does(engine.save() if precopy else engine.save_before(30))
+        assert isinstance(saved, Saved)
+        assert not saved.left_out
+        verify(self.root / saved.snapshot)
+        return saved
+
+    async def crash(self, *, servers_too: bool = True) -> None:
+        self.trainer.process.kill()
+        if servers_too:
+            for host in self.network.hosts.values():
+                host.process.kill()
+            self.start_servers()
+        await self.start_trainer().restore()
+
+    def gym_files(self, saved: Saved) -> dict[int, Path]:
+        """Return the snapshot's files with records, by inode."""
+        paths = (self.root / saved.snapshot).glob("gym/*/*/*.jsonl")
+        listings = ("continuations.jsonl", "finished.jsonl", ".index.jsonl")
+        return {path.stat().st_ino: path for path in paths if not path.name.endswith(listings)}
+
+
+@pytest.mark.parametrize("precopy", [True, False])
+def test_the_first_save_after_a_restore_writes_no_call_again(tmp_path, precopy):
+    async def main() -> None:
+        job = SharingJob(tmp_path / "root")
+        await scenarios.busy(job)
+        await asyncio.sleep(2 * MODEL_S)
+        before = job.gym_files(await job.save())
+        await job.crash()
+        await asyncio.sleep(1)
+        after = job.gym_files(await job.save(precopy=precopy))
+        assert before.keys() <= after.keys()
+        new = [after[inode].read_bytes() for inode in after.keys() - before.keys()]
+        assert not [data for data in new if b"call-" in data or b'"state"' in data]
+        await job.crash()
+        await scenarios.finish(job)
+
+    run(main(), seed=1)
+
+
+@pytest.mark.sampled(2)
+@pytest.mark.parametrize("seed", range(12))
+def test_any_series_of_saves_and_restores_gives_the_same_rows(tmp_path, monkeypatch, seed):
+    chance = random.Random(seed)
+    monkeypatch.setattr(growing, "LONG_BYTES", chance.choice([0, 150, 1500]))
+    monkeypatch.setattr(SharingJob, "replays_sessions", seed % 2)
+
+    async def main() -> None:
+        job = SharingJob(tmp_path / "root")
+        await scenarios.busy(job)
+        await job.save()
+        for _ in range(8):
+            if chance.random() < 0.5:
+                await job.crash(servers_too=chance.random() < 0.5)
+            await asyncio.sleep(chance.choice([0, 0.01, 1, MODEL_S + 1]))
+            if job.trainer.working.done():
+                break
+            await job.save(precopy=chance.random() < 0.7)
+        await job.crash()
+        await scenarios.finish(job)
+
+    run(main(), seed)
+
+
+def test_the_precopy_waits_for_replays_so_that_the_pause_need_not(tmp_path, monkeypatch):
+    hand_over = Scheduler._hand_over_again
+
+    def slowly(self: Scheduler, event: Any) -> None:
+        waiting.append((self, event))
+
+    async def main() -> None:
+        job = SharingJob(tmp_path / "root")
+        await scenarios.busy(job)
+        await asyncio.sleep(MODEL_S)
+        await job.save()
+        monkeypatch.setattr(Scheduler, "_hand_over_again", slowly)
+        await job.crash()
+        await asyncio.sleep(1)
+        saving, begun_s = asyncio.create_task(job.save()), now_s()
+        await asyncio.sleep(5)
+        assert not job.held()
+        monkeypatch.setattr(Scheduler, "_hand_over_again", hand_over)
+        for scheduler, event in dict(waiting).items():
+            hand_over(scheduler, event)
+        assert (await saving).pause_s < 1 < 5 < now_s() - begun_s < 6
+
+    waiting: list[tuple[Scheduler, Any]] = []
+    run(main(), seed=1)
