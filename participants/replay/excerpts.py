@@ -29,7 +29,9 @@ class Excerpt(Struct, frozen=True, gc=False):
     end: int
 
     def read(self) -> bytes:
-        return b"".join(_chunks([self]))
+        if isinstance(self.reply, PatchedReply):
+            return b"".join(_chunks([self]))
+        return self.reply.body[self.start : self.end]
 
 
 Piece = bytes | Excerpt

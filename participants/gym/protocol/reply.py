@@ -63,9 +63,14 @@ def whole_number(text: str) -> int | None:
 
 def body_digest(body: bytes) -> str:
     """Digest of a request's body without identity fields."""
-    if any(name.encode() in body for name in IDENTITY_FIELDS):
+    if may_name_the_run(body):
         body = _without_identity(body)
     return hashlib.sha256(body).hexdigest()
+
+
+def may_name_the_run(body: bytes, start: int = 0) -> bool:
+    """Return whether the name of an identity field is in `body[start:]`."""
+    return any(body.find(name.encode(), start) >= 0 for name in IDENTITY_FIELDS)
 
 
 def _without_identity(body: bytes) -> bytes:

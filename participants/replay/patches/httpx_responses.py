@@ -1,4 +1,4 @@
-"""Lets the httpx responses of a run be freed without the garbage collector (H20).
+"""Makes the httpx responses of a run cheap, and frees them without the garbage collector (H20).
 
 An httpx client gives each response a stream that refers back to it, to set `elapsed` when it is
 closed. That cycle also keeps the request, whose body is the whole conversation so far.
@@ -6,6 +6,8 @@ closed. That cycle also keeps the request, whose body is the whole conversation 
 
 from __future__ import annotations
 
+import time
+from http.cookiejar import CookieJar
 from types import SimpleNamespace
 from typing import Any
 
@@ -19,6 +21,22 @@ def install() -> None:
     """Safe to repeat."""
     if (stream := getattr(httpx._client, "BoundAsyncStream", None)) is not None:
         replace((stream, "__init__", _init), (stream, "aclose", _aclose))
+    replace((httpx.Cookies, "extract_cookies", _extract_cookies))
+
+
+def _extract_cookies(real: Any) -> Any:
+    """Looking for cookies in a response that has none takes a fifth of a replayed call."""
+
+    def extract_cookies(self: httpx.Cookies, response: httpx.Response) -> None:
+        has_cookies = any(
+            name.lower().startswith(b"set-cookie") for name, _ in response.headers.raw
+        )
+        if has_cookies or type(self.jar) is not CookieJar or calling_run() is None:
+            real(self, response)
+        else:
+            time.time()  # as the jar does: a run's clock moves with each look, also in old journals
+
+    return extract_cookies
 
 
 def _init(real: Any) -> Any:

@@ -15,7 +15,7 @@ import httpx
 
 from quiesce.fsm.ports.outcome import Refused
 from quiesce.participants.gym.protocol.credentials import recorded_body
-from quiesce.participants.gym.protocol.reply import Reply, body_digest
+from quiesce.participants.gym.protocol.reply import Reply
 from quiesce.participants.gym.servers.agent import control_messages
 from quiesce.participants.gym.servers.agent.addresses import Addresses
 from quiesce.participants.gym.servers.agent.calls import OutgoingCalls
@@ -25,6 +25,7 @@ from quiesce.participants.gym.servers.agent.streams import response_of
 from quiesce.participants.gym.servers.hold.state import GateView
 from quiesce.participants.gym.servers.runs.neighbours import Neighbours
 from quiesce.participants.replay.context import CURRENT, JOB
+from quiesce.participants.replay.digests import BodyDigests
 from quiesce.participants.replay.excerpts import without_excerpts
 from quiesce.participants.replay.journal import STEP, Entry, Failure, ReplayMismatch
 from quiesce.participants.replay.steps import outside
@@ -39,7 +40,7 @@ class JournalTransport(httpx.AsyncBaseTransport):
     def __init__(self, run: LoopRun, gate: GateView, neighbours: Neighbours) -> None:
         self._run, self._neighbours = run, neighbours
         self._addresses = Addresses(run, neighbours)
-        self._bodies = Patcher()
+        self._bodies, self._digests = Patcher(), BodyDigests()
         self.calls = OutgoingCalls(run, gate, neighbours)
 
     def knows(self, url: httpx.URL) -> bool:
@@ -94,11 +95,11 @@ class JournalTransport(httpx.AsyncBaseTransport):
             )
         self._run.scheduler.pass_over_jobs()
         model, path = server == self._neighbours.policy, route.decode("ascii")
-        patch = self._patch_of(body)
+        journal = self._run.journal
+        expected = journal.entry(journal.issued + 1).digest if journal.left else ""
+        digest, patch = self._digests.digest(body, expected), self._patch_of(body)
         try:
-            return self._run.journal.issue(
-                server, request.method, path, body_digest(body), model=model, request=patch
-            )
+            return journal.issue(server, request.method, path, digest, model=model, request=patch)
         except ReplayMismatch as mismatch:
             refusal = self._run.diverge(str(mismatch))
             raise httpx.TransportError(str(refusal), request=request) from None

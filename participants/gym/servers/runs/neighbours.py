@@ -18,8 +18,6 @@ from quiesce.participants.gym.servers.http.asgi import App
 from quiesce.participants.gym.servers.http.paths import below
 
 NOTIFY_DELAY_S, NOTIFY_TIMEOUT_S = 0.1, 30.0
-# Loops call few routes, and building a URL takes a tenth of a call.
-_url_below = functools.lru_cache(256)(below)
 
 
 class Neighbours:
@@ -43,6 +41,8 @@ class Neighbours:
             inner = dict.fromkeys(servers, inner or Connections())
         self.urls = {name: base_url(url, f"servers[{name!r}]") for name, url in servers.items()}
         self.transports, self.policy = dict(inner), policy
+        # Loops call few routes, and building a URL takes a tenth of a call.
+        self._url = functools.lru_cache(256)(lambda server, route: below(self.urls[server], route))
         self.services = placement.services(self.urls)
         if policy not in self.services:
             known = ", ".join(self.services)
@@ -119,7 +119,7 @@ class Neighbours:
 
     def url_for(self, service: str, rollout_id: str, route: bytes) -> httpx.URL:
         """Raises Refused(bad_request) for a route that could leave the server's own path."""
-        return _url_below(self.urls[self.server_for(service, rollout_id)], route)
+        return self._url(self.server_for(service, rollout_id), route)
 
 
 def _authority(url: httpx.URL) -> tuple[str, str, int | None]:

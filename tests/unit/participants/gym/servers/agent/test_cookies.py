@@ -1,11 +1,16 @@
 """A session cookie lasts, although the loop knows its server only by name (W55)."""
 
+import math
+import time
+from unittest.mock import patch
+
 import aiohttp
 import httpx
 import pytest
 from starlette.requests import Request
 from starlette.responses import JSONResponse
 
+from quiesce.participants.replay import clock_and_random
 from quiesce.participants.testing.in_process import InProcess
 from tests.gym_world import World
 
@@ -38,3 +43,18 @@ async def test_a_cookie_for_the_servers_own_address_is_sent_back(tmp_path, loop,
     world.agent._neighbours.urls["tools"] = httpx.URL("https://env.example/v2/")
     world.agent._neighbours.transports["tools"] = InProcess(game)
     assert (await world.run()).result == [1, 2, 3]
+
+
+async def test_a_response_without_cookies_moves_the_clock_as_the_cookie_jar_would(tmp_path):
+    """Journals of earlier releases count on that look."""
+
+    async def loop(task, http):
+        response, moved_ns = await http.post("http://tools/add", json={"n": 1}), []
+        for extract in (httpx.Cookies.extract_cookies, httpx.Cookies.extract_cookies.__wrapped__):
+            before_ns = time.time_ns()
+            extract(http.cookies, response)
+            moved_ns.append(time.time_ns() - before_ns)
+        return moved_ns
+
+    with patch.object(clock_and_random, "TICK_US", math.inf):
+        assert (await World(tmp_path, loop).run()).result == [2000, 2000]
