@@ -8,6 +8,7 @@ SERVERS = "participants/gym/servers"
 FORKING = "participants/histories/forking.py"
 FORKS = "tests/branches/test_forks.py::test_"
 BACK = "tests/branches/test_going_back.py::test_"
+EXCERPTS = "tests/unit/participants/replay/test_excerpts.py::test_"
 RECORDED = "tests/branches/test_recording.py::test_"
 
 # fmt: off
@@ -19,6 +20,13 @@ ROWS = (
               "self._bodies.text(number, without_excerpts(patch))", "pass",
               "B1: a restored run goes on patching the bodies that it replayed",
               f"{RECORDED}a_conversation_is_stored_once_and_read_whole_across_a_restore"),
+    Safeguard("participants/replay/journal.py", "ReplyPatcher(list(earlier))", "ReplyPatcher()",
+              "B1: a restored run goes on patching its replies",
+              f"{EXCERPTS}parallel_calls_and_calls_after_a_restore_store_only_new_ids"),
+    Safeguard("participants/replay/records.py",
+              " and entries[piece.number - 1].outcome is piece.reply", "",
+              "B1: a journal that was cut refers to no reply that it has lost",
+              f"{EXCERPTS}a_reply_outlasts_the_one_that_it_quotes"),
     Safeguard(f"{SERVERS}/agent/server.py", ".went_back < MAX_GO_BACKS", ".went_back < 99",
               "B2: a rollout does not go back for ever",
               f"{BACK}a_loop_that_never_agrees_with_itself_does_not_go_back_for_ever"),

@@ -149,6 +149,13 @@ def two_turns() -> Record:
     return recorder.journal.record()
 
 
+def test_a_reply_outlasts_the_one_that_it_quotes():
+    record = two_turns()
+    first, second = record.entries
+    record = evolve(record, entries=(evolve(first, outcome=Reply(200, (), b"x" * 9000)), second))
+    assert saved(record).entries[1].outcome.body == with_ids(0, 600)
+
+
 def test_a_patched_reply_behaves_as_the_plain_one():
     patched, plain = two_turns().entries[1].outcome, Reply(200, (), with_ids(0, 600))
     assert isinstance(patched, PatchedReply)
