@@ -192,17 +192,18 @@ slow: .venv/demo
 soak: .venv/test
 	HYPOTHESIS_PROFILE=soak $(BIN)/pytest tests/model --timeout 1800 $(ARGS)
 
-# Pauses, restores and standing cost, as ratios to what the hardware needs for the same bytes.
-bench: .venv/test
-	$(BIN)/python -m benchmarks $(ARGS)
+# The reference job on both data planes, and DBOS and LangGraph beside quiesce, in a network namespace
+# that has only loopback. Needs ip. ARGS=--record puts the figures into the manual.
+bench: .venv-bench/done
+	$(ON_LOOPBACK) .venv-bench/bin/python -m benchmarks $(ARGS)
 
 # What programs cost: the figures of docs/reference/harnesses.md. Needs bubblewrap and 6 GB of disk.
 bench-programs: .venv/test
 	$(BIN)/python -m benchmarks.programs $(ARGS)
 
-# All sizes, up to 10,000 rollouts, and torch's ways to save; the page is the reference report.
-bench-full: .venv/demo
-	$(BIN)/python -m benchmarks --full --record $(ARGS)
+# Every section of docs/contributing/benchmarks.md, recorded.
+bench-full:
+	$(MAKE) --no-print-directory bench ARGS="--full --record $(ARGS)"
 
 # Stamps: a target is up to date until pyproject.toml changes. uv compiles no bytecode. Importing
 # the demo's modules compiles just those, which is much faster than --compile-bytecode.
@@ -302,6 +303,11 @@ TRAINER_PINS := $(foreach name,tinker skyrl verl,examples/$(name)/requirements.t
 .venv-trainers/done: .venv-torch/torch.txt pyproject.toml $(TRAINER_PINS)
 	$(WITH_TORCH)
 	$(BESIDE_TORCH) -e '.[server,tq]' $(addprefix -r ,$(TRAINER_PINS))
+	touch $@
+
+.venv-bench/done: .venv-torch/torch.txt pyproject.toml benchmarks/requirements.txt
+	$(WITH_TORCH)
+	$(BESIDE_TORCH) -e '.[server,tq]' -r benchmarks/requirements.txt
 	touch $@
 
 # As above, and the model's tokenizer. What else vLLM brings along is of another build of torch.

@@ -24,7 +24,7 @@ from attrs import frozen
 from quiesce.participants.gym.client.actor import NemoGymActor
 from quiesce.participants.gym.client.client import GymServer
 from quiesce.participants.gym.protocol import wire
-from quiesce.participants.gym.servers.agent.server import AgentServer, Loop
+from quiesce.participants.gym.servers.agent.server import AgentServer
 from quiesce.participants.gym.servers.policy.server import PolicyServer
 from quiesce.participants.gym.servers.resource.server import ResourceServer
 from quiesce.participants.testing.in_process import ByHost
@@ -150,17 +150,19 @@ class Rows:
         pass
 
 
-def loop(policy: str = "policy", tools: str = "tools") -> Loop:
-    """Of rollouts that call these two in turn, until they are cancelled."""
+async def play(task: dict[str, Any], http: httpx.AsyncClient) -> None:
+    """Call the model and the tool in turn, until the rollout is cancelled."""
+    for turn in itertools.count(1):
+        body = {"user": task["name"], "turn": turn, "messages": [{"role": "user", "content": ""}]}
+        (await http.post("http://policy/v1/chat/completions", json=body)).raise_for_status()
+        (await http.post("http://tools/call", json={})).raise_for_status()
 
-    async def play(task: dict[str, Any], http: httpx.AsyncClient) -> Any:
-        for turn in itertools.count(1):
-            said = [{"role": "user", "content": ""}]
-            asked = {"user": task["name"], "turn": turn, "messages": said}
-            (await http.post(f"http://{policy}/v1/chat/completions", json=asked)).raise_for_status()
-            (await http.post(f"http://{tools}/call", json={})).raise_for_status()
 
-    return play
+def run_request(name: str) -> wire.RunRequest:
+    return wire.RunRequest(
+        rollout_id=name, attempt_index=0, incarnation=1, lineage=0,
+        expect="fresh", task={"name": name},
+    )  # fmt: skip
 
 
 class Fleet:
@@ -179,13 +181,13 @@ class Fleet:
         calls = {name: f"http://{name}" for name in inner}
         self.agents = {
             f"agent{n}": AgentServer(
-                f"agent{n}", loop(), calls, root, TOKEN, inner=inner, write_ahead=size.write_ahead
+                f"agent{n}", play, calls, root, TOKEN, inner=inner, write_ahead=size.write_ahead
             )
             for n in range(size.agents)
         }
         apps = {"policy": self.policy.app, "tools": self.resource.app}
         apps |= {name: agent.app for name, agent in self.agents.items()}
-        servers = [GymServer(_kind(name), name, f"http://{name}") for name in apps]
+        servers = [GymServer(kind_of(name), name, f"http://{name}") for name in apps]
         self.actors = [NemoGymActor(servers, TOKEN, transport=ByHost(apps))]
         self.names = [f"p{n}_g0" for n in range(size.rollouts)]
         self._runs: list[asyncio.Task[Any]] = []
@@ -200,12 +202,8 @@ class Fleet:
         for begun in range(0, len(names), AT_ONCE):
             some = names[begun : begun + AT_ONCE]
             for name in some:
-                request = wire.RunRequest(
-                    rollout_id=name, attempt_index=0, incarnation=1, lineage=0,
-                    expect="fresh", task={"name": name},
-                )  # fmt: skip
                 agent = agents[len(self._runs) % len(agents)]
-                self._runs.append(asyncio.create_task(agent.run(request)))
+                self._runs.append(asyncio.create_task(agent.run(run_request(name))))
             await self.settled(some)
 
     async def take_a_turn(self, rollouts: list[str]) -> None:
@@ -226,5 +224,5 @@ class Fleet:
                 await asyncio.sleep(0.01)
 
 
-def _kind(name: str) -> wire.Kind:
+def kind_of(name: str) -> wire.Kind:
     return "policy" if name == "policy" else "resource" if name == "tools" else "agent"

@@ -1,4 +1,4 @@
-"""The headline figures and the goals, looked up in the measured tables."""
+"""The figures and goals beyond the reference job, looked up in the measured tables."""
 
 from __future__ import annotations
 
@@ -43,11 +43,9 @@ class Figure:
 
 
 LIVE = {"rollouts": 10_000}
-LARGE = {"size_kb": 20, "rollouts": 10_000}
 SMALL = {"size_kb": 2, "rollouts": 10_000}
 MANY = {"size_kb": 2, "rollouts": 100_000}
 PAUSE = Figure("pause", LIVE, "pause", " ms")
-TURN = Figure("turn", {"calls": "through the servers"}, "overhead %", "%")
 
 
 def _in_flight(settings: str) -> Figure:
@@ -56,7 +54,7 @@ def _in_flight(settings: str) -> Figure:
 
 # fmt: off
 HEADLINES = (
-    ("Pause of 10,000 live rollouts, after 1% took a turn", PAUSE),
+    ("Pause of 10,000 live rollouts of 2 kB, after 1% took a turn", PAUSE),
     ("First save of those rollouts, mostly outside the pause",
      Figure("first save", LIVE, "save", " ms")),
     ("Restore of those rollouts", Figure("first save", LIVE, "restore", " ms")),
@@ -66,27 +64,19 @@ HEADLINES = (
     ('The same with the default, `drain="calls"`', _in_flight("drain=calls")),
     ("Added pause for 20,000 rows in `TransferQueueRows`, 1% new",
      Figure("cut", {"rows": 20_000, "data plane": "TransferQueueRows"}, "next cut ms", " ms")),
-    ("Overhead per turn between saves, with 300 ms model calls", TURN),
 )
 GOALS = (  # name, upper limit, figure
-    ("Engine overhead per save, 8 participants",
-     5, Figure("engine", {"participants": 8}, "save ms", " ms")),
-    ("Pause of 10,000 live rollouts, after 1% took a turn", 200, PAUSE),
+    ("Pause of 10,000 live rollouts of 2 kB, after 1% took a turn", 200, PAUSE),
     ("Pause for a weight update, 10,000 parked rollouts and 1% moving",
      1, Figure("weights", {**LIVE, "generations": "finish"}, "update / snapshot", "x snapshot")),
     ("Event-loop stall while serving 10,000 rollouts",
      50, Figure("pause", LIVE, "serving stall", " ms")),
     ("Longest garbage collection while 10,000 rollouts start and take turns",
      0.1, Figure("garbage", LIVE, "longest / full", "x a full one")),
-    ("Commit to publish, 10,000 parked rollouts of 20 kB",
-     2, Figure("parked", LARGE, "held / floor", "x floor")),
-    ("Whole first save of those rollouts", 2, Figure("parked", LARGE, "save / floor", "x floor")),
-    ("Restore of those rollouts", 3, Figure("parked", LARGE, "restore / floor", "x floor")),
     ("`TransferQueue` cut of 10,000 rows with top-20 logprobs",
      10, Figure("top logprobs", {"data plane": "TransferQueue"}, "first cut s", " s")),
     ("Pause of 64 rollouts during 30 s model calls, released at the cut",
      1000, _in_flight("drain=none, release_at=cut")),
-    ("Overhead per turn between saves, with 300 ms model calls", 5, TURN),
     ("First-save CPU per parked rollout, 100,000 vs. 10,000",
      1.2, Figure("parked", MANY, "save CPU", "x", per_rollout_of=SMALL)),
     ("Restore CPU per parked rollout, 100,000 vs. 10,000",

@@ -7,7 +7,9 @@ import asyncio
 import hashlib
 import json
 import os
+import re
 import statistics
+import tempfile
 import time
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager
@@ -74,23 +76,27 @@ def median_of(measure: Callable[[], Any], times: int = 3) -> float:
     return statistics.median(taken)
 
 
-def writing_floor_s(folder: Path, size_bytes: int) -> float:
-    """SHA-256, write and fsync of so many bytes, as one file."""
-    data = os.urandom(CHUNK_BYTES)
-    file = folder / "floor"
-
-    def write() -> None:
+def raw_io(folder: Path, size_bytes: int) -> tuple[Stretch, Stretch]:
+    """Time one file of this size: SHA-256, write and fsync; and then read and SHA-256."""
+    data, file, runs = os.urandom(CHUNK_BYTES), folder / "floor", []
+    for _ in range(3):
         digest, left = hashlib.sha256(), size_bytes
-        with file.open("wb", buffering=0) as out:
+        with timed() as writing, file.open("wb", buffering=0) as out:
             while left > 0:
                 piece = data[:left]
                 digest.update(piece)
                 out.write(piece)
                 left -= len(piece)
             os.fsync(out.fileno())
+        with timed() as reading:
+            hashlib.sha256(file.read_bytes())
         file.unlink()
+        runs.append((writing, reading))
+    return sorted(runs, key=lambda run: run[0].took_s)[1]
 
-    return median_of(write)
+
+def writing_floor_s(folder: Path, size_bytes: int) -> float:
+    return raw_io(folder, size_bytes)[0].took_s
 
 
 def reading_floor_s(files: list[Path]) -> float:
@@ -123,5 +129,23 @@ class Memory:
 
 
 def _status_mb(name: str) -> float:
-    lines = Path("/proc/self/status").read_text().splitlines()
-    return next(int(line.split()[1]) for line in lines if line.startswith(name)) / 1000
+    return megabytes_in(Path("/proc/self/status"))[name]
+
+
+def megabytes_in(file: Path) -> dict[str, float]:
+    """Return the sizes that a file of /proc lists."""
+    found = re.findall(r"^(\w+):\s+(\d+) kB", file.read_text(), re.MULTILINE)
+    return {name: int(size) * 1024 / 1e6 for name, size in found}
+
+
+def file_sizes(*paths: Path) -> dict[int, int]:
+    """Return the bytes of each file at or below these paths, by inode, so links count once."""
+    found = (file.stat() for path in paths for file in (path, *path.rglob("*")) if file.is_file())
+    return {status.st_ino: status.st_size for status in found}
+
+
+@contextmanager
+def temporary_folder() -> Iterator[Path]:
+    """The name is short, because Ray puts Unix sockets deep inside it."""
+    with tempfile.TemporaryDirectory(prefix="bench_") as folder:
+        yield Path(folder)

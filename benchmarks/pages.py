@@ -8,6 +8,7 @@ Each block of the report goes between `<!-- benchmarks:NAME -->` and `<!-- end -
 from __future__ import annotations
 
 import re
+from collections.abc import Sequence
 from pathlib import Path
 
 from benchmarks.report import Report
@@ -30,6 +31,14 @@ def rendered(page: Path) -> str:
 def update() -> None:
     for page in PAGES:
         page.write_text(rendered(page), encoding="utf-8")
+
+
+def record(report: Report, order: Sequence[str]) -> None:
+    """Replace the stored sections that the report has, keep the others, and update the pages."""
+    sections = {**reference().sections, **report.sections}
+    ordered = Report({name: sections[name] for name in order if name in sections})
+    REFERENCE.write_text(ordered.to_json(), encoding="utf-8")
+    update()
 
 
 if __name__ == "__main__":

@@ -11,8 +11,7 @@ from attrs import evolve
 
 from benchmarks.copies import Template, park
 from benchmarks.fleet import Fleet, Size
-from benchmarks.measure import Memory, cpu_s_of, reading_floor_s, writing_floor_s
-from benchmarks.processes import Processes, processes
+from benchmarks.measure import Memory, reading_floor_s, writing_floor_s
 from benchmarks.saves import Job, job, restored
 from benchmarks.tables import Table
 
@@ -40,7 +39,7 @@ def park_all(fleet: Fleet, made_of: Template, names: Sequence[str]) -> None:
 
 async def parked(sizes: Sequence[Size]) -> list[Table]:
     """They differ in the number of rollouts only."""
-    table = Table("parked", _setup(sizes[0]))
+    table = Table("parked", {"size_kb": sizes[0].bytes_each // 1000, "agents": sizes[0].agents})
     for size in sizes:
         made_of = await template(size)
         with tempfile.TemporaryDirectory(prefix="quiesce_bench_") as folder:
@@ -51,10 +50,6 @@ async def parked(sizes: Sequence[Size]) -> list[Table]:
             row = await _measured(Job(root, fleet), fleet, made_of)
             table.rows.append((size.rollouts, *row, memory.peak_gb()))
     return [table]
-
-
-def _setup(size: Size) -> dict[str, int]:
-    return {"size_kb": size.bytes_each // 1000, "agents": size.agents}
 
 
 async def _measured(trainer: Job, fleet: Fleet, made_of: Template) -> tuple[float, ...]:
@@ -78,37 +73,4 @@ async def _measured(trainer: Job, fleet: Fleet, made_of: Template) -> tuple[floa
         restore.took_s,
         restore.cpu_s,
         restore.took_s / reading_s,
-    )
-
-
-async def parked_apart(size: Size) -> list[Table]:
-    """The first save, with the servers as they run: each a process."""
-    table = Table("parked processes", {**_setup(size), "cores": os.cpu_count()})
-    temporary = tempfile.TemporaryDirectory(prefix="quiesce_bench_")
-    with temporary as folder, processes(Path(folder), size) as fleet:
-        everybody, fleet.names = fleet.names, fleet.names[:1]
-        await fleet.start()
-        trainer = Job(Path(folder) / "root", fleet, fleet.servers.values())
-        made_of = Template.of(fleet.names[0], (await trainer.save()).files)
-        await fleet.park(made_of, everybody)
-        table.rows.append((size.rollouts, *await _first_save(trainer, fleet)))
-        await trainer.close()
-    return [table]
-
-
-async def _first_save(trainer: Job, fleet: Processes) -> tuple[float, ...]:
-    pids = (os.getpid(), *fleet.servers.values())
-    begun_s = [cpu_s_of(pid) for pid in pids]
-    first = await trainer.save()
-    trainer_s, *servers_s = [cpu_s_of(pid) - s for pid, s in zip(pids, begun_s, strict=True)]
-    size_bytes, took_s = first.size_bytes, first.whole.took_s
-    floor_s = writing_floor_s(trainer.root.parent, size_bytes)
-    return (
-        size_bytes / 1e6,
-        took_s,
-        size_bytes / 1e6 / took_s,
-        took_s / floor_s,
-        first.saved.pause_s,
-        trainer_s,
-        sum(servers_s),
     )

@@ -1,4 +1,4 @@
-"""A run's results as JSON, and as Markdown with Mermaid plots."""
+"""A run's results as JSON, and as Markdown."""
 
 from __future__ import annotations
 
@@ -7,16 +7,18 @@ import os
 import platform
 import re
 import textwrap
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, Self
 
 from attrs import frozen
 
 from benchmarks.goals import GOALS, HEADLINES
-from benchmarks.tables import Table
+from benchmarks.tables import Table, cell
+from benchmarks.targets import RATIO_COLUMNS, TARGET_COLUMNS, ratios, targets
 
 PAGE_COLUMNS = 100
+SIZE = "{rollouts} live rollouts of {turns} turns and {tokens:,} tokens, and {waiting} finished:"
 
 
 def machine() -> str:
@@ -31,89 +33,107 @@ def machine() -> str:
 
 
 @frozen
-class Report:
-    """Everything that one run measured, and where."""
+class Section:
+    """The tables of one benchmark, and where they were measured."""
 
     machine: str
     tables: Sequence[Table]
 
+
+@frozen
+class Report:
+    """Results by the name of their section."""
+
+    sections: Mapping[str, Section]
+
+    @property
+    def tables(self) -> list[Table]:
+        """Tables of the same kind and setup are joined, such as those of the two data planes."""
+        joined: dict[str, Table] = {}
+        for table in (table for section in self.sections.values() for table in section.tables):
+            key = f"{table.kind} {table.setup}"
+            joined.setdefault(key, Table(table.kind, table.setup)).rows.extend(table.rows)
+        return list(joined.values())
+
     @classmethod
     def from_json(cls, text: str) -> Self:
-        data, tables = json.loads(text), list[Table]()
-        for stored in data["tables"]:
-            table = Table(stored["kind"], stored["setup"])
-            table.rows.extend(tuple(row[name] for name in table.columns) for row in stored["rows"])
-            tables.append(table)
-        return cls(data["machine"], tables)
+        return cls(
+            {
+                name: Section(stored["machine"], list(map(_table_of, stored["tables"])))
+                for name, stored in json.loads(text).items()
+            }
+        )
 
     def to_json(self) -> str:
         """One line per row, so that two runs can be compared with diff."""
-        tables = [
-            {"kind": table.kind, "setup": table.setup, "rows": table.records()}
-            for table in self.tables
-        ]
-        text = json.dumps({"machine": self.machine, "tables": tables}, indent=1)
+        data = {
+            name: {"machine": section.machine, "tables": list(map(_stored, section.tables))}
+            for name, section in self.sections.items()
+        }
+        text = json.dumps(data, indent=1)
         return re.sub(r"\{[^{}]*\}", lambda row: json.dumps(json.loads(row[0])), text) + "\n"
+
+    def text(self) -> str:
+        """Return what a run prints."""
+        blocks = self.markdown()
+        names = ("size", "targets", "ratios", "goals", "tables", "machines")
+        return "\n\n".join(blocks[name] for name in names if blocks[name])
 
     def markdown(self) -> dict[str, str]:
         """The report's blocks by name. A block is empty if nothing in it was measured."""
         headlines = [
-            (name, _cell(value) + figure.unit)
+            (name, cell(value) + figure.unit)
             for name, figure in HEADLINES
             if (value := figure.value(self.tables)) is not None
         ]
         goals = [
             (
                 name,
-                _cell(limit) + figure.unit,
-                _cell(value) + figure.unit,
+                cell(limit) + figure.unit,
+                cell(value) + figure.unit,
                 "met" if value <= limit else "**missed**",
             )
             for name, limit, figure in GOALS
             if (value := figure.value(self.tables)) is not None
         ]
+        machines = [(f"`{name}`", section.machine) for name, section in self.sections.items()]
+        peers = [table for table in self.tables if table.kind.startswith("peer ")]
         return {
-            "machine": f"Machine: {self.machine}.",
+            "machine": f"Machine: {machines[0][1]}.",
+            "machines": _grid(("Section", "Machine"), machines),
+            "size": next(
+                (SIZE.format_map(t.setup) for t in self.tables if "waiting" in t.setup), ""
+            ),
+            "targets": _grid(TARGET_COLUMNS, targets(self.tables)),
+            "ratios": _grid(RATIO_COLUMNS, ratios(self.tables)),
+            "peers": "\n\n".join(map(_body, peers)),
             "headlines": _grid(("Benchmark", "Measured"), headlines),
             "goals": _grid(("Goal", "At most", "Measured", "Result"), goals),
             "tables": "\n\n".join(map(_section, self.tables)),
         }
 
 
+def _stored(table: Table) -> dict[str, Any]:
+    return {"kind": table.kind, "setup": table.setup, "rows": table.records()}
+
+
+def _table_of(stored: Mapping[str, Any]) -> Table:
+    table = Table(stored["kind"], stored["setup"])
+    table.rows.extend(tuple(row[name] for name in table.columns) for row in stored["rows"])
+    return table
+
+
 def _section(table: Table) -> str:
-    title = table.layout.title.format_map(table.setup)
+    return f"## {table.layout.title.format_map(table.setup)}\n\n{_body(table)}"
+
+
+def _body(table: Table) -> str:
     note = textwrap.fill(
         table.layout.note.format_map(table.setup), PAGE_COLUMNS, break_on_hyphens=False
     )
-    blocks = (f"## {title}", note, _grid(table.columns, table.rows), _plot(table))
-    return "\n\n".join(filter(None, blocks))
+    return f"{note}\n\n{_grid(table.columns, table.rows)}"
 
 
 def _grid(columns: Sequence[str], rows: Sequence[Sequence[Any]]) -> str:
     lines = [columns, ["---"] * len(columns), *rows] if rows else []
-    return "\n".join(f"| {' | '.join(map(_cell, line))} |" for line in lines)
-
-
-def _cell(value: Any) -> str:
-    """No measurement is good to more than three digits."""
-    if not isinstance(value, float):
-        return f"{value:,}" if isinstance(value, int) else str(value)
-    return f"{value:,.0f}" if value >= 100 else f"{value:.3g}"
-
-
-def _plot(table: Table) -> str:
-    plot = table.layout.plot
-    if not plot or len(table.rows) < 2:
-        return ""
-    labels = ", ".join(f'"{_cell(row[0])}"' for row in table.rows)
-    series = [", ".join(f"{row[name]:g}" for row in table.records()) for name in plot]
-    lines = [
-        "```mermaid",
-        "xychart-beta",
-        f'    title "{", ".join(plot)}"',
-        f'    x-axis "{table.columns[0]}" [{labels}]',
-        f'    y-axis "{table.layout.unit}"',
-        *(f"    line [{values}]" for values in series),
-        "```",
-    ]
-    return "\n".join(lines)
+    return "\n".join(f"| {' | '.join(map(cell, line))} |" for line in lines)

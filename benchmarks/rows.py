@@ -5,9 +5,8 @@ from __future__ import annotations
 import random
 import tempfile
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator
 from contextlib import contextmanager
-from importlib.util import find_spec
 from pathlib import Path
 
 from attrs import frozen
@@ -20,6 +19,7 @@ from quiesce.participants.data_plane.plane import CAPTURE, DataPlane, Row, batch
 
 ROW = {"token_ids": list(range(20)), "logprobs": [-0.5] * 20}
 TOP, TOKENS = 20, 100
+KINDS = ("TransferQueue", "TransferQueueRows")
 
 
 class Histories(Participant):
@@ -34,17 +34,14 @@ class Histories(Participant):
         return {"_rows": self.rows}
 
 
-async def cuts(counts: Sequence[int], on_ray: Mapping[str, Sequence[int]]) -> list[Table]:
-    """on_ray: how many rows of a real TransferQueue, by participant."""
+async def cuts(count: int) -> list[Table]:
     table = Table("cut", {"tokens": len(ROW["token_ids"])})
-    for count in counts:
-        both = await _two_cuts(DataPlanePart(MemoryDataPlane()), count, ROW)
-        table.rows.append((count, "memory", *both.row()))
-    for kind, sizes in on_ray.items():
-        for count in sizes:
-            with transfer_queue() as plane:
-                both = await _two_cuts(_participant(kind, plane), count, ROW)
-            table.rows.append((count, kind, *both.row()))
+    both = await _two_cuts(DataPlanePart(MemoryDataPlane()), count, ROW)
+    table.rows.append((count, "memory", *both.row()))
+    for kind in KINDS:
+        with transfer_queue() as plane:
+            both = await _two_cuts(_participant(kind, plane), count, ROW)
+        table.rows.append((count, kind, *both.row()))
     return [table]
 
 
@@ -56,16 +53,12 @@ async def top_logprobs(count: int) -> list[Table]:
     chosen = {"token_ids": [top[0] for top in ids], "logprobs": [top[0] for top in logprobs]}
     row = {**chosen, "top_ids": ids, "top_logprobs": logprobs}
     table = Table("top logprobs", {"rows": count, "top": TOP, "tokens": TOKENS})
-    for kind in ("TransferQueue", "TransferQueueRows"):
+    for kind in KINDS:
         with transfer_queue() as plane:
             both = await _two_cuts(_participant(kind, plane), count, row)
         rate = both.size_mb / both.first_s
         table.rows.append((kind, both.size_mb, both.first_s, rate, both.second_s))
     return [table]
-
-
-def has_transfer_queue() -> bool:
-    return find_spec("transfer_queue") is not None
 
 
 @contextmanager

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import statistics
 import tempfile
-from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
+from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
@@ -36,11 +36,6 @@ from quiesce import (
 from quiesce.gym import Gym
 
 MS = 1000
-FACTORS: dict[str, Callable[[Size], int]] = {
-    "rollouts": lambda size: size.rollouts,
-    "agent servers": lambda size: size.agents,
-    "kB per rollout": lambda size: size.bytes_each // 1000,
-}
 
 
 class Stopwatch(Participant):
@@ -136,20 +131,19 @@ async def job(size: Size, **config: Any) -> AsyncIterator[Job]:
             await trainer.close()
 
 
-async def growth(factor: str, sizes: Sequence[Size], repeats: int) -> list[Table]:
-    """Fleets that differ in one factor: first save, saves after 1 % has moved, a restore into new
+async def growth(sizes: Sequence[Size], repeats: int) -> list[Table]:
+    """Fleets of several sizes: first save, saves after 1 % has moved, a restore into new
     servers."""
-    pauses = Table("pause", {"factor": factor})
-    wholes = Table("first save", {"factor": factor})
+    pauses = Table("pause")
+    wholes = Table("first save")
     for size in sizes:
-        level = FACTORS[factor](size)
         async with job(size) as trainer:
             memory = Memory()
             first = await trainer.save()
             added_mb = memory.added_mb()
             size_bytes = first.size_bytes  # later it is pruned
             floor_s = writing_floor_s(trainer.root.parent, size_bytes)
-            pauses.rows.append((level, *await _after_one_percent(trainer, repeats)))
+            pauses.rows.append((size.rollouts, *await _after_one_percent(trainer, repeats)))
             last = await trainer.save()
             restore = await restored(trainer, size)
             reading_s = reading_floor_s([file for file in last.files if file.suffix == ".jsonl"])
@@ -165,7 +159,7 @@ async def growth(factor: str, sizes: Sequence[Size], repeats: int) -> list[Table
             restore.stall_s * MS,
             added_mb,
         )
-        wholes.rows.append((level, *row))
+        wholes.rows.append((size.rollouts, *row))
     return [pauses, wholes]
 
 

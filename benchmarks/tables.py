@@ -13,61 +13,82 @@ PHASES = ("prepare", "drain", "commit", "cut", "seal", "publish", "resume")
 
 @frozen
 class Layout:
-    """Title, note and columns are templates, filled in from a table's `setup`.
-
-    plot: the columns to draw against the first one. unit: of the plot's y-axis.
-    """
+    """Title and note are templates, filled in from a table's `setup`."""
 
     title: str
     note: str
     columns: tuple[str, ...]
-    plot: tuple[str, ...] = ()
-    unit: str = "ms"
 
 
-_BY_PROCESS = ("pause", *PHASES, "unpaused", "trainer", "actor", "servers", "busiest", "floor")
-_BY_PROCESS_NOTE = (
-    "Medians in ms, after 1% of the rollouts took a turn. `trainer`, `actor`, `servers` and "
-    "`busiest` are CPU time during the pause: in the trainer, the busiest `NemoGymActor`, all "
-    "servers together and the busiest server."
-)
 LAYOUTS = {
-    "engine": Layout(
-        "Engine overhead per save",
-        "The hooks return at once and the store is in memory. `hooks alone` calls the same hooks "
-        "without an engine.",
-        ("participants", "save ms", "CPU ms", "hooks alone ms"),
+    "job saves": Layout(
+        "Reference job: saves",
+        "{rollouts} live rollouts of {turns} turns and {tokens:,} tokens, and {waiting} finished "
+        "ones. During each save, rollouts take turns at the rate of {call_s:g} s model calls. "
+        "`pause`, `commit` and `cut` are wall-clock times. `CPU s` covers the whole save and those "
+        "turns. The save after two turns is the one with the median pause of {repeats}.",
+        ("data plane", "save", "pause ms", "commit ms", "cut ms", "CPU s", "MB", "new MB"),
+    ),
+    "job memory": Layout(
+        "Reference job: memory",
+        "MB in all processes. `idle` is before the first rollout, and `playing` is before the "
+        "first save. The peaks are up to the end of the first save, and of the first after a "
+        "restore.",
+        ("data plane", "idle", "playing", "peak, saved", "peak, restored", "peak"),
+    ),
+    "job CPU": Layout(
+        "Reference job: turns, restore and replay",
+        "CPU time of all processes. A turn is the mean of the first {turns}, and includes the work "
+        "of the loop and the tool.",
+        ("data plane", "turn ms", "restore s", "replay s"),
+    ),
+    "job floors": Layout(
+        "Reference job: floors",
+        "CPU time, measured right after the run on each data plane.",
+        ("data plane", "MB", "write s", "read s", "loops s"),
+    ),
+    "long turn": Layout(
+        "One turn of a long rollout",
+        "CPU ms by process, as the mean of the last {turns} turns of a single rollout.",
+        ("tokens", "policy server", "agent server", "trainer", "all", "floor"),
+    ),
+    "peer costs": Layout(
+        "Peers: cost of a turn",
+        "{rollouts} rollouts of {turns} turns and {tokens:,} tokens, with a model that answers at "
+        "once. `added` is above the plain loop; for `Job`, above the one with an HTTP tool.",
+        ("contender", "CPU ms per turn", "added", "MB on disk"),
+    ),
+    "peer kills": Layout(
+        "Peers: cost of a kill",
+        "The same rollouts with model calls of {call_s:g} s on average, and {kills} SIGKILLs in "
+        "their first half. Turns and seconds redone are means over the rollouts. `CPU ms per turn` "
+        "is the total at this pace, and `recovery CPU s` lasts until all call the model again.",
+        (
+            *("contender", "turns redone", "turns, worst kill", "seconds, worst kill"),
+            *("CPU ms per turn", "recovery CPU s"),
+        ),
     ),
     "pause": Layout(
-        "Pause by {factor}",
+        "Pause by rollouts",
         "Medians in ms, after 1% of the rollouts took a turn. `serving stall` covers only the time "
         "before the pause. The floor counts only the snapshot's new bytes.",
-        ("{factor}", "pause", "pause CPU", *PHASES, "unpaused", "serving stall", "stall", "floor"),
-        plot=("pause CPU", "floor"),
+        ("rollouts", "pause", "pause CPU", *PHASES, "unpaused", "serving stall", "stall", "floor"),
     ),
     "first save": Layout(
-        "First save and restore by {factor}",
+        "First save and restore by rollouts",
         "Times in ms. `save` includes the precopy and the pause. `added MB` is the save's peak "
         "extra memory.",
         (
-            *("{factor}", "MB", "pause", "save", "save CPU", "save / floor"),
+            *("rollouts", "MB", "pause", "save", "save CPU", "save / floor"),
             *("restore", "restore CPU", "restore / floor", "restore stall", "added MB"),
         ),
-        plot=("save", "restore"),
     ),
     "processes": Layout(
-        "Pause by {factor}, one process per server",
-        f"{_BY_PROCESS_NOTE} The actor runs in the trainer's process.",
-        ("{factor}", *_BY_PROCESS),
-        plot=("pause", "actor", "busiest"),
-    ),
-    "actors": Layout(
-        "Pause by Ray actors",
-        "{rollouts:,} rollouts on {agents} agent servers, one process per server. Each actor has "
-        "its own policy server, resource server and share of the agent servers. Token-capture rows "
-        f"go to a real TransferQueue with two storage units. {_BY_PROCESS_NOTE}",
-        ("actors", *_BY_PROCESS),
-        plot=("pause", "actor", "busiest"),
+        "Pause by agent servers, one process per server",
+        "Medians in ms, after 1% of the rollouts took a turn. `trainer`, `servers` and `busiest` "
+        "are CPU time during the pause: in the trainer with its `NemoGymActor`, in all servers "
+        "together and in the busiest server.",
+        ("agent servers", "pause", *PHASES, "unpaused", "trainer", "servers", "busiest", "floor"),
     ),
     "parked": Layout(
         "Parked rollouts of {size_kb} kB on {agents} agent servers",
@@ -78,13 +99,6 @@ LAYOUTS = {
             *("rollouts", "MB", "save", "save CPU", "MB/s", "save / floor", "held / floor"),
             *("pause", "pause CPU", "restore", "restore CPU", "restore / floor", "peak GB"),
         ),
-        plot=("save CPU", "restore CPU"),
-        unit="s",
-    ),
-    "parked processes": Layout(
-        "First save of parked rollouts of {size_kb} kB, one process per server",
-        "Times in seconds, with {agents} agent servers. All processes share {cores} cores.",
-        ("rollouts", "MB", "save", "MB/s", "save / floor", "pause", "trainer CPU", "servers CPU"),
     ),
     "garbage": Layout(
         "Garbage collection with live rollouts",
@@ -116,11 +130,6 @@ LAYOUTS = {
         'The snapshot has `drain="calls"` beside `finish`, and `drain="none"` beside `freeze`.',
         ("rollouts", "which are", "generations", "update", "snapshot", "update / snapshot"),
     ),
-    "others": Layout(
-        "Other ways to save {rollouts:,} rollouts of {size_bytes:,} bytes",
-        "Each method writes every rollout on every save, while all rollouts wait.",
-        ("method", "save ms", "save / floor"),
-    ),
     "cut": Layout(
         "Data-plane cut, {tokens} tokens per row",
         "All rows are new in the first cut, and 1% in the next. `TransferQueue` uses the queue's "
@@ -132,13 +141,6 @@ LAYOUTS = {
         "Data-plane cut of {rows:,} rows with top-{top} logprobs",
         "Each row has {tokens} tokens. All rows are new in the first cut, and 1% in the next.",
         ("data plane", "MB", "first cut s", "MB/s", "next cut s"),
-    ),
-    "turn": Layout(
-        "Overhead per turn between saves",
-        "{rollouts} concurrent rollouts, with model calls of {call_ms:g} ms. The same loop calls "
-        "its model and tool directly, then through the agent, policy and resource servers, which "
-        "record the calls and capture tokens. `CPU ms` is per turn of one rollout.",
-        ("calls", "turn ms", "overhead %", "CPU ms"),
     ),
     "intervals": Layout(
         "Rollout time lost to saves, by interval",
@@ -163,8 +165,15 @@ class Table:
         return LAYOUTS[self.kind]
 
     @property
-    def columns(self) -> list[str]:
-        return [column.format_map(self.setup) for column in self.layout.columns]
+    def columns(self) -> tuple[str, ...]:
+        return self.layout.columns
 
     def records(self) -> list[dict[str, Any]]:
         return [dict(zip(self.columns, row, strict=True)) for row in self.rows]
+
+
+def cell(value: Any) -> str:
+    """No measurement is good to more than three digits."""
+    if not isinstance(value, float):
+        return f"{value:,}" if isinstance(value, int) else "" if value is None else str(value)
+    return f"{value:,.0f}" if value >= 100 else f"{value:.3g}"

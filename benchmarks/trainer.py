@@ -1,0 +1,104 @@
+"""The trainer process of the reference job. It has the servers and the configuration of a `Job`,
+but saves only when it is told to, and can use either data plane."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from pathlib import Path
+from typing import Any
+
+from attrs import evolve
+
+from benchmarks.child import arguments, take_commands
+from benchmarks.workload import SHELLS, agent, checksum_of
+from quiesce import AsyncBarrier, Engine, FolderStore, Saved, Tool
+from quiesce.controller import (
+    Controller,
+    DataPlanePart,
+    ListLoader,
+    MemoryDataPlane,
+    RlController,
+    RolloutPump,
+    trajectories,
+)
+from quiesce.demo import local_ray
+from quiesce.gym import Gym
+from quiesce.jobs.local_launcher import local_servers
+from quiesce.jobs.runtime import config_of
+from quiesce.jobs.servers import server_specs
+from quiesce.participants.histories.kept import FOLDER
+
+MEMORY, TRANSFER_QUEUE = "memory", "TransferQueue"
+TOOLS = {"shell": Tool(SHELLS, codec=SHELLS, forkable=True)}
+UNLIMITED = 1 << 20
+POLL_S = 0.02
+
+
+class Trainer:
+    """The commands of this process."""
+
+    def __init__(self, engine: Engine, rl: RlController, tasks: asyncio.TaskGroup) -> None:
+        self._engine, self._rl, self._tasks = engine, rl, tasks
+
+    async def restore(self) -> None:
+        await self._engine.restore(if_none="start")
+
+    async def play(self) -> None:
+        pump = RolloutPump(self._rl, concurrency=UNLIMITED, max_open_groups=UNLIMITED)
+        self._tasks.create_task(pump.run())
+
+    async def save(self) -> dict[str, Any]:
+        saved = await self._engine.save()
+        if not isinstance(saved, Saved) or saved.left_out:
+            raise RuntimeError(f"The save was not complete: {saved}")
+        return {"snapshot": saved.snapshot, "pause_s": saved.pause_s, "phases": dict(saved.phases)}
+
+    async def fork(self, rollout: str, count: int) -> None:
+        await self._rl.fork(rollout, n=count)
+
+    async def until_finished(self, groups: int) -> None:
+        while len(self._rl.replay.buffered) < groups or self._rl.owes:  # noqa: ASYNC110
+            await asyncio.sleep(POLL_S)
+
+    async def checksums(self, groups: int) -> list[str]:
+        """Read the training rows, one group per step."""
+        await self.until_finished(groups)
+        found = []
+        for step in range(1, groups + 1):
+            await self._rl.claim(step, 1)
+            rows = (await self._rl.rows(step)).values()
+            found += [checksum_of(trajectories(row), row["reward"]) for row in rows]
+        return found
+
+
+async def main(
+    *, folder: Path, model: str, plane: str, tasks: list[Any], group_size: int, write_ahead: bool
+) -> None:
+    options = {"write_ahead": write_ahead}
+    policy, *others = server_specs(agent=agent, model=model, tools=TOOLS, agent_options=options)
+    rows = DataPlanePart(MemoryDataPlane())
+    if plane == TRANSFER_QUEUE:
+        # Before Ray is imported. At their default priority, its workers starve on few cores.
+        os.environ.update(local_ray.environment(), RAY_worker_niceness="0")
+        from benchmarks import on_ray
+
+        rows, builder = on_ray.start(folder, model)
+        policy = evolve(policy, builder=builder)
+    root, barrier = folder / "root", AsyncBarrier()
+    async with local_servers([policy, *others], root, rows.plane) as servers:
+        rl = RlController(
+            rows.plane, barrier, servers.gym, ListLoader(tasks),
+            group_size=group_size, keep_rollouts=root / FOLDER,
+        )  # fmt: skip
+        participants = [Gym([servers.gym]), rows, Controller(rl)]
+        engine = Engine(config_of(None), FolderStore(root), participants, barrier=barrier)
+        await engine.open()
+        await servers.start()
+        async with asyncio.TaskGroup() as group:
+            await take_commands(Trainer(engine, rl, group))
+            raise SystemExit("The measuring process has exited.")
+
+
+if __name__ == "__main__":
+    asyncio.run(main(**arguments()))

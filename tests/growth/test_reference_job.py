@@ -1,0 +1,95 @@
+"""The reference job's bytes and CPU time grow with its tokens and its rollouts, and no faster.
+
+The servers are real processes, as in `make bench`. Bytes are compared with the floor, which has
+each token once. CPU times are compared with each other, with wide margins.
+"""
+
+from __future__ import annotations
+
+import pytest
+from attrs import evolve
+
+from benchmarks.driver import Driver, driven
+from benchmarks.measure import file_sizes
+from benchmarks.workload import Shape
+
+SHORT = Shape(rollouts=1, turns=20, group_size=1, waiting_groups=0, observed_tokens=300)
+LONG = evolve(SHORT, turns=200)  # 100,000 tokens
+TIMED_TURNS = 10
+OVERHEAD_BYTES = 50_000  # manifests, traces and ledgers, which every snapshot writes
+
+
+def journal_bytes(job: Driver) -> int:
+    return sum(file_sizes(job.root / "journals").values())
+
+
+async def last_turns_cpu_s(job: Driver, turns: int) -> dict[str, float]:
+    await job.advance(turns - TIMED_TURNS)
+    return await job.advance(turns)
+
+
+@pytest.mark.sampled(1)
+@pytest.mark.parametrize("asks_for_ids", [False, True], ids=["plain", "asks for ids"])
+async def test_ten_times_the_turns_cost_ten_times_as_much(asks_for_ids: bool) -> None:
+    shape = evolve(LONG, asks_for_ids=asks_for_ids)
+    async with driven(shape, further_turns=2, write_ahead=True) as job:
+        await job.play(0)
+        short_s = await last_turns_cpu_s(job, SHORT.turns)
+        short, short_journal_bytes = await job.save(), journal_bytes(job)
+        long_s = await last_turns_cpu_s(job, LONG.turns)
+        long, long_journal_bytes = await job.save(), journal_bytes(job)
+        await job.advance(LONG.turns + 1)
+        next_ = await job.save()
+        await job.finish()
+
+    assert long.size_bytes < 12 * short.size_bytes
+    assert long.part_bytes["data_plane"] < LONG.floor_bytes * 1.5
+    assert 0 < long_journal_bytes < 12 * short_journal_bytes
+    assert next_.new_bytes < long.size_bytes / 50 + OVERHEAD_BYTES
+    # Every request and reply has the whole prompt, so a late turn does cost somewhat more.
+    assert long_s["policy/0"] < 6 * short_s["policy/0"]
+    assert long_s["trainer"] < 4 * short_s["trainer"]
+
+
+async def test_ten_times_the_rollouts_cost_ten_times_as_much() -> None:
+    costs = []
+    for rollouts in (4, 40):
+        shape = Shape(rollouts, turns=5, group_size=4, waiting_groups=0)
+        async with driven(shape) as job:
+            playing_s = (await job.play(shape.turns))["all"]
+            saved = await job.save()
+            costs.append((saved.size_bytes, playing_s, saved.cpu_s))
+
+    size, playing, saving = (many / few for few, many in zip(*costs, strict=True))
+    assert size < 11
+    assert max(playing, saving) < 30  # it would be 100 for the square
+
+
+async def test_unchanged_rollouts_and_training_rows_are_not_written_again() -> None:
+    shape = Shape(rollouts=2, turns=40, group_size=2, waiting_groups=2)
+    async with driven(shape, further_turns=3) as job:
+        await job.play(shape.turns)
+        first = await job.save()
+        await job.advance(shape.turns + 1)
+        second = await job.save()
+        await job.start()
+        await job.restore()
+        await job.play(shape.turns + 2)
+        restored = await job.save()
+        await job.finish()
+
+    assert first.size_bytes < 2 * shape.floor_bytes
+    assert restored.size_bytes > second.size_bytes > first.size_bytes
+    assert second.new_bytes < first.size_bytes / 50 + OVERHEAD_BYTES
+    assert restored.new_part_bytes["data_plane"] < first.part_bytes["data_plane"] / 20
+
+
+async def test_forks_share_the_prompts_of_their_parent() -> None:
+    shape = evolve(SHORT, observed_tokens=3000)
+    async with driven(shape) as job:
+        await job.play(shape.turns)
+        parent = await job.save()
+        await job.fork("p0_g0", 8)
+        forked = await job.save()
+
+    assert forked.part_bytes["data_plane"] < 3 * parent.part_bytes["data_plane"]  # copies: 9
