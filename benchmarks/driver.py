@@ -22,22 +22,18 @@ class Save:
     Attributes:
         cpu_s: Of the whole save, over all processes.
         part_bytes: The size of each participant's folder, and of the manifest.
-        new_part_bytes: How much of that the files of the earlier snapshots did not have.
+        new_bytes: How much of all that the files of the earlier snapshots did not have.
     """
 
     pause_s: float
     phases: Mapping[str, float]
     cpu_s: float
     part_bytes: Mapping[str, int]
-    new_part_bytes: Mapping[str, int]
+    new_bytes: int
 
     @property
     def size_bytes(self) -> int:
         return sum(self.part_bytes.values())
-
-    @property
-    def new_bytes(self) -> int:
-        return sum(self.new_part_bytes.values())
 
 
 class Driver:
@@ -100,11 +96,9 @@ class Driver:
         before = file_sizes(*self.root.glob("snapshot_*"))
         with self.trainer.cpu_s() as used_s:
             saved = await self.trainer.call("save")
-        sizes, new = {}, {}
-        for part in (self.root / saved["snapshot"]).iterdir():
-            files = file_sizes(part)
-            sizes[part.name] = sum(files.values())
-            new[part.name] = sum(size - before.get(file, 0) for file, size in files.items())
+        folder = self.root / saved["snapshot"]
+        sizes = {part.name: sum(file_sizes(part).values()) for part in folder.iterdir()}
+        new = sum(size - before.get(file, 0) for file, size in file_sizes(folder).items())
         return Save(saved["pause_s"], saved["phases"], used_s["all"], sizes, new)
 
     async def finish(self) -> None:

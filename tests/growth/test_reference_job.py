@@ -80,8 +80,7 @@ async def test_unchanged_rollouts_and_training_rows_are_not_written_again() -> N
 
     assert first.size_bytes < 2 * shape.floor_bytes
     assert restored.size_bytes > second.size_bytes > first.size_bytes
-    assert second.new_bytes < first.size_bytes / 50 + OVERHEAD_BYTES
-    assert restored.new_part_bytes["data_plane"] < first.part_bytes["data_plane"] / 20
+    assert max(second.new_bytes, restored.new_bytes) < first.size_bytes / 50 + OVERHEAD_BYTES
 
 
 async def test_forks_share_the_prompts_of_their_parent() -> None:

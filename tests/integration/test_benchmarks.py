@@ -4,11 +4,19 @@ from __future__ import annotations
 
 import pytest
 
+from benchmarks.__main__ import measured
+from benchmarks.ahead import written_ahead
+from benchmarks.fleet import Size
+from benchmarks.garbage import garbage
 from benchmarks.model import Call
+from benchmarks.parked import parked
 from benchmarks.peers.compare import JOB, LOCAL, Contender, compare, redone
 from benchmarks.reference_job import long_turn, reference_job
+from benchmarks.saves import growth
+from benchmarks.scale_out import scale_out
 from benchmarks.targets import targets
 from benchmarks.trainer import MEMORY
+from benchmarks.weights import weight_updates
 from benchmarks.workload import Script, Shape, check_rows
 
 
@@ -27,6 +35,24 @@ class TestSections:
         assert [row["MB on disk"] > 0 for row in costs.records()] == [False, True]
         (row,) = kills.records()
         assert ours is JOB or row["turns, worst kill"] == 0
+
+
+SMALL = {
+    "garbage": lambda: garbage([4]),
+    "short-rollouts": lambda: growth([Size(4)], repeats=1),
+    "servers": lambda: scale_out([Size(8, agents=2)]),
+    "parked": lambda: parked([Size(8, agents=2)]),
+    "ahead": lambda: written_ahead([Size(1)]),
+    "weights": lambda: weight_updates(Size(8, agents=2), Size(4), repeats=1),
+}
+
+
+@pytest.mark.sampled(2)
+@pytest.mark.parametrize("name", SMALL)
+async def test_another_section_fills_its_tables(name: str) -> None:
+    report = await measured({name: SMALL[name]})
+    assert all(table.records() for table in report.tables)
+    assert f"`{name}`" in report.text()
 
 
 def test_a_turn_counts_as_redone_only_if_it_was_finished() -> None:
