@@ -11,7 +11,8 @@ from __future__ import annotations
 
 import inspect
 import re
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
 from graphlib import CycleError, TopologicalSorter
 from pathlib import Path
 from typing import Any, Literal, Protocol, TypeVar
@@ -53,6 +54,7 @@ class Operation(Protocol):
     def waiting_for(self, participant: str, names: Iterable[str]) -> None: ...
     def called(self, participant: str, server: str, operation: str, **times: Any) -> None: ...
     def report_wait(self, mean_s: float) -> None: ...
+    def defer(self, participant: str, stack: AsyncExitStack) -> None: ...
     async def in_thread(self, function: Callable[[], T]) -> T: ...
 
 
@@ -139,6 +141,7 @@ class Attempt(Context):
         anchor: The trainer checkpoint that the snapshot belongs to. Before the cut, it is the one
             from the start of the save (R6).
         last_saved: The fence of the newest snapshot that this process knows to be published.
+        releases_at_cut: Whether rollouts resume before the seal, so that `until_seal` defers.
     """
 
     _draft: Draft | None
@@ -146,6 +149,7 @@ class Attempt(Context):
     straggler: Literal["abort", "start_over"] = "abort"
     anchor: Anchor | None = None
     last_saved: Fence | None = None
+    releases_at_cut: bool = field(default=False, kw_only=True)
 
     @property
     def folder(self) -> str:
@@ -171,6 +175,19 @@ class Attempt(Context):
     def note(self, files: Iterable[FileEntry]) -> None:
         """Register the files that another process wrote into this participant's folder."""
         self._open_draft().note(tuple(files))
+
+    @asynccontextmanager
+    async def until_seal(self, context: AbstractAsyncContextManager[T]) -> AsyncIterator[T]:
+        """Enter a context for this block, but exit it only after the rollouts have resumed.
+
+        `async with attempt.until_seal(attempt.part()) as part` keeps the part's fsyncs out of the
+        pause. If the save aborts first, the context exits with an error. Unless `releases_at_cut`,
+        it exits with the block (S19).
+        """
+        async with AsyncExitStack() as stack:
+            yield await stack.enter_async_context(context)
+            if self.releases_at_cut:
+                self._operation.defer(self.participant, stack.pop_all())
 
     def report_wait(self, mean_s: float) -> None:
         """Report how long the average rollout waited for this save. Call it in `resume`.

@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 import json
 from collections.abc import Callable, Coroutine, Iterable, Mapping
+from contextlib import AsyncExitStack
+from itertools import starmap
 from subprocess import SubprocessError
 from typing import Any, TypeVar
 
@@ -135,6 +137,7 @@ class Operation:
         self.holding: dict[str, Participant] = {}
         self.waiting: dict[str, tuple[str, ...]] = {}
         self.waits_s: list[float] = []  # as participants report them
+        self._deferred: list[tuple[str, AsyncExitStack]] = []  # with the participant's name
         self.bug: BaseException | None = None
         self.rejected: SnapshotRejected | None = None
         self.left_behind: Callable[[str, asyncio.Future[Any]], None] = lambda *_: None
@@ -165,6 +168,9 @@ class Operation:
 
     def report_wait(self, mean_s: float) -> None:
         self.waits_s.append(mean_s)
+
+    def defer(self, participant: str, stack: AsyncExitStack) -> None:
+        self._deferred.append((participant, stack))
 
     async def in_thread(self, function: Callable[[], T]) -> T:
         """Raises OSError where the system gives no thread: that is nobody's bug."""
@@ -204,6 +210,23 @@ class Operation:
                 self.waiting.pop(participant.name, None)
             times = {"begun_s": begun_s, "took_s": self.trace.clock() - begun_s}
             self.trace.add("call", f"{participant.name}.{name}", outcome=outcome, **times)
+
+    async def exit_deferred(self, error: Exception | None = None) -> None:
+        """Exit the contexts of `Attempt.until_seal`, with this error. Raises `HookFailed`."""
+
+        async def exit_one(name: str, stack: AsyncExitStack) -> None:
+            self.waiting[name] = ()
+            try:
+                await stack.__aexit__(None if error is None else type(error), error, None)
+            except BaseException as raised:
+                if (failed := self._failed(self.participants[name], "seal", raised)) is None:
+                    raise
+                raise failed from failed.__cause__
+            finally:
+                self.waiting.pop(name, None)
+
+        deferred, self._deferred = self._deferred, []
+        await to_their_ends(starmap(exit_one, deferred))
 
     @property
     def formats(self) -> dict[str, int]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Coroutine
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from functools import partial
 from typing import Any
 
@@ -77,6 +77,7 @@ class Saving(Performing, tables=SAVES):
             "start_over" if self.operation.budget else config.straggler,
             self.anchor,
             self.last_saved,
+            releases_at_cut=config.release_at == "cut" and self.operation.budget is None,
         )
 
     async def preflight(self) -> None:
@@ -122,6 +123,7 @@ class Saving(Performing, tables=SAVES):
         await self.renewal.check()
 
     async def seal(self) -> None:
+        await self.operation.exit_deferred()
         await self.setting.store.seal(self._draft(), await self._body())
 
     async def publish(self) -> None:
@@ -151,6 +153,8 @@ class Saving(Performing, tables=SAVES):
         draft, self.draft = self.draft, None
         if draft is None:
             return
+        with suppress(HookFailed):  # The save has failed already, and a bug is noted.
+            await self.operation.exit_deferred(NotPublished("the save was aborted"))
         try:
             await self.setting.store.discard(draft)
         except OSError as error:

@@ -89,7 +89,7 @@ class Controller(Participant):
         cut = self.rl.state()
         seen = self.rl.changes() if isinstance(self.rl, Watched) else None
         index = {"records": {n: len(r) for n, r in cut.records.items()}, "counts": dict(cut.counts)}
-        async with attempt.part() as part:
+        async with attempt.until_seal(attempt.part()) as part:
             await attempt.in_thread(partial(_write, part, cut.records, index))
         self._saved = (attempt.fence, seen, attempt.anchor)
         return {**index, "_settled": list(cut.settled), "_train": list(cut.train)}

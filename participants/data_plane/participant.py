@@ -155,7 +155,7 @@ class DataPlanePart(Participant):
         }
         if half_born := held.half_born_names():
             _log.warning("rows without commit mark in the cut: %s", ", ".join(half_born))
-        async with attempt.part() as part:
+        async with attempt.until_seal(attempt.part()) as part:
             try:
                 await self._write(attempt, part, held)
             except KeyError as error:  # cleared since it was listed

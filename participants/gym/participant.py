@@ -5,7 +5,15 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import math
-from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Mapping, Sequence
+from collections.abc import (
+    AsyncIterator,
+    Callable,
+    Coroutine,
+    Iterable,
+    Iterator,
+    Mapping,
+    Sequence,
+)
 from typing import Any, TypeVar
 
 from attrs import asdict, evolve
@@ -122,17 +130,30 @@ class Gym(Participant):
     async def commit(self, attempt: Attempt) -> Facts:
         message = wire.Commit(**_control(attempt), folder=attempt.folder)
         outlooks = await self._each(lambda actor: actor.outlook(), offers="outlook")
-        reports = await self._ask(attempt, lambda actor: actor.commit_checkpoint(message))
-        self._phases = frozenset({hold.COMMITTED})
-        try:
-            for report in reports.values():
-                attempt.note(report.files)
-            self._files = tuple(file for report in reports.values() for file in report.files)
+        offered = all(hasattr(actor, "sync_checkpoint") for actor in self._actors.values())
+        if attempt.releases_at_cut and offered:
+            async with attempt.until_seal(self._syncing(attempt)):
+                reports = await self._ask(attempt, lambda actor: actor.capture_checkpoint(message))
+        else:
+            reports = await self._ask(attempt, lambda actor: actor.commit_checkpoint(message))
+        self._phases, self._files = frozenset({hold.COMMITTED}), ()
+        with _refusing_foreign_files():
+            self._note_files(attempt, reports)
             facts = await offload_if_long(reports, lambda: merge.commit_facts(reports, outlooks))
-            return facts | self._versions.facts()
-        except ValueError as error:
-            detail = f"a server names files that cannot be its own: {error}"
-            raise Refused(wire.BAD_ANSWER, detail) from error
+        return facts | self._versions.facts()
+
+    @contextlib.asynccontextmanager
+    async def _syncing(self, attempt: Attempt) -> AsyncIterator[None]:
+        yield
+        message = wire.Control(**_control(attempt))
+        reports = await self._ask(attempt, lambda actor: actor.sync_checkpoint(message))
+        with _refusing_foreign_files():
+            self._note_files(attempt, reports)
+
+    def _note_files(self, attempt: Attempt, reports: Mapping[str, wire.Report]) -> None:
+        for report in reports.values():
+            attempt.note(report.files)
+            self._files += report.files
 
     async def after_publish(self, attempt: Attempt) -> None:
         incarnation = attempt.fence.incarnation
@@ -448,6 +469,15 @@ async def meanwhile(work: Coroutine[Any, Any, None]) -> AsyncIterator[None]:
     finally:
         task.cancel()
         await asyncio.wait({task})
+
+
+@contextlib.contextmanager
+def _refusing_foreign_files() -> Iterator[None]:
+    try:
+        yield
+    except ValueError as error:
+        detail = f"a server names files that cannot be its own: {error}"
+        raise Refused(wire.BAD_ANSWER, detail) from error
 
 
 def _freezes(attempt: Attempt) -> bool:

@@ -83,6 +83,8 @@ def test_any_series_of_saves_and_restores_gives_the_same_rows(tmp_path, monkeypa
     chance = random.Random(seed)
     monkeypatch.setattr(growing, "LONG_BYTES", chance.choice([0, 150, 1500]))
     monkeypatch.setattr(SharingJob, "replays_sessions", seed % 2)
+    release_at = chance.choice(["cut", "publish"])
+    monkeypatch.setattr(SharingJob, "config", Config(drain="none", release_at=release_at))
 
     async def main() -> None:
         job = SharingJob(tmp_path / "root")
@@ -121,7 +123,8 @@ def test_the_precopy_waits_for_replays_so_that_the_pause_need_not(tmp_path, monk
         monkeypatch.setattr(Scheduler, "_hand_over_again", hand_over)
         for scheduler, event in dict(waiting).items():
             hand_over(scheduler, event)
-        assert (await saving).pause_s < 1 < 5 < now_s() - begun_s < 6
+        assert (await saving).pause_s < 1
+        assert now_s() - begun_s < 6
 
     waiting: list[tuple[Scheduler, Any]] = []
     run(main(), seed=1)

@@ -75,6 +75,8 @@ class NemoGymActor(RolloutCalls, WeightUpdates):
         self._settled: tuple[Fence | None, frozenset[str]] = None, frozenset()  # as of precopy
         self._capabilities: dict[str, wire.Capabilities] = {}  # as each server said them last
         self._waits: dict[str, Mapping[str, int]] = {}  # each server's counts at the last release
+        self._captures = set[str]()  # the servers that offered this at the last prepare
+        self._captured: dict[Fence, set[str]] = {}  # those that have yet to name their files
         self._receivers = {name: DeltaReceiver() for name in self._client.servers}
         self._index = TrackedDict[wire.Continuation]()  # of all agents
         self._senders = {
@@ -132,7 +134,7 @@ class NemoGymActor(RolloutCalls, WeightUpdates):
 
     async def precopy(self, message: wire.Precopy) -> Reports:
         """Before anybody is held: servers write what has changed, and say it (H11)."""
-        reports = await self._collect("precopy", message)
+        reports = await self._collect(lambda _: "precopy", message)
         self._settled = message.fence, frozenset(self._presence.emptied)
         await self._recalling.catch_up()
         return reports
@@ -140,6 +142,7 @@ class NemoGymActor(RolloutCalls, WeightUpdates):
     async def prepare_checkpoint(self, message: wire.Prepare, **for_policies: Any) -> Reports:
         """Close the servers; answers at once. `drain` waits. for_policies: keys that differ."""
         reports = await self._stop("prepare", message, **for_policies)
+        self._captures = {name for name, it in reports.items() if it.counts.get(wire.CAPTURES)}
         fence, emptied = self._settled
         agents = {agent.name for agent in self._presence.of("agent", message.fence)}
         if fence == message.fence and (anew := agents & self._presence.emptied - emptied):
@@ -167,9 +170,27 @@ class NemoGymActor(RolloutCalls, WeightUpdates):
     async def commit_checkpoint(self, message: wire.Commit) -> Reports:
         """Each server writes its part: agents and resources; policy, with the agents' indexes.
         `merge.commit_facts` says which rollouts are left out."""
-        reports = await self._collect("commit", message)
+        self._captures = set()
+        return await self.capture_checkpoint(message)
+
+    async def capture_checkpoint(self, message: wire.Commit) -> Reports:
+        """Like `commit_checkpoint`, but servers that can do so write after they respond (H23)."""
+        reports = await self._collect(
+            lambda name: "capture" if name in self._captures else "commit", message
+        )
+        self._captured = {message.fence: self._captures & reports.keys()}
         self._recalling.writers = {name: report.instance for name, report in reports.items()}
         return reports
+
+    async def sync_checkpoint(self, message: wire.Control) -> Reports:
+        """Wait until the captured parts are written and fsynced, and return their files."""
+        operate, servers = self._client.operate, self._client.servers
+        return await together(
+            {
+                name: operate("sync", servers[name], message)
+                for name in self._captured[message.fence]
+            }
+        )
 
     async def resume_checkpoint(self, message: wire.Release) -> tuple[Timing, ...]:
         """Let go. Tries every server that was told (S6), past failures. Returns what was slowest
@@ -248,7 +269,7 @@ class NemoGymActor(RolloutCalls, WeightUpdates):
             {at.name: call(at, timed) for at in self._presence.of(kind, message.fence)}
         )
 
-    async def _collect(self, operation: str, message: P) -> Reports:
+    async def _collect(self, operation_of: Callable[[str], str], message: P) -> Reports:
         """Agents and resources; then policy, with the agents' indexes. Both sides say only what the
         other does not know yet (W20)."""
 
@@ -261,7 +282,7 @@ class NemoGymActor(RolloutCalls, WeightUpdates):
                 return await ask_for_news(server, timed)  # it was started anew: all of it is said
 
         async def ask_for_news(server: GymServer, timed: P) -> wire.Report:
-            receiver = self._receivers[server.name]
+            receiver, operation = self._receivers[server.name], operation_of(server.name)
             known = evolve(timed, known=receiver.now)
             if server.kind == "policy":
                 known = self._with_index(server.name, known)

@@ -179,6 +179,7 @@ def commit_facts(reports: Reports, outlooks: Sequence[Outlook] = ()) -> dict[str
     """For the manifest; keys with "_" are for later steps of the same attempt only."""
     out = dict.fromkeys(_on_two_replicas(reports), wire.TWO_OWNERS) | restarts(reports)
     ledgers = placement.has_ledger(file for report in reports.values() for file in report.files)
+    ledgers = ledgers or any(report.counts.get(wire.LEDGERS) for report in reports.values())
     for code, rollouts in contradictions(reports, out, ledgers=ledgers).items():
         out |= dict.fromkeys(rollouts, code)
     losses = any(outlook.losses for outlook in outlooks)

@@ -39,6 +39,10 @@ STATELESS = "x-quiesce-stateless"  # from the trainer: the stateless services, c
 # A route of policy servers: the caller has stopped waiting for the call that its headers name.
 ABANDON = "/x-quiesce/abandon"
 
+# Counts that let a server write its part after the release (H23).
+CAPTURES = "captures"  # in the response to prepare: it has the routes `capture` and `sync`
+LEDGERS = "ledgers"  # in the response to capture: its files will include a ledger
+
 # Counts in the response to a release (H22).
 WAITED_US = "waited_us"  # the sum over all calls that the hold has stopped
 LIVE_RUNS = "live_runs"  # of agent servers

@@ -8,7 +8,9 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import math
+import threading
 from collections.abc import Callable, Coroutine, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any, Literal, TypeVar
 from uuid import uuid4
@@ -21,6 +23,7 @@ from quiesce.fsm.ports.store import Fence
 from quiesce.fsm.tables import hold
 from quiesce.participants.gym.protocol import placement, wire
 from quiesce.participants.gym.servers.hold.part import (
+    Export,
     Part,
     SavedLines,
     check_root,
@@ -28,7 +31,7 @@ from quiesce.participants.gym.servers.hold.part import (
     read_part,
 )
 from quiesce.participants.gym.servers.hold.state import Hold, now_s
-from quiesce.participants.gym.servers.hold.writing import Writer
+from quiesce.participants.gym.servers.hold.writing import Syncing, Writer
 from quiesce.storage.folder.location import root_path
 from quiesce.storage.format import names
 from quiesce.storage.format.jsontext import canonical
@@ -40,6 +43,7 @@ FENCE_PATIENCE_S = 5.0  # with calls of runs that a restore is about to close (H
 RECOUNT_S = 0.01  # counting thousands of blockers after each change would stall the server
 M = TypeVar("M", bound=wire.Control)
 Work = Callable[[M], Coroutine[Any, Any, wire.Report]]
+_Write = Callable[[wire.Commit, Export, threading.Event], Coroutine[Any, Any, wire.Report]]
 
 
 @frozen
@@ -61,6 +65,7 @@ class Gate(Hold):
         self._give_up_at = math.inf
         place = placement.place_of(part.kind, placement.check_server(part.name))
         self._writer = Writer(self.root, place, part)
+        self._syncing: dict[Fence, Syncing] = {}  # of the last capture
         self._staged_lines: dict[str, SavedLines] = {}
         self._writing: asyncio.Task[wire.Report] | None = None
 
@@ -144,7 +149,7 @@ class Gate(Hold):
             self._give_up_at = now_s() + give_up_s if starts_over else math.inf
             self.drain_mode = message.drain
             self._close(hold.PREPARE, message.lease_s)
-            return self._report()
+            return evolve(self._report(), counts={wire.CAPTURES: 1})
 
         return await self._once("prepare", message, close)
 
@@ -163,13 +168,19 @@ class Gate(Hold):
     async def commit(self, message: wire.Commit) -> wire.Report:
         """Write the part, fsynced, and answer with its files (H4): into the unpublished folder of
         this attempt, and no other (F5.4)."""
-        if not names.is_draft_of(message.fence, message.folder):
-            raise Refused(
-                wire.BAD_REQUEST,
-                f"folder: {message.folder[:MAX_SHOWN]!r} is not the unpublished folder of "
-                f"{message.fence}: send the name that the store gave it",
-            )
-        return await self._once("commit", message, self._commit)
+        _check_folder(message)
+        return await self._once("commit", message, partial(self._commit, self._writer.commit))
+
+    async def capture(self, message: wire.Commit) -> wire.Report:
+        """Like `commit`, but respond as soon as the part is in memory, without its files (H23)."""
+        _check_folder(message)
+        return await self._once("commit", message, partial(self._commit, self._capture))
+
+    async def sync(self, message: wire.Control) -> wire.Report:
+        """Wait until the captured part is written and fsynced, and respond with its files."""
+        if (syncing := self._syncing.get(message.fence)) is None:
+            raise Refused(wire.INVALID_PHASE, f"{message.label} has no part on this server")
+        return self._report(wire.Report("", files=await asyncio.shield(syncing)))
 
     async def stage(self, message: wire.Stage) -> wire.Report:
         """Read, check and stage the saved part. Nothing is activated (R1, H10)."""
@@ -247,10 +258,19 @@ class Gate(Hold):
             return self.part.blockers()
         return blockers
 
-    async def _commit(self, message: wire.Commit) -> wire.Report:
+    async def _capture(
+        self, message: wire.Commit, export: Export, stop: threading.Event
+    ) -> wire.Report:
+        report, syncing = await self._writer.capture(message, export, stop)
+        self._syncing = {message.fence: syncing}
+        return evolve(
+            report, counts=report.counts | {wire.LEDGERS: int("ledger" in export.records)}
+        )
+
+    async def _commit(self, write: _Write, message: wire.Commit) -> wire.Report:
         export = self.part.export(message)
         self.moved = False
-        self._writing = task = asyncio.create_task(self._writer.commit(message, export, self._over))
+        self._writing = task = asyncio.create_task(write(message, export, self._over))
         report = await task
         self._must_stand(message)
         self._machine.fire(hold.COMMIT)
@@ -291,4 +311,13 @@ class Gate(Hold):
             quiet=not blockers and not (self.closed and not self.still),
             blockers=tuple(map(self.part.waits_for, blockers[:MAX_NAMES])),
             blocker_count=len(blockers),
+        )
+
+
+def _check_folder(message: wire.Commit) -> None:
+    if not names.is_draft_of(message.fence, message.folder):
+        raise Refused(
+            wire.BAD_REQUEST,
+            f"folder: {message.folder[:MAX_SHOWN]!r} is not the unpublished folder of "
+            f"{message.fence}: send the name that the store gave it",
         )

@@ -74,8 +74,13 @@ class ControlPlane:
         self._admission, self.has_token, self.private = Admission(token), token is not None, False
         self._gate = gate
         self._guarded = SameOrigin(self._serve)
-        check_root = Route(wire.Control, gate.check_root)
-        self.routes = {**_checkpoint_routes(gate), wire.CHECK_ROOT: check_root, **extra}
+        self.routes = {
+            **_checkpoint_routes(gate),
+            f"{wire.CHECKPOINT}/capture": Route(wire.Commit, gate.capture, limits.LISTS_BYTES),
+            f"{wire.CHECKPOINT}/sync": Route(wire.Control, gate.sync),
+            wire.CHECK_ROOT: Route(wire.Control, gate.check_root),
+            **extra,
+        }
 
     async def __call__(self, scope: Any, receive: Any, send: Any) -> None:
         await self._guarded(scope, receive, send)

@@ -39,6 +39,7 @@ LONG_BYTES = 1 << 16  # of a line
 BATCH_BYTES = 1 << 22  # of lines in memory: so many are written while as many are made
 MAX_LINE_BYTES = 1 << 30  # a restore holds one several times over
 _OUTDATED = object()  # the version of a restored line that cannot be kept
+Syncing = asyncio.Task[tuple[FileEntry, ...]]
 
 
 class Writer:
@@ -98,17 +99,50 @@ class Writer:
 
         stop: set when the hold has ended; the part is left unfinished then and `Refused` raised.
         """
+        reports = list[wire.Report]()
+        files = await self._commit(message, export, reports.append, stop, stop)
+        return evolve(reports[0], files=files)
+
+    async def capture(
+        self, message: wire.Commit, export: Export, stop: threading.Event
+    ) -> tuple[wire.Report, Syncing]:
+        """Like `commit`, but return once the lines are made, with the task that writes them.
+
+        That task needs nothing more from the part, so it may outlast the hold.
+        """
+        made: asyncio.Future[wire.Report] = asyncio.get_running_loop().create_future()
+        committing = self._commit(message, export, made.set_result, stop, threading.Event())
+        syncing = asyncio.create_task(committing)
+        syncing.add_done_callback(lambda task: task.cancelled() or task.exception())
+        either: list[asyncio.Future[Any]] = [made, syncing]
+        await asyncio.wait(either, return_when=asyncio.FIRST_COMPLETED)
+        if not made.done():
+            await syncing  # raises
+        return made.result(), syncing
+
+    async def _commit(
+        self,
+        message: wire.Commit,
+        export: Export,
+        on_report: Callable[[wire.Report], object],
+        stop_making: threading.Event,
+        stop_writing: threading.Event,
+    ) -> tuple[FileEntry, ...]:
+        def report(saved: Export) -> None:
+            on_report(self._told(saved, message))
+
         self._stop_ahead.set()
         async with self._one:
             if export.without is not None:
                 export = export.without(())  # the copy ahead may have left more out meanwhile
             try:
-                export, few = await self._written(export, _Turns(stop), compact=False)
-                files = await on_disk(self._write, self._root, message.folder, export, few, stop)
+                export, few = await self._written(export, _Turns(stop_making), report)
+                return await on_disk(
+                    self._write, self._root, message.folder, export, few, stop_writing
+                )
             except OSError:
                 await on_disk(self._forget, self._root)
                 raise
-            return evolve(self._told(export, message), files=files)
 
     def _told(self, export: Export, message: wire.Precopy) -> wire.Report:
         """Of the lists only what its asker does not know."""
@@ -121,14 +155,19 @@ class Writer:
     # -- on the event loop ---------------------------------------------------------------------
 
     async def _written(
-        self, export: Export, turns: _Turns, *, compact: bool
+        self,
+        export: Export,
+        turns: _Turns,
+        on_made: Callable[[Export], None] = lambda _: None,
+        *,
+        compact: bool = False,
     ) -> tuple[Export, dict[str, Lines]]:
         """Segments of what is in none yet. Returns what is saved in the end, and of it lines that
-        are few, and all that there is: a plain file of them takes one fsync less. compact: before
-        the pause."""
+        are few, and all that there is: a plain file of them takes one fsync less. on_made: called
+        when all lines are made, before they are fsynced. compact: before the pause."""
         while True:
             odd = dict[str, str]()
-            few = await self._tried(export, turns, odd, compact=compact)
+            few = await self._tried(export, turns, odd, on_made, compact=compact)
             if not odd:
                 return export, few
             export = self._without(export, odd)
@@ -148,7 +187,13 @@ class Writer:
         return evolve(export.without(odd), still=export.still)
 
     async def _tried(
-        self, export: Export, turns: _Turns, odd: dict[str, str], *, compact: bool
+        self,
+        export: Export,
+        turns: _Turns,
+        odd: dict[str, str],
+        on_made: Callable[[Export], None],
+        *,
+        compact: bool,
     ) -> dict[str, Lines]:
         """As `_written`, past rollouts that are added to `odd`."""
         few, segments = dict[str, Lines](), Segments(self._root)
@@ -162,6 +207,8 @@ class Writer:
                     lines = await self._added(segments, log, records, turns, compact=compact)
                     if lines is not None:
                         few[name] = lines
+            if not odd:
+                on_made(export)
             await segments.end()
         except BaseException:
             await segments.drop()

@@ -1,0 +1,117 @@
+"""With `release_at="cut"`, parts are written and fsynced after the rollouts resume (S19, H23)."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+from collections.abc import Awaitable, Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from quiesce import Aborted, AbortReason, Attempt, Config, Refused, Saved
+from quiesce.inspection import verify
+from quiesce.participants.data_plane.participant import DataPlanePart
+from quiesce.participants.gym.protocol import wire
+from quiesce.participants.gym.servers.hold import writing
+from quiesce.storage.folder.draft import FolderPart
+from tests.http_faults import scenarios
+from tests.http_faults.job import MODEL_S, Job
+from tests.http_faults.processes import OWN, run
+
+DISK_S = 2 * MODEL_S  # rollouts take turns meanwhile
+
+
+class ReleasingJob(Job):
+    config = Config(drain="none", release_at="cut")
+
+    async def save(self) -> Any:
+        return await self.trainer.does(self.trainer.engine.save())
+
+    async def finish_from(self, saved: Any) -> None:
+        assert isinstance(saved, Saved)
+        assert not saved.left_out
+        verify(self.root / saved.snapshot)
+        self.trainer.process.kill()
+        await scenarios.finish(self)
+
+
+def before_writing(monkeypatch: pytest.MonkeyPatch, fault: Callable[[], Awaitable[None]]) -> None:
+    on_disk = writing.on_disk
+
+    async def faulty(work: Any, *arguments: Any) -> Any:
+        if work.__name__ == "_write":
+            await fault()
+        return await on_disk(work, *arguments)
+
+    monkeypatch.setattr(writing, "on_disk", faulty)
+
+
+@pytest.mark.parametrize("offered", [True, False], ids=["capture", "servers without it"])
+def test_a_slow_disk_holds_no_rollout(tmp_path: Path, monkeypatch, offered):
+    finish, held = FolderPart.finish, list[str]()
+
+    async def main() -> None:
+        job = ReleasingJob(tmp_path / "root")
+        monkeypatch.setattr(FolderPart, "finish", lambda it: held.extend(job.held()) or finish(it))
+        before_writing(monkeypatch, lambda: asyncio.sleep(DISK_S))
+        await scenarios.busy(job)
+        if not offered:
+            prepare = job.servers["tools"].gate.prepare
+
+            async def without_counts(message: wire.Prepare) -> wire.Report:
+                report = await prepare(message)
+                report.counts.clear()
+                return report
+
+            routes, path = job.servers["tools"].app.routes, f"{wire.CHECKPOINT}/prepare"
+            routes[path] = type(routes[path])(wire.Prepare, without_counts)
+        await asyncio.sleep(MODEL_S)
+        saved = await job.save()
+        assert saved.pause_s == pytest.approx(0 if offered else DISK_S, abs=0.5)
+        assert not held
+        await job.finish_from(saved)
+
+    run(main(), seed=1)
+
+
+@pytest.mark.parametrize("fault", ["server's disk", "server's death", "trainer's disk", "cut"])
+def test_a_failure_before_the_seal_costs_only_that_snapshot(tmp_path: Path, monkeypatch, fault):
+    def full(*_: object) -> None:
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    async def main() -> None:
+        job = ReleasingJob(tmp_path / "root")
+        await scenarios.busy(job)
+        before = await job.save()
+        await asyncio.sleep(MODEL_S)
+
+        async def on_server() -> None:
+            await asyncio.sleep(1)
+            if OWN.get().name == "tools" and fault == "server's disk":
+                full()
+            if OWN.get().name == "tools" and fault == "server's death":
+                asyncio.get_running_loop().call_soon(OWN.get().kill, context=test)
+                await asyncio.sleep(1)
+
+        async def refuse(_: DataPlanePart, __: Attempt) -> None:
+            raise Refused("busy")
+
+        with monkeypatch.context() as patched:
+            before_writing(patched, on_server)
+            if fault == "trainer's disk":
+                patched.setattr(FolderPart, "finish", full)
+            if fault == "cut":
+                patched.setattr(DataPlanePart, "cut", refuse)
+            test = OWN.get().context()
+            aborted = await job.save()
+        assert isinstance(aborted, Aborted)
+        assert aborted.cause.step == ("cut" if fault == "cut" else "seal")
+        assert (aborted.reason is AbortReason.IO_ERROR) == fault.endswith("disk")
+        assert not job.held()
+        if fault == "server's death":
+            job.start_server("tools")
+        await job.finish_from(before if fault == "server's death" else await job.save())
+
+    run(main(), seed=1)
