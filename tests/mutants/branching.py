@@ -37,7 +37,7 @@ ROWS = (
     Safeguard(f"{SERVERS}/resource/server.py", "if seed and not session.revision:", "if False:",
               "B3: a session without a codec keeps its seed",
               f"{BACK}a_session_without_a_codec_goes_back_with_what_it_drew"),
-    Safeguard(f"{SERVERS}/resource/server.py", "if branching.FORK in request.headers:", "if False:",
+    Safeguard(f"{SERVERS}/resource/server.py", "if branching.FORK in headers:", "if False:",
               "B4: a server that is not forkable refuses every call of a fork",
               f"{FORKS}a_server_refuses_a_fork_that_nobody_has_announced"),
     Safeguard("participants/gym/protocol/merge.py", "if losses or aligning", "if losses",

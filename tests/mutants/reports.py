@@ -11,6 +11,7 @@ REPORTS = "tests/recovery/test_reports.py::test_"
 COSTS = "tests/unit/quiesce/test_costs.py::test_"
 INTERVAL = "tests/unit/fsm/running/test_interval.py::test_"
 WAITS = "tests/http_faults/test_waits.py::test_"
+SLOW_DISK = "tests/http_faults/test_after_release.py::test_a_slow_disk_holds_no_rollout[capture]"
 FROM_ZERO = f"{ANCHORS}a_trainer_that_counts_from_zero_is_warned_and_keeps_its_saved_step"
 
 # fmt: off
@@ -50,6 +51,10 @@ ROWS = (
     Safeguard("participants/gym/servers/hold/state.py", "self._waiting_since_s.append(now_s())",
               "pass", "H22: a call that waits for the release is counted",
               f"{WAITS}a_rollout_waits_from_its_reply_until_the_release[none-1-3]"),
+    Safeguard("fsm/running/save_steps.py", "await self.operation.exit_deferred()", "pass",
+              "S19: nothing is sealed before all parts are synced", SLOW_DISK),
+    Safeguard("participants/gym/servers/hold/writing.py", "stop, threading.Event())", "stop, stop)",
+              "H23: a release does not stop the writing of a captured part", SLOW_DISK),
     Safeguard(f"{CONTROLLER}/participant.py", "unchanged and not attempt.independent", "unchanged",
               "S7: an idle controller does not speak for participants that it does not call",
               f"{ANCHORS}an_idle_controller_does_not_skip_the_save_of_an_independent_participant"),

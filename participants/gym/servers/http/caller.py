@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+
 from attrs import frozen
-from starlette.datastructures import Headers
 
 from quiesce.fsm.ports.outcome import Refused
 from quiesce.participants.gym.protocol import recovery, wire
@@ -37,7 +38,7 @@ class Caller:
         return self.lineage > lineage or self.run.incarnation > run.incarnation
 
 
-def caller_of(headers: Headers) -> Caller:
+def caller_of(headers: Mapping[str, str]) -> Caller:
     """Raises Refused(bad_request)."""
     rollout_id = check_rollout_id(headers.get(wire.ROLLOUT, ""))
     try:
@@ -51,7 +52,7 @@ def caller_of(headers: Headers) -> Caller:
     return Caller(rollout_id, run, lineage, recovery.RECOVERING in headers, during_pause)
 
 
-def call_in(headers: Headers, name: str) -> int | None:
+def call_in(headers: Mapping[str, str], name: str) -> int | None:
     """The number in a header such as `call-3`; None if it is absent."""
     text = headers.get(name)
     if text is None:
@@ -62,7 +63,7 @@ def call_in(headers: Headers, name: str) -> int | None:
         raise Refused(wire.BAD_REQUEST, f"header {name}: {problem}") from None
 
 
-def number_in(headers: Headers, name: str) -> int | None:
+def number_in(headers: Mapping[str, str], name: str) -> int | None:
     """A header that is a whole number >= 0; None if it is absent."""
     text = headers.get(name)
     number = None if text is None else whole_number(text)

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping, MutableMapping
 from typing import Any
 
-from attrs import evolve, frozen
-from starlette.requests import Request
+from attrs import frozen
 from starlette.responses import Response
 
 from quiesce.participants.gym.protocol import recovery, wire
@@ -13,6 +13,21 @@ from quiesce.participants.gym.protocol.reply import Reply, body_digest
 from quiesce.participants.gym.servers.http.asgi import encoded
 from quiesce.participants.gym.servers.http.caller import number_in
 from quiesce.participants.gym.servers.resource.sessions import Session
+
+
+@frozen
+class ToolRequest:
+    """A rollout's request. Its headers are a dict, because each call looks up a dozen of them."""
+
+    scope: MutableMapping[str, Any]
+    headers: dict[str, str]
+    body: bytes
+
+
+def headers_in(scope: Mapping[str, Any]) -> dict[str, str]:
+    """Return the first value of each header."""
+    pairs = reversed(list(scope["headers"]))
+    return {name.decode("latin-1"): value.decode("latin-1") for name, value in pairs}
 
 
 @frozen
@@ -25,9 +40,9 @@ class Asking:
     chain: str
 
     @classmethod
-    def of(cls, request: Request, body: bytes) -> Asking:
-        headers, scope = request.headers, request.scope
-        where = f"{request.method} {scope['path']}?".encode() + scope["query_string"]
+    def of(cls, request: ToolRequest) -> Asking:
+        headers, scope, body = request.headers, request.scope, request.body
+        where = f"{scope['method']} {scope['path']}?".encode() + scope["query_string"]
         return cls(
             headers.get(wire.REQUEST, ""),
             body_digest(where + b"\n" + body),
@@ -42,7 +57,9 @@ class Asking:
         return f"{self.digest} {self.revision} {self.chain}"
 
 
-def named_apart(request: Request, rollout_id: str, session: Session, life: int) -> dict[str, Any]:
+def named_apart(
+    request: ToolRequest, rollout_id: str, session: Session, life: int
+) -> dict[str, Any]:
     """Its scope, with a name for the rollout that no other history or life of it has had."""
     name = f"{rollout_id}.{session.log.name}" + f".{life}" * bool(life)
     name += f".r{session.rewind}" * bool(session.rewind)
@@ -52,8 +69,8 @@ def named_apart(request: Request, rollout_id: str, session: Session, life: int) 
 
 
 def at_revision(reply: Reply, revision: int) -> Reply:
-    headers = (pair for pair in reply.headers if pair[0] not in ("content-length", wire.REVISION))
-    return evolve(reply, headers=(*headers, (wire.REVISION, str(revision))))
+    headers = [pair for pair in reply.headers if pair[0] not in ("content-length", wire.REVISION)]
+    return Reply(reply.status, (*headers, (wire.REVISION, str(revision))), reply.body)
 
 
 def answer_of(reply: Reply) -> Response:

@@ -21,7 +21,7 @@ _NOBODY = {"code": -32601, "message": "in a rollout nobody answers a tool while 
 
 def is_handshake(body: bytes) -> bool:
     """Does it open a session of the protocol? Such a session is in no codec's hands."""
-    if not any(f'"{method}"'.encode() in body for method in _HANDSHAKE):
+    if b"initialize" not in body:
         return False
     return mapping(json_of(body)).get("method") in _HANDSHAKE
 

@@ -5,8 +5,6 @@ from __future__ import annotations
 import copy
 import hashlib
 
-from attrs import evolve
-
 from quiesce.participants.gym.protocol import recovery
 from quiesce.participants.gym.protocol.reply import Reply
 from quiesce.participants.gym.servers.resource.request_log import RequestLog
@@ -27,8 +25,8 @@ def chained(before: str, asked: str, reply: Reply) -> Reply:
 
 
 def with_chain(reply: Reply, chain: str) -> Reply:
-    headers = (pair for pair in reply.headers if pair[0] != recovery.CHAIN)
-    return evolve(reply, headers=(*headers, (recovery.CHAIN, chain)))
+    headers = [pair for pair in reply.headers if pair[0] != recovery.CHAIN]
+    return Reply(reply.status, (*headers, (recovery.CHAIN, chain)), reply.body)
 
 
 def rewind(

@@ -34,8 +34,10 @@ from quiesce.participants.gym.servers.http.caller import Caller, caller_of, numb
 from quiesce.participants.gym.servers.http.sse import subscribes
 from quiesce.participants.gym.servers.resource.asking import (
     Asking,
+    ToolRequest,
     answer_of,
     at_revision,
+    headers_in,
     named_apart,
 )
 from quiesce.participants.gym.servers.resource.calls import Outlived
@@ -125,14 +127,14 @@ class ResourceServer(HeldSessions):
         if scope["type"] != "http":  # a web socket: it counts as long as it is open
             await self._pass_on(scope, receive, send)
             return
-        request = Request(scope, receive)
-        marked = wire.ROLLOUT in request.headers
-        if self.mode == "stateless" or (subscribes(request) and not marked):
+        request, headers = Request(scope, receive), headers_in(scope)
+        marked = wire.ROLLOUT in headers
+        if self.mode == "stateless" or (not marked and subscribes(request)):
             await self.inner(scope, receive, send)  # it changes nothing, and may never end
         elif not marked:
             await self._pass_on(scope, receive, send)
         else:
-            response = await answered(self._marked(request))
+            response = await answered(self._marked(request, headers))
             await response(scope, receive, send)
 
     async def _pass_on(self, scope: Any, receive: Any, send: Any) -> None:
@@ -154,31 +156,35 @@ class ResourceServer(HeldSessions):
 
     # -- a rollout's call ----------------------------------------------------------------------
 
-    async def _marked(self, request: Request) -> Response:
-        caller, body = caller_of(request.headers), await body_of(request, limits.CALL_BYTES)
-        if branching.FORK in request.headers:
+    async def _marked(self, request: Request, headers: dict[str, str]) -> Response:
+        caller, body = caller_of(headers), await body_of(request, limits.CALL_BYTES)
+        if branching.FORK in headers:
             self._check_forkable()
         # In a task of its own: a caller that goes away must not cut a mutation off.
-        task = asyncio.create_task(self._in_turn(caller, request, body))
+        task = asyncio.create_task(self._in_turn(caller, ToolRequest(request.scope, headers, body)))
         self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
-        task.add_done_callback(lambda task: task.cancelled() or task.exception())
+        task.add_done_callback(self._ended)
         return await asyncio.shield(task)
 
-    async def _in_turn(self, caller: Caller, request: Request, body: bytes) -> Response:
+    def _ended(self, task: asyncio.Task[Response]) -> None:
+        self._tasks.discard(task)
+        if not task.cancelled():
+            task.exception()  # Its caller may be gone, and asyncio would log it.
+
+    async def _in_turn(self, caller: Caller, request: ToolRequest) -> Response:
         turn = self._calls.turn_of(caller.rollout_id)
         may_pass = partial(self._lets_turns, self.gate.seen_by(caller.during_pause))
         while True:
             await self.gate.until(may_pass)
             async with turn:
                 if may_pass():  # it may have frozen while this call waited
-                    return await self._alone(caller, request, body)
+                    return await self._alone(caller, request)
 
-    async def _alone(self, caller: Caller, request: Request, body: bytes) -> Response:
+    async def _alone(self, caller: Caller, request: ToolRequest) -> Response:
         rollout_id, session = caller.rollout_id, self._session_of(caller)
         try:
             self._sessions.stir(rollout_id)
-            return await self._calls.run(rollout_id, self._locked(caller, session, request, body))
+            return await self._calls.run(rollout_id, self._locked(caller, session, request))
         except Outlived:
             self._undo(rollout_id)
             raise Refused(wire.STALE_ATTEMPT, f"{rollout_id}: run {caller.run} is over") from None
@@ -197,10 +203,8 @@ class ResourceServer(HeldSessions):
             self._sessions.put(caller.rollout_id, known)
         return known
 
-    async def _locked(
-        self, caller: Caller, session: Session, request: Request, body: bytes
-    ) -> Response:
-        rollout_id, asking = caller.rollout_id, Asking.of(request, body)
+    async def _locked(self, caller: Caller, session: Session, request: ToolRequest) -> Response:
+        rollout_id, asking, body = caller.rollout_id, Asking.of(request), request.body
         if caller.begins_anew(session.run, session.lineage):
             self._states.drop(rollout_id)
             self._kept.drop(rollout_id)
@@ -245,7 +249,7 @@ class ResourceServer(HeldSessions):
             response.headers[recovery.CHAIN] = session.chain
         return response
 
-    def _scope(self, rollout_id: str, session: Session, request: Request) -> Any:
+    def _scope(self, rollout_id: str, session: Session, request: ToolRequest) -> Any:
         """For the app. Without a codec nobody drops what it keeps, so each history of a rollout has
         a name of its own there, and finds nothing that another one left."""
         self._used = True
