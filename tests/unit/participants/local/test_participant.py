@@ -1,5 +1,6 @@
 import asyncio
 import json
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -117,11 +118,15 @@ async def stored(history):
     return store
 
 
-async def test_what_the_first_release_stored_is_replayed(caplog):
-    first = json.loads(Path(__file__).with_name("format_1.json").read_text())
-    async with life(await stored(first["history"])) as living:
-        assert await living.play(lambda: living.game(turns=1)) == first["seen"]
-    assert (living.asked, caplog.messages) == ([], [])
+@pytest.mark.parametrize("file", ["format_1.json", "format_1_states.json"])
+async def test_what_an_earlier_release_stored_is_replayed_and_saved_again(caplog, file):
+    released = json.loads(Path(__file__).with_name(file).read_text())
+    store = await stored(released["history"])
+    for _ in range(2):
+        async with life(store) as living:
+            assert await living.play(partial(living.game, turns=1)) == released["seen"]
+            await living.save()
+        assert (living.asked, caplog.messages) == ([], [])
 
 
 @pytest.mark.parametrize(("version", "label"), [(None, 0), (5, -1)])
