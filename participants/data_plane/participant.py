@@ -14,7 +14,9 @@ from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import Refused, SnapshotRejected
 from quiesce.fsm.ports.participant import Attempt, Facts, Participant, Restore
 from quiesce.fsm.ports.store import Fence, Location, PartWriter, RestoredRecords, SavedPart
+from quiesce.participants.data_plane import plane as port
 from quiesce.participants.data_plane.encoding import encode_chunk
+from quiesce.participants.data_plane.memory import MemoryDataPlane
 from quiesce.participants.data_plane.packed import (
     PackedPlane,
     PackedRow,
@@ -43,6 +45,9 @@ from quiesce.participants.data_plane.records import (
 )
 from quiesce.participants.data_plane.references import ChunkReferences
 from quiesce.participants.data_plane.tokens import Chunk, PrefixTree
+
+# Pickles of earlier releases name these by this module.
+Barrier, CaptureSink, check_row = port.Barrier, port.CaptureSink, port.check_row
 
 T = TypeVar("T")
 Versions = Mapping[str, Mapping[str, Hashable]]  # by partition and key
@@ -160,7 +165,7 @@ class DataPlanePart(Participant):
                 await self._write(attempt, part, held)
             except KeyError as error:  # cleared since it was listed
                 raise Refused("moved_during_cut", f"{error.args[0]}: {_MOVED}") from error
-            if not _same(held, await self._list()):
+            if await self._has_changed(held):
                 raise Refused("moved_during_cut", _MOVED)
         return {**held.counts(), "half_born": half_born, "restarts": incomplete}
 
@@ -354,15 +359,25 @@ class DataPlanePart(Participant):
             raise SnapshotRejected(snapshot_id(restore), where, str(error)) from error
 
     async def _list(self) -> Listing:
-        versions = None
-        if offers(self.plane, "row_versions"):
-            plane = cast("PackedPlane", self.plane)
-            versions = {name: await plane.row_versions(name) for name in PARTITIONS}
+        versions = await self._row_versions()
         return Listing(
             tags={name: await self.plane.keys(name) for name in PARTITIONS},
             half_born={name: tuple(await self.plane.half_born(name)) for name in PARTITIONS},
             versions=versions,
         )
+
+    async def _row_versions(self) -> Versions | None:
+        if not offers(self.plane, "row_versions"):
+            return None
+        plane = cast("PackedPlane", self.plane)
+        return {name: await plane.row_versions(name) for name in PARTITIONS}
+
+    async def _has_changed(self, held: Listing) -> bool:
+        """Equal versions settle it in a fraction of the time that another listing takes."""
+        is_cheap = type(self.plane) is MemoryDataPlane and held.versions is not None
+        if is_cheap and held.versions == await self._row_versions():
+            return False
+        return not _same(held, await self._list())
 
     async def _put_aside(self, restore: Restore, held: Listing) -> Aside:
         aside = Aside()

@@ -72,5 +72,7 @@ def test_every_key_is_documented_with_its_values_and_default():
     for name, default in attrs.asdict(Config()).items():
         choices = ", ".join(f'`"{choice}"`' for choice in get_args(types[name]))
         shown = json.dumps(default).removesuffix(".0").replace("null", "None")
-        expected.append((name, "seconds" if name.endswith("_s") else choices or "count", shown))
+        unit = {"s": "seconds", "share": "share"}.get(name.rpartition("_")[2])
+        auto = ', `"auto"`' if name == "snapshot_attempt_interval_s" else ""
+        expected.append((name, (unit or choices or "count") + auto, shown))
     assert sorted(rows) == sorted(expected)

@@ -17,6 +17,7 @@ FIT = "storage/format/fit.py"
 MANIFEST = "storage/format/manifest.py"
 LINEAGE = "storage/format/lineage.py"
 CHOICE = "storage/format/selection.py"
+ENCODING = "participants/data_plane/encoding.py"
 OF_ROWS = "tests/unit/participants/data_plane/test_sharing.py"
 OF_FOLDER = "tests/unit/storage/folder/test_root_and_retention.py"
 OF_STORE = "tests/unit/storage/test_every_store.py"
@@ -87,6 +88,18 @@ ROWS = (
     Safeguard(LOG, "self._segments = used", "return",
               "F8.7: the first save after a restore shares the restored segments",
               f"{OF_ROWS}::test_unchanged_rows_are_not_written_again_even_after_a_restore"),
+    Safeguard(DRAFT, "def _give_up(self, _: str)", "def _unused(self, _: str)",
+              "F8.8: a precopy that fails does not fail the save",
+              f"{OF_ROWS}::test_a_precopy_that_fails_does_not_fail_the_save"),
+    Safeguard(ENCODING, "if not fits or chunk.id != saved.id:", "if False:",
+              "F11.1: a chunk must match its id and its parent",
+              f"{OF_ROWS}::test_invalid_columns_and_chunks_are_refused"),
+    Safeguard(ENCODING, "if not 0 <= start < stop <= chunk.stop:", "if False:",
+              "F11.2: a span lies within its chunk's sequence",
+              f"{OF_ROWS}::test_invalid_columns_and_chunks_are_refused"),
+    Safeguard(ENCODING, " or {0: zeros}", "",
+              "F11.3: an array of zeros keeps its length",
+              f"{OF_ROWS}::test_an_array_of_zeros_keeps_its_length"),
     Safeguard("participants/data_plane/memory.py", "{key: entry.version for", "{key: 0 for",
               "F11.4: a row that changes after the precopy is written again",
               f"{OF_ROWS}::test_only_what_changes_after_the_precopy_is_written_in_the_pause"),

@@ -223,6 +223,11 @@ def test_encoding_keeps_every_value(row):
     assert repr(unpack_row(plain | decoded)) == repr(row)
 
 
+def test_an_array_of_zeros_keeps_its_length():
+    _, columns, _ = encoded({"logprobs": [0.0] * 20})
+    assert unpack_row(encoding.decode_columns(columns, {})) == {"logprobs": [0.0] * 20}
+
+
 @pytest.mark.parametrize(
     "damage",
     [
