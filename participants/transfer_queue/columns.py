@@ -14,9 +14,11 @@ from __future__ import annotations
 
 import base64
 import functools
+import hashlib
 import io
 import json
 import pickle
+from array import array
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
@@ -26,16 +28,26 @@ from attrs import frozen
 from tensordict import TensorDict
 from tensordict.tensorclass import NonTensorStack
 
-from quiesce.participants.data_plane.packed import unpack_row
-from quiesce.participants.data_plane.plane import BATCH_ROWS, Row, Tag, is_value
+from quiesce.participants.data_plane.encoding import split_row
+from quiesce.participants.data_plane.packed import (
+    GENERATED,
+    MIN_PACKED,
+    PACKED_TYPES,
+    PROMPT,
+    PackedRow,
+    pack_row,
+)
+from quiesce.participants.data_plane.plane import BATCH_ROWS, SCALAR_TYPES, Row, Tag, is_value
 from quiesce.participants.data_plane.records import Record, TypedRecord, content_of
+from quiesce.participants.data_plane.tokens import TOKEN_TYPE, PrefixTree, TokenSpans
+from quiesce.participants.transfer_queue.cells import MARK, PACKED, PIN, is_packed, tag_names
 
-SHAPE = "_quiesce"  # our entry in a tag
 OBJECT, NOTHING = "object", "nothing"  # kinds of a column that is no tensor; NOTHING: []
 EMPTY = ()  # a cell of kind NOTHING: TransferQueue holds nothing for it, and gives no tuples
 
 # (column, kind), sorted; kind "float64", "float64[20]" for rows of lists, "float64()" for numbers
 Shape = tuple[tuple[str, str], ...]
+PACKED_SHAPE: Shape = ((PACKED, OBJECT),)
 
 # torch pickles tensors of these types, and cannot read them again.
 UNREADABLE = frozenset(
@@ -43,6 +55,9 @@ UNREADABLE = frozenset(
 )
 _ALIKE = {1: torch.uint8, 2: torch.int16, 4: torch.int32, 8: torch.int64}  # by size in bytes
 _PLAIN = ("bool", "int64", "float64")  # what torch makes of a list by itself
+_ARRAY_TYPES = {TOKEN_TYPE: torch.int32, "q": torch.int64, "d": torch.float64}
+_TOKEN_COLUMNS = PROMPT, "prompt_lengths", GENERATED, "choice_lengths"
+_INT64 = range(-(2**63), 2**63)
 
 
 @frozen
@@ -67,14 +82,16 @@ class Stored:
 
 def tag_of(shape: Shape, tag: Tag) -> dict[str, Any]:
     """The caller's tag with what the row consists of. It is never empty: the commit mark."""
-    return {**tag, SHAPE: _written(shape, tuple(tag))}
+    return {**tag, MARK: _written(shape, tuple(tag))}
 
 
 def read_tag(stored: Mapping[str, Any]) -> tuple[dict[str, Any], Shape | None]:
     """The caller's tag, and the shape; None for a row that somebody else put."""
-    ours = stored.get(SHAPE)
+    ours = stored.get(MARK)
     if ours is None:
-        return dict(stored), None
+        return {name: value for name, value in stored.items() if name != PIN}, None
+    if is_packed(stored):
+        return {name: stored[name] for name in tag_names(stored)}, PACKED_SHAPE
     names, shape = _read(ours)
     return {name: stored[name] for name in names}, shape
 
@@ -105,6 +122,41 @@ def pack(rows: Mapping[str, Row], kinds: dict[str, str]) -> list[Group]:
     }
     kinds.update(known)
     return grouped(cells)
+
+
+def normalized(rows: Mapping[str, PackedRow], kinds: dict[str, str]) -> dict[str, PackedRow]:
+    """Return the rows with the values that reading them from columns would give.
+
+    Like `pack`, it enters new columns in `kinds`, and raises ValueError for another dtype.
+    """
+    known = dict(kinds)
+    result: dict[str, PackedRow] = {
+        key: {name: _normalized(key, name, row[name], known) for name in sorted(row)}
+        for key, row in rows.items()
+    }
+    kinds.update(known)
+    return result
+
+
+def expanded(key: str, row: PackedRow) -> Stored:
+    """Return a packed row as a plain put would have stored it."""
+    return Stored({name: _cell(key, name, value, {}) for name, value in row.items()})
+
+
+def digest(tag: Tag, row: Stored) -> bytes:
+    """Return a checksum that differs whenever the saved row would."""
+    checksum, rest = hashlib.sha256(), dict[str, Any]()
+    for name, cell in sorted(row.cells.items()):
+        if isinstance(cell, torch.Tensor) and _said_as(cell) is not None:
+            checksum.update(cell.contiguous().flatten().view(torch.uint8).numpy().data)
+            rest[name] = _dtype(cell), list(cell.shape)
+        else:
+            rest[name] = [cell.clone() if isinstance(cell, torch.Tensor) else cell]
+    pickled = io.BytesIO()
+    pickler = _Pickler(pickled)
+    pickler.dump([dict(tag), sorted(row.others), rest])
+    checksum.update(pickled.getvalue())
+    return checksum.digest()
 
 
 def grouped(rows: Mapping[str, Mapping[str, Any]]) -> list[Group]:
@@ -150,26 +202,33 @@ def cells_of(column: Any) -> list[Any]:
     return list(cells)
 
 
-def written(key: str, tag: Tag, row: Stored) -> Record:
-    """A `Record`, or a `TypedRecord` where lists of numbers would lose something."""
+def written(key: str, tag: Tag, row: Stored | PackedRow, tree: PrefixTree) -> Record:
+    """Return a `TypedRecord` for a row that has columns, so that a restore gives it columns again.
+
+    The token ids in those columns are shared through `tree`.
+    """
+    if not isinstance(row, Stored):
+        if _is_json(dict(tag)):
+            return Record.of(key, tag, row)
+        row = expanded(key, row)
     said, kinds, odd = dict[str, Any](), dict[str, str](), dict[str, Any]()
     for name, cell in row.cells.items():
         if (kind := _said_as(cell)) is None:
             odd[name] = cell.clone() if isinstance(cell, torch.Tensor) else cell  # not its batch
             continue
-        said[name] = cell.tolist() if isinstance(cell, torch.Tensor) else cell
+        said[name] = _numbers(cell) if isinstance(cell, torch.Tensor) else cell
         if kind:
             kinds[name] = kind
     odd_tag = {name: value for name, value in tag.items() if not _is_json({name: value})}
     plain_tag = {name: value for name, value in tag.items() if name not in odd_tag}
-    texts = key, json.dumps(plain_tag), json.dumps(said)
-    if not (kinds or row.others or odd or odd_tag):
-        return Record(*texts)
+    tokens = pack_row({name: said[name] for name in _TOKEN_COLUMNS if name in said}, tree)
+    plain, packed = split_row(said | tokens)
+    texts = key, json.dumps(plain_tag), json.dumps(plain)
     pickled = io.BytesIO()
     if odd or odd_tag:
         _Pickler(pickled).dump((odd_tag, odd))
     text = base64.b64encode(pickled.getvalue()).decode()
-    return TypedRecord(*texts, kinds, sorted(row.others), text)
+    return TypedRecord(*texts, kinds, sorted(row.others), text, packed=packed)
 
 
 class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]  # it has no types
@@ -182,8 +241,7 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]  # it has no types
 def read(record: Record) -> tuple[dict[str, Any], Stored]:
     """Tag and row of what `written` gave. It may unpickle: check the record's file before. Raises
     ValueError for what is neither."""
-    tag, packed = content_of(record)
-    row = unpack_row(packed)
+    tag, row = content_of(record)
     if not isinstance(record, TypedRecord):
         return tag, Stored({name: _made(record.key, name, value) for name, value in row.items()})
     kinds = record.kinds
@@ -231,11 +289,17 @@ def _is_json(value: Any) -> bool:
 
 def _made(key: str, name: str, value: Any, kind: str | None = None) -> Any:
     """The cell again. kind: what `_said_as` said."""
+    is_array = type(value) in PACKED_TYPES
     if kind == OBJECT:
-        return value
+        return value.tolist() if is_array else value
     if kind:
         dtype, _, shape = kind.partition("[")
-        return torch.tensor(value, dtype=getattr(torch, dtype)).reshape(json.loads(f"[{shape}"))
+        numbers = _tensor(key, name, value, None) if is_array else value
+        return torch.as_tensor(numbers, dtype=getattr(torch, dtype)).reshape(
+            json.loads(f"[{shape}")
+        )
+    if is_array:
+        return _cell(key, name, value, {})
     if not isinstance(value, list) or not is_value(value):
         return value
     return _tensor(key, name, value, None) if value else EMPTY
@@ -243,7 +307,7 @@ def _made(key: str, name: str, value: Any, kind: str | None = None) -> Any:
 
 def _cell(key: str, name: str, value: Any, kinds: dict[str, str]) -> Any:
     """What TransferQueue is to hold of one value."""
-    if isinstance(value, list | tuple) and is_value(value):
+    if type(value) in PACKED_TYPES or (isinstance(value, list | tuple) and is_value(value)):
         value = _tensor(key, name, value, kinds.get(name)) if value else EMPTY
     if value is EMPTY or value is None:  # has no type
         return value
@@ -254,6 +318,42 @@ def _cell(key: str, name: str, value: Any, kinds: dict[str, str]) -> Any:
             "TransferQueue keeps one type per column, give it another name"
         )
     return value
+
+
+def _normalized(key: str, name: str, value: Any, kinds: dict[str, str]) -> Any:
+    if (kind := _obvious_type(value)) == NOTHING:
+        return []
+    if kind is None or kinds.setdefault(name, kind) != kind:
+        cell = _cell(key, name, value, kinds)
+        return cell.tolist() if isinstance(cell, torch.Tensor) else cell
+    return list(value) if type(value) in (list, tuple) else value
+
+
+def _obvious_type(value: Any) -> str | None:
+    """Return the type of the value's column, or None if torch might change or refuse the value."""
+    kind = type(value)
+    if kind in SCALAR_TYPES:
+        return OBJECT
+    if not value:
+        return NOTHING
+    if kind is TokenSpans:
+        return "int64"
+    if kind is array:
+        return {TOKEN_TYPE: "int64", "q": "int64", "d": "float64"}.get(value.typecode)
+    items = set(map(type, value))
+    if items == {int} and min(value) in _INT64 and max(value) in _INT64:
+        return "int64"
+    return "float64" if items == {float} else None
+
+
+def _numbers(cell: torch.Tensor) -> Any:
+    """Return a long vector as the smallest array that holds it, and any other tensor as lists."""
+    if cell.dim() != 1 or len(cell) < MIN_PACKED or cell.dtype in (torch.bool, *UNREADABLE):
+        return cell.tolist()
+    code = "d" if cell.is_floating_point() else TOKEN_TYPE
+    if cell.dtype is torch.int64 and not torch.equal(cell, cell.int().long()):
+        code = "q"
+    return array(code, cell.detach().to(_ARRAY_TYPES[code]).numpy().tobytes())
 
 
 def _type(kind: str) -> str:
@@ -274,6 +374,12 @@ def _dtype(tensor: torch.Tensor) -> str:
 
 
 def _tensor(key: str, name: str, value: Any, known: str | None) -> torch.Tensor:
+    if type(value) is TokenSpans:
+        value = value.toarray()
+    if type(value) is array and value and value.typecode in _ARRAY_TYPES:
+        is_float = value.typecode == "d" or known == "float64"
+        numbers = torch.frombuffer(value, dtype=_ARRAY_TYPES[value.typecode])
+        return numbers.to(torch.float64 if is_float else torch.int64, copy=True)
     try:
         tensor = torch.tensor(value)
     except (ValueError, TypeError, RuntimeError, OverflowError) as error:

@@ -14,21 +14,30 @@ what is lost is who had read what.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Coroutine, Iterable, Mapping, Sequence
+import contextlib
+import secrets
+from collections import defaultdict
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any
 
 import transfer_queue as tq
-from attrs import asdict
+from attrs import asdict, evolve
 
 from quiesce.fsm.ports.outcome import Refused, Skip, SkipReason, SnapshotRejected
 from quiesce.fsm.ports.participant import Attempt, Facts, Restore
 from quiesce.fsm.ports.store import Location, PartWriter, SavedPart
 from quiesce.fsm.ports.strict import write
-from quiesce.participants.data_plane.participant import DataPlanePart, Listing, snapshot_id
-from quiesce.participants.data_plane.plane import CAPTURE, TRAIN, Tag
-from quiesce.participants.data_plane.records import Record
+from quiesce.participants.data_plane.packed import PackedRow, check_packed
+from quiesce.participants.data_plane.participant import (
+    PARTITIONS,
+    DataPlanePart,
+    Listing,
+    snapshot_id,
+)
+from quiesce.participants.data_plane.plane import CAPTURE, TRAIN, Tag, batches
+from quiesce.participants.data_plane.records import Record, TypedRecord, content_of
 from quiesce.participants.transfer_queue import columns
 from quiesce.participants.transfer_queue.columns import Stored
 from quiesce.participants.transfer_queue.contents import (
@@ -40,8 +49,11 @@ from quiesce.participants.transfer_queue.contents import (
     inventory_digest,
     read_contents,
 )
+from quiesce.participants.transfer_queue.packed_rows import TaggedRows
 from quiesce.participants.transfer_queue.plane import LOOK_S, START_ANEW, TransferQueuePlane
 from quiesce.storage.parts.part import check_bytes
+
+RowReader = Callable[[str, Iterable[str]], AsyncIterator[Mapping[str, Any]]]
 
 
 class _OnTransferQueue(DataPlanePart):
@@ -57,20 +69,34 @@ class _OnTransferQueue(DataPlanePart):
 
     async def _read(
         self, partition: str, keys: Iterable[str]
-    ) -> AsyncIterator[Mapping[str, Stored]]:
-        async for rows in self.plane.stored(partition, keys):
+    ) -> AsyncIterator[Mapping[str, Stored | PackedRow]]:
+        async for rows in self.plane.export_rows(partition, keys):
             yield rows
 
-    def _written(self, key: str, tag: Tag, row: Stored) -> Record:
-        return columns.written(key, tag, row)
+    def _written(self, key: str, tag: Tag, row: Stored | PackedRow) -> Record:
+        return columns.written(key, tag, row, self._tokens)
 
     async def _put(self, restore: Restore, partition: str, records: Sequence[Record]) -> None:
         try:
-            rows = await restore.in_thread(partial(_rows, records))
+            may_pack = self.plane.packs(partition)
+            packed, plain = await restore.in_thread(partial(_rows, records, may_pack=may_pack))
+            await self.plane.import_packed(partition, packed)
         except ValueError as error:
             where = f"{partition}.jsonl"
             raise SnapshotRejected(snapshot_id(restore), where, str(error)) from error
+        await self._put_plain(restore, partition, plain)
+
+    async def _put_plain(
+        self,
+        restore: Restore,  # noqa: ARG002
+        partition: str,
+        rows: Mapping[str, tuple[Tag, Stored]],
+    ) -> None:
         await self.plane.put_stored(partition, rows)
+
+    async def _empty(self, held: Listing) -> None:
+        await super()._empty(held)
+        await self.plane.sweep()
 
 
 class TransferQueue(_OnTransferQueue):
@@ -96,6 +122,10 @@ class TransferQueue(_OnTransferQueue):
                 f"TransferQueue could not load its own checkpoint again, for the type of column "
                 f"{', '.join(unreadable)}: put it as another type, or save with TransferQueueRows",
             )
+
+    async def precopy(self, attempt: Attempt) -> None:  # noqa: ARG002
+        """The checkpoint would hold unused tokens too."""
+        await self.plane.sweep()
 
     async def describe(self) -> Mapping[str, Any]:
         return asdict(self.plane.topology)
@@ -169,12 +199,98 @@ class TransferQueueRows(_OnTransferQueue):
 
     For trainers that read by key, as `RlController` does. Refused("other_partitions"): rows in
     partitions that are not ours, which somebody else may read by cursor.
+
+    Rows are written before the pause, and snapshots share those that have not changed. A packed row
+    has a version in its tag. Others can overwrite a plain column without a trace, so rows that have
+    any are read in every pause, and compared by checksum.
     """
+
+    def __init__(self, plane: TransferQueuePlane) -> None:
+        super().__init__(plane)
+        # By partition and key, of rows with plain columns.
+        self._checksums = defaultdict[str, dict[str, bytes]](dict)
+        # Renewed whenever a row is written that differs from its checksum.
+        self._salts = defaultdict[str, dict[str, object]](dict)
+
+    @property
+    def _precopies(self) -> bool:
+        return True
+
+    async def _write(self, attempt: Attempt, part: PartWriter, held: Listing) -> None:
+        self._checksums.clear()  # A precopy may go by old checksums, but the cut must not.
+        await super()._write(attempt, part, held)
+
+    async def _write_changes(
+        self, attempt: Attempt, part: PartWriter, held: Listing, read: RowReader
+    ) -> int:
+        for partition in PARTITIONS:
+            await self._take_checksums(attempt, partition, held)
+        read = partial(self._read_checked, attempt, held, read)
+        return await super()._write_changes(attempt, part, self._with_checksums(held), read)
+
+    async def _take_checksums(self, attempt: Attempt, partition: str, held: Listing) -> None:
+        tags, packed = held.tags.get(partition, {}), (held.versions or {}).get(partition, {})
+        changeable = await self.plane.keys_with_plain_columns(partition) if packed else ()
+        keys = [key for key in tags if key not in packed or key in changeable]
+        known, salts = self._checksums[partition], self._salts[partition]
+        # A row that cannot be read now gets a checksum that matches nothing.
+        checksums = {key: known.get(key) or secrets.token_bytes() for key in keys}
+        async for rows in self._read_remaining(partition, [it for it in keys if it not in known]):
+            checksums |= await attempt.in_thread(partial(_checksums, tags, rows))
+        self._checksums[partition] = checksums
+        self._salts[partition] = {key: salts[key] for key in salts.keys() & checksums.keys()}
+
+    async def _read_checked(
+        self, attempt: Attempt, held: Listing, read: RowReader, partition: str, keys: Iterable[str]
+    ) -> AsyncIterator[Mapping[str, Any]]:
+        """A row may change after its checksum was taken, and change back before the cut."""
+        known = self._checksums[partition]
+        async for rows in read(partition, keys):
+            plain = {key: row for key, row in rows.items() if key in known}
+            now = await attempt.in_thread(partial(_checksums, held.tags[partition], plain))
+            for key in plain:
+                if now.get(key) != known[key]:
+                    self._salts[partition][key] = object()
+                    del known[key]
+            yield rows
+
+    async def _read_remaining(
+        self, partition: str, keys: Iterable[str]
+    ) -> AsyncIterator[Mapping[str, Any]]:
+        for some in batches(keys):
+            with contextlib.suppress(KeyError):  # The next round, or the cut, reads the rest.
+                async for rows in self.plane.export_rows(partition, some, missing_ok=True):
+                    yield rows
+
+    def _with_checksums(self, held: Listing) -> Listing:
+        versions = {}
+        for name in PARTITIONS:
+            salts, checksums = self._salts[name], self._checksums[name]
+            own = {
+                key: (checksum, salts.setdefault(key, object()))
+                for key, checksum in checksums.items()
+            }
+            versions[name] = {**(held.versions or {}).get(name, {}), **own}
+        return evolve(held, versions=versions)
 
     async def _load(self, restore: Restore) -> dict[str, dict[str, Location]]:
         # Rows may hold pickles, and it was a while ago that the store verified them.
         await restore.in_thread(partial(_read_to_the_end, restore.saved()))
+        self._checksums.clear()
         return await super()._load(restore)
+
+    async def _put_plain(
+        self, restore: Restore, partition: str, rows: Mapping[str, tuple[Tag, Stored]]
+    ) -> None:
+        await super()._put_plain(restore, partition, rows)
+        tags = {key: tag for key, (tag, _) in rows.items()}
+        stored = {key: row for key, (_, row) in rows.items()}
+        self._checksums[partition] |= await restore.in_thread(partial(_checksums, tags, stored))
+
+    def _note_restored(
+        self, restore: Restore, locations: Mapping[str, Mapping[str, Location]], held: Listing
+    ) -> None:
+        super()._note_restored(restore, locations, self._with_checksums(held))
 
     async def _list(self) -> Listing:
         held = await self.plane.listing()
@@ -185,8 +301,26 @@ class TransferQueueRows(_OnTransferQueue):
         return held
 
 
-def _rows(records: Sequence[Record]) -> dict[str, tuple[Tag, Stored]]:
-    return {record.key: columns.read(record) for record in records}
+def _checksums(tags: Mapping[str, Tag], rows: Mapping[str, Stored | PackedRow]) -> dict[str, bytes]:
+    return {
+        key: columns.digest(tags[key], it) for key, it in rows.items() if isinstance(it, Stored)
+    }
+
+
+def _rows(
+    records: Sequence[Record], *, may_pack: bool
+) -> tuple[TaggedRows, dict[str, tuple[Tag, Stored]]]:
+    """Return the rows to pack, and those that get plain columns."""
+    packed, plain = dict[str, tuple[Tag, PackedRow]](), dict[str, tuple[Tag, Stored]]()
+    for record in records:
+        if may_pack and not isinstance(record, TypedRecord):
+            tag, row = content_of(record)
+            with contextlib.suppress(ValueError):  # Plain columns can hold any object.
+                check_packed(record.key, row)
+                packed[record.key] = tag, row
+                continue
+        plain[record.key] = columns.read(record)
+    return packed, plain
 
 
 def _read_to_the_end(saved: SavedPart) -> None:

@@ -10,18 +10,27 @@ from __future__ import annotations
 
 import asyncio
 import threading
-from collections.abc import AsyncIterator, Coroutine, Iterable, Mapping, Sequence
+from collections.abc import AsyncIterator, Coroutine, Hashable, Iterable, Mapping, Sequence
 from typing import Any, TypeVar
 
 import transfer_queue as tq
 import zmq
 from tensordict import TensorDict
+from transfer_queue.storage.simple_storage import StorageKeyNotFoundError
 
+from quiesce.participants.data_plane.packed import (
+    PackedRow,
+    SharedPrefix,
+    check_packed,
+    offers,
+    unpack_row,
+)
 from quiesce.participants.data_plane.participant import Listing
-from quiesce.participants.data_plane.plane import CAPTURE, Row, Tag, batches, check_row
-from quiesce.participants.transfer_queue import columns
-from quiesce.participants.transfer_queue.columns import Group, Shape, Stored
+from quiesce.participants.data_plane.plane import CAPTURE, TRAIN, Row, Tag, batches, check_row
+from quiesce.participants.transfer_queue import calls, cells, columns
+from quiesce.participants.transfer_queue.columns import OBJECT, PACKED_SHAPE, Group, Shape, Stored
 from quiesce.participants.transfer_queue.contents import Topology
+from quiesce.participants.transfer_queue.packed_rows import PackedRows, TaggedRows
 
 T = TypeVar("T")
 LOOK_S = 5.0  # for a connection to a process that may be dead
@@ -35,8 +44,9 @@ class TransferQueuePlane:
     a put is safe, its key is the same. Overwriting a row is not atomic: until the new tag is
     there, the new columns stand under the old one.
 
-    pack_training_rows: whether the controller's training rows may store each token once. Then only
-    a plane can read them, and TransferQueue's own API cannot.
+    Capture rows are packed: each token is stored once, and only a plane can read them. `put_rows`
+    and `put_batch` write plain columns, which TransferQueue's own API can read too.
+    pack_training_rows: whether the controller's training rows are packed, or plain.
     """
 
     def __init__(
@@ -45,6 +55,7 @@ class TransferQueuePlane:
         self.topology, self.pack_training_rows = topology, pack_training_rows
         self._timeout_s = timeout_s
         self._kinds: dict[str, dict[str, str]] = {}
+        self._packed = PackedRows(timeout_s)
         self._loop = asyncio.new_event_loop()
         self._thread = threading.Thread(
             target=_serve, args=(self._loop,), name="quiesce-transfer-queue", daemon=True
@@ -60,13 +71,16 @@ class TransferQueuePlane:
     # -- DataPlane -----------------------------------------------------------------------------
 
     async def put(self, key: str, row: Row) -> None:
-        await self.put_rows(CAPTURE, {key: row}, {})
+        check_row(key, row)
+        if offers(self, "put_capture"):
+            await self.put_capture(key, row, None)
+        else:  # A subclass that overrides `put_rows` sees every row.
+            await self.put_rows(CAPTURE, {key: row}, {})
 
     async def put_rows(self, partition: str, rows: Mapping[str, Row], tag: Tag) -> None:
         for key, row in rows.items():
             check_row(key, row)
-        groups = columns.pack(rows, self._kinds.setdefault(partition, {}))
-        await self._put(partition, groups, [tag] * len(rows), list(rows))
+        await self._put_plain(partition, {key: (tag, row) for key, row in rows.items()})
 
     async def put_batch(
         self, partition: str, keys: Sequence[str], batch: TensorDict, tags: Sequence[Tag]
@@ -82,12 +96,7 @@ class TransferQueuePlane:
         await self._put(partition, groups, tags, keys)
 
     async def get_rows(self, partition: str, keys: Iterable[str]) -> dict[str, dict[str, Any]]:
-        wanted = list(dict.fromkeys(keys))
-        found: dict[str, dict[str, Any]] = {}
-        for some in batches(wanted):
-            for shape, group in (await self._shapes(partition, some)).items():
-                found |= await self._get(partition, group, shape)
-        return {key: found[key] for key in wanted}
+        return {key: unpack_row(row) for key, row in (await self._rows(partition, keys)).items()}
 
     async def keys(self, partition: str) -> dict[str, dict[str, Any]]:
         tags = (await self.listing(partition)).tags.get(partition, {})
@@ -98,38 +107,101 @@ class TransferQueuePlane:
 
     async def clear(self, partition: str, keys: Iterable[str]) -> None:
         for some in batches(keys):
-            await self._call("clear rows", tq.async_kv_clear(some, partition))
+            await self._call("clear rows", self._packed.clear(partition, some))
+        if self._packed.is_sweep_due:
+            await self.sweep()
 
     async def listing(self, partition: str | None = None) -> Listing:
-        """Every key of this partition, or of all of them, in one call."""
-        stored: dict[str, Any] = await self._call("list keys", tq.async_kv_list(partition))
+        """Every key of this partition, or of all of them. Only packed rows have versions."""
+        listed = await self._call("list keys", _listed(partition))
         tags, half_born = dict[str, dict[str, Tag]](), dict[str, tuple[str, ...]]()
-        for name, keys in stored.items():
-            tags[name] = {key: columns.read_tag(tag)[0] for key, tag in keys.items() if tag}
-            half_born[name] = tuple(sorted(key for key, tag in keys.items() if not tag))
-        return Listing(tags, half_born)
+        versions, unreadable = dict[str, dict[str, Hashable]](), self._packed.unreadable
+        for name, keys in listed.items():
+            tags[name], versions[name], uncommitted = {}, {}, []
+            for key, stored in keys.items():
+                tag, shape = columns.read_tag(stored)
+                if shape is not PACKED_SHAPE:
+                    is_whole = cells.is_committed(stored)
+                elif is_whole := not (unreadable and cells.version_of(stored) in unreadable):
+                    # Anybody may change the tag, and a put that fails may change the row.
+                    versions[name][key] = stored[cells.MARK] if len(stored) == 1 else repr(stored)
+                if is_whole:
+                    tags[name][key] = tag
+                else:
+                    uncommitted.append(key)
+            half_born[name] = tuple(sorted(uncommitted))
+        return Listing(tags, half_born, versions)
+
+    # -- packed rows ---------------------------------------------------------------------------
+
+    async def put_capture(self, key: str, row: PackedRow, base: SharedPrefix | None) -> None:
+        """Like `put`, for quiesce's own packed rows."""
+        await self._put_checked(CAPTURE, {key: row}, {}, base.key if base else None)
+
+    async def put_packed(self, partition: str, rows: Mapping[str, PackedRow], tag: Tag) -> None:
+        """Like `put_rows`, for quiesce's own packed rows."""
+        await self._put_checked(partition, rows, tag, None)
+
+    async def get_packed(self, partition: str, keys: Iterable[str]) -> dict[str, PackedRow]:
+        """Like `get_rows`, but lists of numbers may be packed."""
+        return await self._rows(partition, keys)
+
+    async def sweep(self) -> None:
+        """Delete the tokens that no row refers to. `clear` does this whenever it is worth it."""
+        await self._call("delete unused tokens", self._packed.sweep())
+
+    def packs(self, partition: str) -> bool:
+        """Return whether `put_packed` keeps the rows of this partition packed."""
+        return partition == CAPTURE or (partition == TRAIN and self.pack_training_rows)
 
     # -- rows as they are, and their servers ---------------------------------------------------
 
     async def stored(self, partition: str, keys: Iterable[str]) -> AsyncIterator[dict[str, Stored]]:
         """Rows with the types that TransferQueue keeps, and what others put beside ours: some at a
         time. Raises KeyError for one that is not there."""
-        # Capture rows are ours alone; to ask for the columns of all of them takes long.
-        produced = None if partition == CAPTURE else await self._produced(partition)
-        for some in batches(keys):
-            indexes, tags = await self._find(partition, some)
-            groups: dict[tuple[Shape | None, tuple[str, ...]], list[str]] = {}
-            for key, index in zip(some, indexes, strict=True):
-                shape = columns.read_tag(tags[key])[1]
-                if produced is None and shape is None:
-                    produced = await self._produced(partition)
-                ours = columns.stored_columns(shape or ())
-                there = ours if produced is None else produced.get(index, [])
-                groups.setdefault((shape, tuple(there)), []).append(key)
-            rows: dict[str, Stored] = {}
+        async for rows in self.export_rows(partition, keys):
+            yield {
+                key: row if isinstance(row, Stored) else columns.expanded(key, row)
+                for key, row in rows.items()
+            }
+
+    async def export_rows(
+        self, partition: str, keys: Iterable[str], *, missing_ok: bool = False
+    ) -> AsyncIterator[dict[str, Stored | PackedRow]]:
+        """Like `stored`, but a packed row stays packed unless somebody has added a column to it."""
+        plain = None
+        for some in batches(dict.fromkeys(keys)):
+            found, packed = await self._call("get rows", self._packed.read(partition, some))
+            if plain is None:
+                plain = await self._call("find columns", calls.plain_columns(partition))
+            indexes, rows = found.indexes, dict[str, Stored | PackedRow](packed)
+            groups: dict[tuple[Shape, tuple[str, ...]], list[str]] = {}
+            for key, shape in _shapes(
+                partition, some, found, packed, missing_ok=missing_ok
+            ).items():
+                names = tuple(plain.get(indexes[key], ()))
+                if key not in packed or names:
+                    groups.setdefault((shape or (), names), []).append(key)
             for (shape, names), group in groups.items():
-                rows |= await self._stored(partition, group, shape or (), names)
+                for key, row in (await self._stored(partition, group, shape, names)).items():
+                    rows[key] = _merged(key, packed[key], row) if key in packed else row
             yield rows
+
+    async def import_packed(self, partition: str, rows: TaggedRows) -> None:
+        """Put back the packed rows of `export_rows`, each with its tag."""
+        kinds, normalized = self._kinds.setdefault(partition, {}), {}
+        for key, (tag, row) in rows.items():
+            own: dict[str, str] = {}  # Rows that several planes put may differ in their types.
+            normalized[key] = tag, columns.normalized({key: row}, own)[key]
+            kinds |= own
+        await self._put_packed(partition, normalized, None)
+
+    async def keys_with_plain_columns(self, partition: str) -> set[str]:
+        """Return the rows that others can change without a trace in their tags."""
+        if not (plain := await self._call("find columns", calls.plain_columns(partition))):
+            return set()
+        keys = tq.get_client().async_kv_retrieve_keys(list(plain), partition)
+        return set(await self._call("find rows", keys))
 
     async def put_stored(self, partition: str, rows: Mapping[str, tuple[Tag, Stored]]) -> None:
         """The reverse of `stored`, each row with its tag."""
@@ -137,8 +209,8 @@ class TransferQueuePlane:
         alike: dict[frozenset[str], dict[str, Mapping[str, Any]]] = {}
         for key, (_, row) in rows.items():
             alike.setdefault(row.others, {})[key] = row.cells
-        for others, cells in alike.items():
-            for group in columns.grouped(cells):
+        for others, some in alike.items():
+            for group in columns.grouped(some):
                 ours = tuple(column for column in group.shape if column[0] not in others)
                 kinds |= columns.types_of(ours)
                 tags = [rows[key][0] for key in group.keys]
@@ -159,8 +231,7 @@ class TransferQueuePlane:
         """Columns that TransferQueue would save, and could not load again."""
         client, found = tq.get_client(), list[str]()
         for partition in await self._call("list partitions", client.async_get_partition_list()):
-            meta = await self._call("find columns", client._get_partition_meta(partition))
-            for name, field in (meta.field_schema if meta is not None else {}).items():
+            for name, field in (await self._call("find columns", calls.schema(partition))).items():
                 if field.get("dtype") in columns.UNREADABLE:
                     found.append(f"{name!r} of partition {partition!r} ({field['dtype']})")
         return found
@@ -187,29 +258,39 @@ class TransferQueuePlane:
         ours = dict(shape)
         others = frozenset(names) - ours.keys()
         empty = {name: columns.EMPTY for name, kind in shape if kind == columns.NOTHING}
-        cells: dict[str, list[Any]] = {}
+        read: dict[str, list[Any]] = {}
         if names:
             batch = await self._batch(partition, keys, list(names))
-            cells = {name: columns.cells_of(batch.get(name)) for name in names}
+            read = {name: columns.cells_of(batch.get(name)) for name in names}
         return {
-            key: Stored({name: column[i] for name, column in cells.items()} | empty, others)
+            key: Stored({name: column[i] for name, column in read.items()} | empty, others)
             for i, key in enumerate(keys)
         }
 
-    async def _produced(self, partition: str) -> dict[int, list[str]]:
-        """The columns that there are of each row, by its index."""
-        client = tq.get_client()
-        meta = await self._call("find columns", client._get_partition_meta(partition))
-        found: dict[int, list[str]] = {}
-        for name in meta.field_names if meta is not None else ():
-            status = client.async_get_production_status([name], partition)
-            indexes, produced = await self._call("find columns", status)
-            for index, there in zip(indexes.tolist(), produced.flatten().tolist(), strict=True):
-                if there:
-                    found.setdefault(index, []).append(name)
-        return found
-
     # -- calls ---------------------------------------------------------------------------------
+
+    async def _put_checked(
+        self, partition: str, rows: Mapping[str, PackedRow], tag: Tag, base_key: str | None
+    ) -> None:
+        for key, row in rows.items():
+            check_packed(key, row)
+        rows = columns.normalized(rows, self._kinds.setdefault(partition, {}))
+        put = {key: (tag, row) for key, row in rows.items()}
+        if self.packs(partition):
+            await self._put_packed(partition, put, base_key)
+        else:
+            await self._put_plain(partition, put)
+
+    async def _put_packed(self, partition: str, rows: TaggedRows, base_key: str | None) -> None:
+        for some in batches(rows):
+            put = self._packed.put(partition, {key: rows[key] for key in some}, base_key)
+            if refused := await self._call("put rows", put):
+                await self._put_plain(partition, {key: rows[key] for key in some if key in refused})
+
+    async def _put_plain(self, partition: str, rows: TaggedRows) -> None:
+        kinds = self._kinds.setdefault(partition, {})
+        groups = columns.pack({key: row for key, (_, row) in rows.items()}, kinds)
+        await self._put(partition, groups, [tag for tag, _ in rows.values()], list(rows))
 
     async def _put(
         self, partition: str, groups: list[Group], tags: Sequence[Tag], keys: Sequence[str]
@@ -220,31 +301,24 @@ class TransferQueuePlane:
             put = tq.async_kv_batch_put(group.keys, partition, fields=group.fields, tags=marks)
             await self._call("put rows", put)
 
-    async def _shapes(self, partition: str, keys: list[str]) -> dict[Shape | None, list[str]]:
-        """Keys by shape. Raises KeyError for one that is not there, or not committed."""
-        _, tags = await self._find(partition, keys)
-        shapes: dict[Shape | None, list[str]] = {}
-        for key in keys:
-            shapes.setdefault(columns.read_tag(tags[key])[1], []).append(key)
-        return shapes
-
-    async def _find(
-        self, partition: str, keys: list[str]
-    ) -> tuple[list[int], dict[str, dict[str, Any]]]:
-        """Index and tag of each. Raises KeyError for one that is not there, or not committed."""
-        client = tq.get_client()
-        meta = await self._call(
-            "find rows", client.async_kv_retrieve_meta(keys, partition, create=False)
-        )
-        present = keys if meta.size == len(keys) else []
-        if not present and (indexes := meta.global_indexes):
-            found = client.async_kv_retrieve_keys(indexes, partition)
-            present = await self._call("find rows", found)
-        tags = dict(zip(present, meta.custom_meta, strict=True))
-        for key in keys:
-            if not tags.get(key):
-                raise KeyError(f"partition {partition!r} has no row {key!r}")
-        return list(meta.global_indexes), tags
+    async def _rows(self, partition: str, keys: Iterable[str]) -> dict[str, PackedRow]:
+        wanted, rows = list(dict.fromkeys(keys)), dict[str, PackedRow]()
+        for some in batches(wanted):
+            found, packed = await self._call("get rows", self._packed.read(partition, some))
+            plain = (
+                await self._call("find columns", calls.plain_columns(partition)) if packed else {}
+            )
+            indexes, groups = found.indexes, dict[Shape | None, list[str]]()
+            for key, shape in _shapes(partition, some, found, packed).items():
+                if key not in packed:
+                    groups.setdefault(shape, []).append(key)
+                elif overwritten := [it for it in plain.get(indexes[key], ()) if it in packed[key]]:
+                    groups.setdefault(tuple((name, OBJECT) for name in overwritten), []).append(key)
+            rows |= packed
+            for shape, group in groups.items():
+                for key, row in (await self._get(partition, group, shape)).items():
+                    rows[key] = {**packed.get(key, {}), **row}
+        return {key: rows[key] for key in wanted}
 
     async def _get(
         self, partition: str, keys: list[str], shape: Shape | None
@@ -262,6 +336,12 @@ class TransferQueuePlane:
             batch: TensorDict = await self._call("get rows", get)
         except ValueError as error:  # cleared since they were found
             raise KeyError(f"partition {partition!r} lacks one of {keys}: {error}") from error
+        except OSError as error:
+            if isinstance(error.__cause__, StorageKeyNotFoundError):
+                raise KeyError(f"partition {partition!r} lacks one of {keys}") from error
+            raise
+        if len(batch) < len(keys):
+            raise KeyError(f"partition {partition!r} lacks one of {keys}")
         return batch
 
     async def _call(self, what: str, call: Coroutine[Any, Any, T]) -> T:
@@ -277,6 +357,41 @@ class TransferQueuePlane:
             ) from None
         except (RuntimeError, zmq.ZMQError) as error:
             raise OSError(f"TransferQueue failed to {what}: {error}") from error
+
+
+async def _listed(partition: str | None) -> dict[str, dict[str, Tag]]:
+    """Return the stored tags by partition and key, without the token chunks."""
+    names = await tq.get_client().async_get_partition_list() if partition is None else [partition]
+    listed: dict[str, dict[str, Tag]] = {}
+    for name in names:
+        if name != cells.CHUNKS:
+            listed |= await tq.async_kv_list(name)
+    return listed
+
+
+def _shapes(
+    partition: str,
+    keys: Iterable[str],
+    found: calls.Found,
+    packed: Mapping[str, PackedRow],
+    *,
+    missing_ok: bool = False,
+) -> dict[str, Shape | None]:
+    """Raises KeyError for a row that is missing, uncommitted or unreadable."""
+    shapes: dict[str, Shape | None] = {}
+    for key in keys:
+        stored = found.tags.get(key, {})
+        if key in packed:
+            shapes[key] = PACKED_SHAPE
+        elif cells.is_committed(stored) and not cells.is_packed(stored):
+            shapes[key] = columns.read_tag(stored)[1]
+        elif not missing_ok:
+            raise KeyError(f"partition {partition!r} has no row {key!r}")
+    return shapes
+
+
+def _merged(key: str, packed: PackedRow, added: Stored) -> Stored:
+    return Stored(columns.expanded(key, packed).cells | added.cells, added.others - packed.keys())
 
 
 async def _accepts(ip: str, port: int) -> bool:

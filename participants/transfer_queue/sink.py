@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
+from quiesce.participants.data_plane.packed import PackedRow, SharedPrefix
 from quiesce.participants.data_plane.plane import Row
 from quiesce.participants.transfer_queue.cluster import connect
 from quiesce.participants.transfer_queue.plane import TransferQueuePlane
@@ -24,6 +25,10 @@ class TransferQueueSink:
     async def put(self, key: str, row: Row) -> None:
         """The row is there, with its commit mark, when this returns."""
         await (await self.joined()).put(key, row)
+
+    async def put_capture(self, key: str, row: PackedRow, base: SharedPrefix | None) -> None:
+        """Like `put`, for a row with arrays. Only its new tokens are sent."""
+        await (await self.joined()).put_capture(key, row, base)
 
     async def joined(self) -> TransferQueuePlane:
         """The plane behind this sink, joined now if it is not yet; takes some seconds."""

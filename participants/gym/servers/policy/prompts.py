@@ -21,9 +21,13 @@ class Prompts:
         self._key, self._prompt, self._generated = key, row[PROMPT], row[GENERATED]
 
     def shared_with(self, key: str, row: PackedRow) -> SharedPrefix | None:
-        """Return what the prompt of `row` repeats of the row `key`, if that is the latest one."""
+        """Return what the prompt of `row` is known to repeat of the row `key`.
+
+        Of a row that is not the latest one, as after a restore or a fork, that is nothing. Its key
+        still tells a data plane where to look.
+        """
         if key != self._key:
-            return None
+            return SharedPrefix(key, 0) if key else None
         known = b"".join([self._prompt, self._generated])
         length = shared_bytes(known, row[PROMPT].tobytes()) // TOKEN_BYTES
         return SharedPrefix(key, length) if length else None

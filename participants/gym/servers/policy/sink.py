@@ -92,7 +92,7 @@ class HttpSink:
         if not self._takes_binary:
             await self.put(key, unpack_row(row))
             return
-        base = base if self._completes_prompts else None
+        base = base if base and base.length and self._completes_prompts else None
         reply = await self._post(key, row_codec.encode(key, row, base), row_codec.CONTENT_TYPE)
         if reply.status_code == httpx.codes.UNSUPPORTED_MEDIA_TYPE:
             self._takes_binary = False

@@ -5,6 +5,8 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 
 torch = pytest.importorskip("torch")
 pytest.importorskip("tensordict")
@@ -12,12 +14,15 @@ pytest.importorskip("tensordict")
 from tensordict import TensorDict  # noqa: E402
 from tensordict.tensorclass import NonTensorStack  # noqa: E402
 
+from quiesce.participants.data_plane.packed import unpack_row, with_packed_lists  # noqa: E402
 from quiesce.participants.data_plane.plane import BATCH_ROWS  # noqa: E402
 from quiesce.participants.data_plane.records import Record  # noqa: E402
+from quiesce.participants.data_plane.tokens import PrefixTree, TokenSpans  # noqa: E402
 from quiesce.participants.gym.protocol.loose_json import json_of  # noqa: E402
 from quiesce.participants.gym.servers.policy.capture import row_of  # noqa: E402
-from quiesce.participants.gym.servers.policy.formats import format_of  # noqa: E402
 from quiesce.participants.gym.servers.policy.labels import CallVersions  # noqa: E402
+from quiesce.participants.gym.servers.policy.loop_request import read_request  # noqa: E402
+from quiesce.participants.gym.servers.policy.prompt_ids import PromptParser  # noqa: E402
 from quiesce.participants.transfer_queue import columns  # noqa: E402
 from tests.replies import PLAIN  # noqa: E402
 
@@ -49,12 +54,13 @@ def test_capture_rows_go_in_and_come_back_whatever_the_reply() -> None:
     samples = [(sample.path, sample.body) for sample in PLAIN]
     samples += [("/v1/completions", odd), ("/v1/completions", b"not json")]
     rows = {
-        f"p7/call-{number}": dict(
-            row_of(format_of(path), b"{}", json_of(body), CallVersions(number, number))
+        f"p7/call-{number}": row_of(
+            read_request(path, b"{}", PromptParser()), json_of(body), CallVersions(number, number)
         )
         for number, (path, body) in enumerate(samples)
     }
-    assert back(columns.pack(rows, {})) == rows
+    plain = {key: unpack_row(row) for key, row in rows.items()}
+    assert back(columns.pack(rows, {})) == back(columns.pack(plain, {})) == plain
 
 
 def test_no_number_column_is_dense() -> None:
@@ -142,8 +148,43 @@ def test_rows_that_were_saved_as_plain_data_are_read_as_before() -> None:
     assert dict(group.shape) == {**tensors, **objects, "none": "nothing"}
 
 
-def test_a_plain_row_is_written_as_it_always_was() -> None:
-    row = columns.Stored({"x": torch.tensor([1, 2]), "text": "a", "none": columns.EMPTY})
-    assert columns.written("k", {"len": 2}, row) == {
-        "key": "k", "tag": '{"len": 2}', "row": '{"x": [1, 2], "text": "a", "none": []}',
-    }  # fmt: skip
+@pytest.mark.parametrize("dtype", [torch.int64, torch.int32, torch.float32])
+def test_long_columns_are_saved_as_arrays_and_keep_their_type(dtype: Any) -> None:
+    cells = {
+        "prompt_token_ids": torch.arange(40).to(dtype),
+        "token_ids": torch.arange(3).to(dtype),
+        "large": torch.arange(20) + 2**40,
+        "logprobs": -torch.rand(20, dtype=torch.float64),
+    }
+    record = columns.written("k", {"len": 2}, columns.Stored(cells), PrefixTree())
+    assert record.packed.keys() >= cells.keys() - {"token_ids"}
+    assert isinstance(record.packed["prompt_token_ids"], TokenSpans) != dtype.is_floating_point
+    tag, stored = columns.read(record)
+    assert tag == {"len": 2}
+    torch.testing.assert_close(stored.cells, cells, rtol=0, atol=0)
+
+
+NUMBERS = st.integers(-(2**64), 2**64) | st.floats() | st.booleans()
+VALUES = st.one_of(
+    NUMBERS,
+    st.text(max_size=2),
+    st.lists(NUMBERS, max_size=3),
+    st.lists(st.integers(0, 2**33), min_size=15, max_size=17),
+    st.lists(st.floats(), min_size=15, max_size=17),
+    st.lists(st.tuples(NUMBERS, NUMBERS), max_size=2).map(tuple),
+)
+
+
+@given(st.lists(st.dictionaries(st.sampled_from("ba"), VALUES, min_size=1), max_size=3))
+def test_a_packed_row_reads_and_fails_like_plain_columns(rows: list[dict[str, Any]]) -> None:
+    plain_kinds, packed_kinds = dict[str, str](), dict[str, str]()
+    for row in rows:
+        packed = {"k": with_packed_lists(row)}
+        try:
+            expected = back(columns.pack({"k": row}, plain_kinds))["k"]
+        except ValueError:
+            with pytest.raises(ValueError, match="row 'k'"):
+                columns.normalized(packed, packed_kinds)
+        else:
+            assert repr(unpack_row(columns.normalized(packed, packed_kinds)["k"])) == repr(expected)
+        assert packed_kinds == plain_kinds

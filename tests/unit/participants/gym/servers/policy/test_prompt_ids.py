@@ -203,4 +203,4 @@ def test_a_row_names_what_it_shares_with_the_row_before_it(tmp_path):
         call(prompt)
     call([4, 7, 8], after_row="p7-a1/call-5")
     shared = [("p7/call-1", 4), ("p7/call-2", 3), ("p7/call-3", 2)]
-    assert rollout.bases == [None, *shared, None, None]
+    assert rollout.bases == [None, *shared, None, ("p7-a1/call-5", 0)]

@@ -1,0 +1,147 @@
+"""The format of packed rows in TransferQueue.
+
+A packed row is one cell of bytes in the column `PACKED`, because every column costs time in each
+put. Its token ids are spans of chunks, which are rows of the partition `CHUNKS`. A chunk is written
+once, under a random name that is never used again, so nothing that happens to one row can change
+the tokens of another. Cells are pickles, like much of what TransferQueue sends and saves.
+"""
+
+from __future__ import annotations
+
+import json
+import pickle
+import secrets
+from collections.abc import Iterable, Mapping, MutableMapping, Sequence
+from typing import Any, NamedTuple
+
+from quiesce.participants.data_plane.packed import PackedRow
+from quiesce.participants.data_plane.plane import Tag
+from quiesce.participants.data_plane.tokens import Chunk, Span, TokenSpans
+
+PACKED = "_quiesce_packed"
+CHUNKS = "_quiesce_tokens"
+MARK = "_quiesce"  # our entry in the tag of a committed row
+PIN = "_quiesce_pin"  # in the tag of a row that is being put: the chunks that it will refer to
+
+_PACKED_MARK = "packed "
+_NO_NAMES = " []"
+
+
+class RowCell(NamedTuple):
+    """A packed row, as it is stored.
+
+    Attributes:
+        version: Unique to the put that wrote it.
+        columns: With None in place of token spans.
+        spans: By column, the key of each span's chunk, its start and its stop.
+        chunk_ids: The checksums of those chunks, by key.
+    """
+
+    key: str
+    version: str
+    columns: dict[str, Any]
+    spans: dict[str, list[tuple[str, int, int]]]
+    chunk_ids: dict[str, str]
+
+    @staticmethod
+    def of(key: str, row: PackedRow, chunk_keys: Mapping[str, str]) -> RowCell:
+        """Return the cell of a row, given the key of each chunk by its id."""
+        columns, spans, chunk_ids = dict(row), {}, dict[str, str]()
+        for name, value in row.items():
+            if type(value) is TokenSpans:
+                columns[name] = None
+                spans[name] = [(chunk_keys[it.chunk.id], it.start, it.stop) for it in value.spans]
+                chunk_ids |= {chunk_keys[it.chunk.id]: it.chunk.id for it in value.spans}
+        return RowCell(key, unique_name(), columns, spans, chunk_ids)
+
+    def row(self, chunks: Mapping[str, Chunk]) -> PackedRow | None:
+        """Return None if one of its chunks is missing or holds other tokens."""
+        for key, chunk_id in self.chunk_ids.items():
+            if key not in chunks or chunks[key].id != chunk_id:
+                return None
+        return self.columns | {
+            name: TokenSpans([Span(chunks[key], start, stop) for key, start, stop in spans])
+            for name, spans in self.spans.items()
+        }
+
+    def mark(self, tag: Tag) -> str:
+        """Return the commit mark, which names the version, the chunks and the tag's entries."""
+        names = json.dumps(list(tag)) if tag else "[]"
+        return f"{_PACKED_MARK}{self.version} {chunk_names(self.chunk_ids)} {names}"
+
+
+class ChunkCell(NamedTuple):
+    """A chunk, as it is stored.
+
+    Attributes:
+        ancestors: The keys of its parent and of some further ancestors. A reader fetches those
+            together, instead of one generation at a time.
+    """
+
+    key: str
+    ancestors: list[str]
+    start: int
+    data: bytes
+
+
+def encode(cell: RowCell | ChunkCell) -> bytes:
+    return pickle.dumps(tuple(cell), protocol=5)
+
+
+def decode(data: bytes) -> tuple[Any, ...]:
+    """Return the cell's fields, of which the first is its key."""
+    fields: tuple[Any, ...] = pickle.loads(data)
+    return fields
+
+
+def build_chunks(cells: Iterable[ChunkCell], chunks: MutableMapping[str, Chunk]) -> None:
+    """Add these chunks to `chunks` by key, except those that lack an ancestor."""
+    for key, ancestors, start, data in sorted(cells, key=lambda cell: cell.start):
+        if not ancestors or ancestors[0] in chunks:
+            chunks[key] = Chunk(chunks[ancestors[0]] if ancestors else None, start, data)
+
+
+def unique_name() -> str:
+    return secrets.token_urlsafe(9)
+
+
+def chunk_key(parent_key: str) -> str:
+    """Return `<name>.<parent's name>`, so that a listing of the keys shows the whole tree."""
+    return f"{unique_name()}.{name_of(parent_key)}"
+
+
+def name_of(key: str) -> str:
+    return key.partition(".")[0]
+
+
+def parent_name_of(key: str) -> str:
+    return key.partition(".")[2]
+
+
+def chunk_names(keys: Iterable[str]) -> str:
+    return ",".join(map(name_of, keys))
+
+
+def is_committed(stored: Tag) -> bool:
+    return len(stored) > (PIN in stored)
+
+
+def is_packed(stored: Tag) -> bool:
+    return str(stored.get(MARK, "")).startswith(_PACKED_MARK)
+
+
+def version_of(stored: Tag) -> str:
+    """Return the version in the tag of a packed row."""
+    return str(stored[MARK].split(" ", 2)[1])
+
+
+def tag_names(stored: Tag) -> Sequence[str]:
+    """Return the names of the caller's entries in the tag of a packed row."""
+    mark = stored[MARK]
+    return () if mark.endswith(_NO_NAMES) else json.loads(mark.split(" ", 3)[3])
+
+
+def references(stored: Tag) -> list[str]:
+    """Return the names of the chunks that a row's tag keeps alive."""
+    committed = stored[MARK].split(" ", 3)[2] if is_packed(stored) else ""
+    return [name for name in f"{committed},{stored.get(PIN, '')}".split(",") if name]
