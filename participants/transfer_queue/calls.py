@@ -3,19 +3,23 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
+import msgspec
 import transfer_queue as tq
 from tensordict import TensorDict
 from tensordict.tensorclass import NonTensorStack
+from transfer_queue.metadata import BatchMeta
 from transfer_queue.storage.simple_storage import StorageKeyNotFoundError
-from transfer_queue.utils.zmq_utils import ZMQRequestType
+from transfer_queue.utils.serial_utils import MsgpackDecoder, decode
+from transfer_queue.utils.zmq_utils import ZMQMessage, ZMQRequestType
 
 from quiesce.participants.data_plane.plane import Tag
 from quiesce.participants.transfer_queue import cells
 from quiesce.participants.transfer_queue.cells import PACKED
 
 READ_ATTEMPTS = 5
+_DECODER = MsgpackDecoder()
 
 
 class Found(NamedTuple):
@@ -37,8 +41,13 @@ async def find(partition: str, keys: Sequence[str], *, create: bool = False) -> 
         present = set(await client.async_kv_retrieve_keys(meta.global_indexes, partition))
         if wanted := [key for key in wanted if key in present]:
             return await find(partition, wanted)
-        meta = type(meta).empty()
+        meta = BatchMeta.empty()
     return Found(dict(zip(wanted[: meta.size], meta.custom_meta, strict=True)), meta)
+
+
+async def list_tags(partition: str | None = None) -> dict[str, dict[str, Tag]]:
+    """Return the tags of one partition or all, as of one instant, by partition and key."""
+    return dict((await _request("KV_LIST", partition_id=partition))["partition_info"])
 
 
 async def write_cells(found: Found, values: Sequence[bytes]) -> None:
@@ -62,13 +71,15 @@ async def read_cells(
         keys: Those of packed rows, or of chunks.
         found: An earlier lookup of exactly these keys, which saves a request.
     """
-    for _ in range(READ_ATTEMPTS if keys else 0):
+    if not keys:
+        return {}
+    for _ in range(READ_ATTEMPTS):
         tags, meta = found or await find(partition, keys)
         if not tags:
             return {}
         try:
             if PACKED in meta.field_names:
-                batch = await tq.get_client().storage_manager.get_data(meta.select_fields([PACKED]))
+                batch = await tq.get_client().storage_manager.get_data(_only_packed(meta))
                 read = zip(tags, map(cells.decode, batch.get(PACKED).tolist()), strict=True)
                 # The index of a cleared row may belong to another row by now.
                 return {key: fields for key, fields in read if fields[0] == key}
@@ -79,9 +90,7 @@ async def read_cells(
         indexes = Found(tags, meta).indexes
         if not (keys := [key for key, index in indexes.items() if index in produced]):
             return {}
-    if keys:
-        raise OSError(f"TransferQueue lists rows of {partition!r} that its storage units lack.")
-    return {}
+    raise OSError(f"TransferQueue lists rows of {partition!r} that its storage units lack.")
 
 
 async def schema(partition: str) -> dict[str, dict[str, Any]]:
@@ -91,8 +100,14 @@ async def schema(partition: str) -> dict[str, dict[str, Any]]:
     return dict(response["metadata"].field_schema)
 
 
-async def plain_columns(partition: str) -> dict[int, list[str]]:
-    """Return the columns other than `PACKED`, by the index of each row that has any."""
+async def plain_columns(partition: str, only: Found | None = None) -> dict[int, list[str]]:
+    """Return the columns other than `PACKED`, by the index of each row that has any.
+
+    With `only`, other rows may be left out.
+    """
+    if only is not None and len(only.tags) == 1:  # Its lookup has listed its columns.
+        names = [name for name in only.meta.field_names if name != PACKED]
+        return {only.meta.global_indexes[0]: names} if names else {}
     names = [name for name in await schema(partition) if name != PACKED]
     return await _with_columns(partition, names) if names else {}
 
@@ -109,9 +124,31 @@ async def _with_columns(partition: str, names: list[str]) -> dict[int, list[str]
     }
 
 
+def _only_packed(meta: Any) -> Any:
+    """`BatchMeta.select_fields` would make a deep copy of every tag."""
+    return BatchMeta(
+        meta.global_indexes,
+        meta.partition_ids,
+        {PACKED: meta.field_schema[PACKED]},
+        _custom_backend_meta=meta._custom_backend_meta,
+    )
+
+
 async def _request(kind: str, **body: Any) -> Mapping[str, Any]:
+    """Send a request to the controller, and return the body of its response."""
     client = tq.get_client()
-    types = ZMQRequestType[kind], ZMQRequestType[f"{kind}_RESPONSE"]
+    request = ZMQMessage.create(ZMQRequestType[kind], client.client_id, body, client._controller.id)
     async with client.controller_rpc_pool.alease(client._controller) as socket:
-        response: Mapping[str, Any] = (await client._request_controller(socket, *types, body)).body
-    return response
+        await socket.send_multipart(request.serialize())
+        frames = await socket.recv_multipart()
+    response = _decoded(frames)
+    if response["request_type"] != ZMQRequestType[f"{kind}_RESPONSE"].value:
+        raise RuntimeError(response["body"].get("message", response["request_type"]))
+    return cast("Mapping[str, Any]", response["body"])
+
+
+def _decoded(frames: list[bytes]) -> Any:
+    """TransferQueue's decoder visits every value in Python, which only a TensorDict needs."""
+    if len(frames) == 1 and b"__tq_tensordict__" not in frames[0]:
+        return msgspec.msgpack.decode(frames[0], ext_hook=_DECODER.ext_hook)
+    return decode(frames)

@@ -9,8 +9,9 @@ the tokens of another. Cells are pickles, like much of what TransferQueue sends 
 from __future__ import annotations
 
 import json
+import os
 import pickle
-import secrets
+import random
 from collections.abc import Iterable, Mapping, MutableMapping, Sequence
 from typing import Any, NamedTuple
 
@@ -25,6 +26,10 @@ PIN = "_quiesce_pin"  # in the tag of a row that is being put: the chunks that i
 
 _PACKED_MARK = "packed "
 _NO_NAMES = " []"
+
+# Seeded once, because `secrets` makes a system call for each name.
+_random = random.Random()
+os.register_at_fork(after_in_child=_random.seed)
 
 
 class RowCell(NamedTuple):
@@ -102,7 +107,7 @@ def build_chunks(cells: Iterable[ChunkCell], chunks: MutableMapping[str, Chunk])
 
 
 def unique_name() -> str:
-    return secrets.token_urlsafe(9)
+    return f"{_random.getrandbits(72):x}"
 
 
 def chunk_key(parent_key: str) -> str:
@@ -128,6 +133,12 @@ def is_committed(stored: Tag) -> bool:
 
 def is_packed(stored: Tag) -> bool:
     return str(stored.get(MARK, "")).startswith(_PACKED_MARK)
+
+
+def is_bare_mark(stored: Tag) -> bool:
+    """Return whether this is the tag of a packed row, and holds nothing but the commit mark."""
+    mark = stored.get(MARK)
+    return len(stored) == 1 and type(mark) is str and mark.endswith(_NO_NAMES)
 
 
 def version_of(stored: Tag) -> str:

@@ -140,7 +140,7 @@ class PackedRows:
             rows = {key: (tag, pack_row(row, self._index.tree)) for key, (tag, row) in rows.items()}
             del bases
             found = await calls.find(partition, list(rows), create=True)
-            plain = await calls.plain_columns(partition)
+            plain = await calls.plain_columns(partition, found)
             if refused := {key for key, index in found.indexes.items() if index in plain}:
                 rest = {key: row for key, row in rows.items() if key not in refused}
                 return refused | await self._write(partition, rest, base_keys) if rest else refused

@@ -10,7 +10,15 @@ from __future__ import annotations
 
 import asyncio
 import threading
-from collections.abc import AsyncIterator, Coroutine, Hashable, Iterable, Mapping, Sequence
+from collections.abc import (
+    AsyncIterator,
+    Container,
+    Coroutine,
+    Hashable,
+    Iterable,
+    Mapping,
+    Sequence,
+)
 from typing import Any, TypeVar
 
 import transfer_queue as tq
@@ -114,22 +122,9 @@ class TransferQueuePlane:
     async def listing(self, partition: str | None = None) -> Listing:
         """Every key of this partition, or of all of them. Only packed rows have versions."""
         listed = await self._call("list keys", _listed(partition))
-        tags, half_born = dict[str, dict[str, Tag]](), dict[str, tuple[str, ...]]()
-        versions, unreadable = dict[str, dict[str, Hashable]](), self._packed.unreadable
-        for name, keys in listed.items():
-            tags[name], versions[name], uncommitted = {}, {}, []
-            for key, stored in keys.items():
-                tag, shape = columns.read_tag(stored)
-                if shape is not PACKED_SHAPE:
-                    is_whole = cells.is_committed(stored)
-                elif is_whole := not (unreadable and cells.version_of(stored) in unreadable):
-                    # Anybody may change the tag, and a put that fails may change the row.
-                    versions[name][key] = stored[cells.MARK] if len(stored) == 1 else repr(stored)
-                if is_whole:
-                    tags[name][key] = tag
-                else:
-                    uncommitted.append(key)
-            half_born[name] = tuple(sorted(uncommitted))
+        tags, half_born, versions = {}, {}, {}
+        for name, stored in listed.items():
+            tags[name], half_born[name], versions[name] = _split(stored, self._packed.unreadable)
         return Listing(tags, half_born, versions)
 
     # -- packed rows ---------------------------------------------------------------------------
@@ -305,9 +300,9 @@ class TransferQueuePlane:
         wanted, rows = list(dict.fromkeys(keys)), dict[str, PackedRow]()
         for some in batches(wanted):
             found, packed = await self._call("get rows", self._packed.read(partition, some))
-            plain = (
-                await self._call("find columns", calls.plain_columns(partition)) if packed else {}
-            )
+            plain = {}
+            if packed:
+                plain = await self._call("find columns", calls.plain_columns(partition, found))
             indexes, groups = found.indexes, dict[Shape | None, list[str]]()
             for key, shape in _shapes(partition, some, found, packed).items():
                 if key not in packed:
@@ -365,8 +360,28 @@ async def _listed(partition: str | None) -> dict[str, dict[str, Tag]]:
     listed: dict[str, dict[str, Tag]] = {}
     for name in names:
         if name != cells.CHUNKS:
-            listed |= await tq.async_kv_list(name)
+            listed |= await calls.list_tags(name)
     return listed
+
+
+def _split(
+    listed: Mapping[str, Tag], unreadable: Container[str]
+) -> tuple[dict[str, Tag], tuple[str, ...], dict[str, Hashable]]:
+    """Return the callers' tags, the half-born keys, and the versions of the packed rows."""
+    tags, half_born, versions = dict[str, Tag](), [], dict[str, Hashable]()
+    for key, stored in listed.items():
+        if unreadable and cells.is_packed(stored) and cells.version_of(stored) in unreadable:
+            half_born.append(key)
+        elif cells.is_bare_mark(stored):  # Nearly all rows, so it has to be fast.
+            tags[key], versions[key] = {}, stored[cells.MARK]
+        elif cells.is_packed(stored):
+            # Anybody may change the tag, and a put that fails leaves its pin there.
+            tags[key], versions[key] = columns.read_tag(stored)[0], repr(stored)
+        elif cells.is_committed(stored):
+            tags[key] = columns.read_tag(stored)[0]
+        else:
+            half_born.append(key)
+    return tags, tuple(sorted(half_born)), versions
 
 
 def _shapes(

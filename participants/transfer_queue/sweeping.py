@@ -25,7 +25,7 @@ async def sweep() -> int:
     lock = f"{LOCK}{time.time()} {cells.unique_name()}"
     try:
         await calls.find(CHUNKS, [lock], create=True)
-        listed: dict[str, dict[str, Tag]] = await tq.async_kv_list()
+        listed = await calls.list_tags()
         keys = list(listed.pop(CHUNKS, ()))
         locks = [key for key in keys if key.startswith(LOCK) and not _has_expired(key)]
         if locks[:1] != [lock]:  # Keys are listed in the order of their creation.

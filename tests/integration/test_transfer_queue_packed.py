@@ -320,10 +320,13 @@ async def test_unchanged_rows_are_written_once_also_across_a_restore(
     await plane.put("new", call(0))
     await save(store, part)
     assert written == ["t", "c", "new"]
-    await restored(store, part := Counted(new_plane(pack_training_rows=pack)))
+    await store.close()
+    reopened = await open_store(store.root.parent)
+    await restored(reopened, part := Counted(new_plane(pack_training_rows=pack)))
     written.clear()
-    await save(store, part)
-    assert not {"t", "c"} & set(written)
+    await save(reopened, part)
+    await reopened.close()
+    assert written == []
 
 
 @pytest.mark.parametrize("pack", [False, True])
@@ -426,10 +429,10 @@ async def test_a_row_with_damaged_tokens_is_never_read_and_does_not_stop_saves(
 async def test_finishing_lists_keys_only_when_many_tokens_are_unused(
     new_plane: NewPlane, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    plane, real, listings = new_plane(), tq.async_kv_list, list[Any]()
+    plane, real, listings = new_plane(), calls.list_tags, list[Any]()
     keys = [await play(plane, str(n), range(3), IDS[n:]) for n in range(2)]
     monkeypatch.setattr(packed_rows, "MIN_SWEPT", 12)
-    monkeypatch.setattr(tq, "async_kv_list", lambda *name: listings.append(name) or real(*name))
+    monkeypatch.setattr(calls, "list_tags", lambda *name: listings.append(name) or real(*name))
     for number in range(2):
         await finish(plane, str(number), keys[number])
     assert listings == []
