@@ -361,6 +361,8 @@ NO_SECRETS = {
     "rollout.Rollout.row_key", "records.Record.key", "records.TypedRecord.key",
     "row_codec.Prefix.key", "row_codec._Head.key",
     "wire.Continuation.capture_key", "sink._Captured.key",  # of rows
+    "chunk_index.Witness.key", "chunk_index._Copy.key", "chunk_index._Copy.parent_key",
+    "packed_rows._Put.base_key",  # of rows in TransferQueue
     "scheduler.Arrival.key",  # of an event
     "json_reader._Reader.key", "task_file.TaskFile.tasks_key",  # of the list of tasks
 }  # fmt: skip
