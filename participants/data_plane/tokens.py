@@ -173,7 +173,7 @@ def _key(parent: Chunk | None, start: int, first_token: bytes) -> tuple[str, int
     return parent.id if parent else "", start, first_token
 
 
-def shared_bytes(known: bytes, data: bytes, offset: int = 0) -> int:
+def shared_bytes(known: bytes | memoryview, data: bytes, offset: int = 0) -> int:
     """Return the size of the tokens with which both `known` and `data[offset:]` begin."""
     if data.startswith(known, offset):
         return len(known)

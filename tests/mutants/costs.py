@@ -39,7 +39,7 @@ ROWS = (
     Safeguard(HEADS, "hasattr(super(), name)", "True",
               "W34: a release of uvicorn that would undo the limits is refused",
               f"{OF_HEADS}::test_a_uvicorn_that_parses_otherwise_is_refused_at_the_start"),
-    Safeguard(ASGI, "limit.reschedule(end_s + len(body) / limits.BODY_BYTES_PER_S)", "pass",
+    Safeguard(ASGI, "limit.reschedule(end_s + size_bytes / limits.BODY_BYTES_PER_S)", "pass",
               "W34: a long body may come slowly",
               f"{OF_BODIES}::test_a_long_body_may_come_slowly"),
     Safeguard(ASGI, "if strict.is_too_deep(data, body):", "if False:",

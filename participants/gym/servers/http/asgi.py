@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable, Iterable
 from pathlib import Path
 from typing import Any, TypeVar
 
-from starlette.requests import ClientDisconnect, Request
+from starlette.requests import Request
 from starlette.responses import Response
 
 from quiesce.fsm.ports import strict
@@ -70,20 +70,21 @@ async def answered(work: Awaitable[Response]) -> Response:
 
 async def body_of(request: Request, limit_bytes: int) -> bytes:
     """The whole body. Raises `Refused` if it is too large or arrives too slowly."""
-    body = bytearray()
+    chunks, size_bytes = list[bytes](), 0
     try:
         async with asyncio.timeout(limits.BODY_TIMEOUT_S) as limit:
             end_s = limit.when() or 0.0
-            async for chunk in request.stream():
-                body += chunk
-                if len(body) > limit_bytes:
+            while (message := await request.receive())["type"] != "http.disconnect":
+                chunks.append(message.get("body", b""))
+                size_bytes += len(chunks[-1])
+                if size_bytes > limit_bytes:
                     raise Refused(wire.TOO_LARGE, f"the body has more than {limit_bytes} bytes")
-                limit.reschedule(end_s + len(body) / limits.BODY_BYTES_PER_S)
+                if not message.get("more_body"):
+                    return b"".join(chunks)
+                limit.reschedule(end_s + size_bytes / limits.BODY_BYTES_PER_S)
     except TimeoutError:
         raise Refused(wire.BAD_REQUEST, "the body did not arrive in time") from None
-    except ClientDisconnect:
-        raise Refused(wire.BAD_REQUEST, "the caller went away") from None
-    return bytes(body)
+    raise Refused(wire.BAD_REQUEST, "the caller went away")
 
 
 async def message_from(

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Container, Iterator, Mapping
-from functools import partial
+from functools import lru_cache, partial
 from typing import Any, TypeVar
 
 from attrs import frozen
@@ -12,7 +12,7 @@ from attrs import frozen
 from quiesce.fsm.ports.logs import logger
 from quiesce.participants.gym.servers.policy.formats.reply_format import ReplyFormat
 from quiesce.participants.gym.servers.policy.loop_request import LoopRequest
-from quiesce.participants.gym.servers.policy.prompt_ids import PromptParser, dumps
+from quiesce.participants.gym.servers.policy.prompt_ids import PromptParser
 
 log = logger("quiesce.gym.policy")
 
@@ -29,8 +29,12 @@ _SPACED = re.compile(rb"[^:]*: ")
 
 def generates(scope: Mapping[str, Any]) -> bool:
     """Is it a call that the policy may answer with tokens (W35)?"""
-    name = re.split("[/:]", scope["path"].rstrip("/"))[-1].lower()
-    return scope["method"] == "POST" and not _GENERATES_NOTHING.search(name)
+    return scope["method"] == "POST" and _may_generate(scope["path"])
+
+
+@lru_cache(256)
+def _may_generate(path: str) -> bool:
+    return not _GENERATES_NOTHING.search(re.split("[/:]", path.rstrip("/"))[-1].lower())
 
 
 def beside(work: Callable[[], T]) -> T | None:
@@ -70,24 +74,20 @@ class ModelRequest:
         if first and not less:
             return b""
         separators = None if _SPACED.match(reply) else (",", ":")
-        text = dumps(less, separators=separators, ensure_ascii=reply.isascii())
-        return text.encode(
-            errors="backslashreplace" if decodable(reply) == reply else "surrogateescape"
-        )
+        is_ascii = reply.isascii()
+        text = self.parser.dumps(less, separators=separators, ensure_ascii=is_ascii)
+        is_utf8 = is_ascii or decodable(reply) == reply
+        return text.encode(errors="backslashreplace" if is_utf8 else "surrogateescape")
 
 
-def _copied(value: Any, shared: Container[str]) -> Any:
+def _copied(value: Any, shared: Container[object]) -> Any:
     """Copy a JSON value, but for the values of the `shared` keys."""
-    if isinstance(value, dict):
-        members: Any = [name for name in value if name not in shared]
-    elif isinstance(value, list):
-        members = range(len(value))
-    else:
+    if not isinstance(value, (dict, list)):
         return value
     copy = value.copy()
-    for member in members:
-        if isinstance(value[member], (dict, list)):
-            copy[member] = _copied(value[member], shared)
+    for place, member in value.items() if isinstance(value, dict) else enumerate(value):
+        if isinstance(member, (dict, list)) and place not in shared:
+            copy[place] = _copied(member, shared)
     return copy
 
 

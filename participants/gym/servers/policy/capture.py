@@ -156,10 +156,9 @@ def row_of(
 
 
 def _packed(parts: Iterable[Sequence[int]]) -> array[int]:
-    ids = array(TOKEN_TYPE)
-    for part in parts:
-        ids += part if isinstance(part, array) else array(TOKEN_TYPE, part)
-    return ids
+    """Join token ids. A single array is not copied."""
+    arrays = [part if isinstance(part, array) else array(TOKEN_TYPE, part) for part in parts]
+    return arrays[0] if len(arrays) == 1 else array(TOKEN_TYPE, b"".join(arrays))
 
 
 def is_captured(row: PackedRow) -> bool:

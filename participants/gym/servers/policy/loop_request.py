@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Container, Mapping, Sequence
+from itertools import repeat
 from typing import Any
 
 from attrs import frozen
@@ -11,9 +12,12 @@ from attrs import frozen
 from quiesce.participants.gym.protocol.loose_json import mapping
 from quiesce.participants.gym.servers.policy import model_inputs
 from quiesce.participants.gym.servers.policy.formats import format_of
-from quiesce.participants.gym.servers.policy.formats.fields import first_ids, text_length
+from quiesce.participants.gym.servers.policy.formats.fields import TEXTS, first_ids, text_length
 from quiesce.participants.gym.servers.policy.formats.reply_format import ReplyFormat
-from quiesce.participants.gym.servers.policy.prompt_ids import IN_REQUEST, PromptParser, dumps
+from quiesce.participants.gym.servers.policy.prompt_ids import IN_REQUEST, PromptParser
+
+# A message with one of these may be an image, or have text elsewhere than in its content.
+_STRUCTURED = frozenset({"type", *TEXTS, *model_inputs.NESTED}) - {"content"}
 
 
 @frozen
@@ -40,8 +44,8 @@ class LoopRequest:
         """Return the body of a JSON object with these fields added or replaced."""
         body, are_new = self.body, self.options and self.options.keys().isdisjoint(fields)
         if are_new and body.startswith(b'{"') and body.endswith(b"}"):
-            return b"".join([memoryview(body)[:-1], b", ", dumps(fields)[1:].encode()])
-        return dumps(self.parser.shorten(body, IN_REQUEST).parse() | fields).encode()
+            return b"".join([memoryview(body)[:-1], b", ", json.dumps(fields)[1:].encode()])
+        return self.parser.dumps(self.parser.shorten(body, IN_REQUEST).parse() | fields).encode()
 
 
 def read_request(
@@ -63,8 +67,9 @@ def read_request(
     data = parser.shorten(body, IN_REQUEST).parse()
     if overrides and isinstance(data, dict):
         data |= overrides
-        body = dumps(data).encode()
+        body = parser.dumps(data).encode()
     fields, known = mapping(data), format_of(path, data)
+    chars, images = _measured(fields, known.prompt)
     large = {name: bool(fields[name]) for name in (known.prompt, "tools") if name in fields}
     return LoopRequest(
         body,
@@ -72,9 +77,29 @@ def read_request(
         parser,
         options=data | large if isinstance(data, dict) else None,
         prompt_ids=first_ids(map(fields.get, IN_REQUEST.keys)),
-        prompt_chars=text_length(fields.get(known.prompt)),
-        image_columns=_image_columns(model_inputs.images_in(fields, known.prompt), stored_images),
+        prompt_chars=chars,
+        image_columns=_image_columns(images, stored_images),
     )
+
+
+def _measured(fields: Mapping[str, Any], prompt_field: str) -> tuple[int, list[Any]]:
+    """Return the length of the prompt's text, and the request's images."""
+    prompt = fields.get(prompt_field)
+    if (texts := _plain_texts(prompt)) is None:
+        return text_length(prompt), model_inputs.images_in(fields, prompt_field)
+    return sum(map(len, texts)), model_inputs.images_in(
+        {**fields, prompt_field: None}, prompt_field
+    )
+
+
+def _plain_texts(messages: Any) -> list[str] | None:
+    """Return the messages' contents if they hold nothing but text, without a loop in Python."""
+    if not isinstance(messages, list) or set(map(type, messages)) != {dict}:
+        return None
+    if not _STRUCTURED.isdisjoint(set().union(*messages)):
+        return None
+    texts = list(filter(None, map(dict.get, messages, repeat("content"))))
+    return texts if set(map(type, texts)) == {str} else None
 
 
 def _image_columns(images: Sequence[Any], stored: Container[str]) -> dict[str, str]:

@@ -19,7 +19,7 @@ _PART_TYPES = frozenset(
 )  # fmt: skip
 _SGLANG_FIELDS = ("image_data", "video_data", "audio_data")
 # Where a message or a tool's result has further parts. Tool arguments are not among them.
-_NESTED = ("content", "output")
+NESTED = ("content", "output")
 _SOURCES = ("request", "reply")
 
 
@@ -40,7 +40,7 @@ def _parts_in(values: list[Any]) -> list[Any]:
             if isinstance(kind := value.get("type"), str) and kind in _PART_TYPES:
                 parts.append(value)
                 continue
-            for name in _NESTED:
+            for name in NESTED:
                 if isinstance(nested := value.get(name), (list, dict)):
                     parts += _parts_in([nested])
     return parts

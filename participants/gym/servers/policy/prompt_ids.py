@@ -1,8 +1,8 @@
 """Reads and writes JSON that repeats a prompt's token ids, and parses only the ids that are new.
 
 Each long array of prompt ids is cut out of the text, and compared with those of the rollout's
-earlier calls. In the parsed value it is a `PromptIds` instead of a list. Whatever is unusual is
-parsed in full.
+earlier calls. In the parsed value it is an `array` instead of a list, which nobody may change.
+Whatever is unusual is parsed in full.
 """
 
 from __future__ import annotations
@@ -15,7 +15,6 @@ from collections.abc import Mapping
 from typing import Annotated, Any, NamedTuple
 
 import msgspec
-from attrs import frozen
 
 from quiesce.participants.data_plane.tokens import TOKEN_TYPE, shared_bytes
 from quiesce.participants.gym.protocol.loose_json import json_of
@@ -47,23 +46,21 @@ IN_REPLY = Places(
 )  # fmt: skip
 
 
-class PromptIds(array):  # type: ignore[type-arg]
-    """Token ids, and the JSON `text` that they were parsed from. Nobody may change them."""
-
+class _Prompt(NamedTuple):
     text: bytes
+    ids: array[int]
 
 
-@frozen
-class Shortened:
+class Shortened(NamedTuple):
     """JSON text with a placeholder in place of each array in `arrays`."""
 
     original: bytes
     text: bytes
-    arrays: Mapping[str, PromptIds]
+    arrays: Mapping[str, array[int]]
     places: Places
 
     def parse(self) -> Any:
-        """Return what `json_of` makes of the original, with `PromptIds` for the arrays."""
+        """Return what `json_of` makes of the original, with `arrays` in their places."""
         value = json_of(self.text)
         if not self.arrays or self._fill_in(value) == len(self.arrays):
             return value
@@ -87,7 +84,7 @@ class PromptParser:
     """Remembers the latest prompts of one rollout. Threads may use it at the same time."""
 
     def __init__(self) -> None:
-        self._known: tuple[PromptIds, ...] = ()
+        self._known: tuple[_Prompt, ...] = ()
 
     def shorten(self, text: bytes, places: Places) -> Shortened:
         """Cut the prompt ids out of `text`.
@@ -95,45 +92,50 @@ class PromptParser:
         A quote that follows a letter closes a string, so an array behind `key":` is never inside
         one. The rest is therefore valid JSON exactly if `text` is.
         """
-        pieces, arrays, done = list[bytes](), dict[str, PromptIds](), 0
+        pieces, arrays, done = list[bytes](), dict[str, "array[int]"](), 0
         for start, end in id_array_spans(text):
             key = _KEY.search(text, max(0, start - _KEY_BYTES), start)
             if key and key[1].decode() in places.keys and (ids := self._parse(text[start:end])):
                 mark = f"{_MARK}{len(arrays)}"
                 pieces += text[done:start], f'"{mark}"'.encode()
                 arrays[mark], done = ids, end
-        return Shortened(text, b"".join([*pieces, text[done:]]), arrays, places)
+        return Shortened(text, b"".join([*pieces, text[done:]]) if done else text, arrays, places)
 
-    def _parse(self, text: bytes) -> PromptIds | None:
+    def _parse(self, text: bytes) -> array[int] | None:
         """Return None unless `text` is an array of token ids."""
         matches = [(shared_bytes(known.text, text), known) for known in self._known]
         shared, base = max(matches, key=lambda match: match[0], default=(0, None))
         if base is not None and shared == len(text):
-            return base
-        ids, comma = PromptIds(TOKEN_TYPE), text.rfind(b",", 0, shared)
-        if base is not None and comma >= 0:
-            ids += base[: len(base) - base.text.count(b",", comma)]
+            return base.ids
+        comma = text.rfind(b",", 0, shared)
         try:
             new_ids = _DECODE_IDS(b"[" + text[max(comma, 0) + 1 :])
         except ValueError:
             return None
         if not new_ids:  # The array is empty, or has a trailing comma.
             return None
-        ids.fromlist(new_ids)
-        ids.text = text
+        ids = array(TOKEN_TYPE, new_ids)
+        if base is not None and comma >= 0:
+            ids = base.ids + ids
+            del ids[len(base.ids) - base.text.count(b",", comma) : len(base.ids)]
         # A prompt replaces the one that it mostly repeats. Otherwise the oldest goes.
         others = [old for length, old in matches if 2 * length < len(old.text)]
-        self._known = (*others, ids)[-MAX_PROMPTS:]
+        self._known = (*others, _Prompt(text, ids))[-MAX_PROMPTS:]
         return ids
 
+    def dumps(self, value: Any, **options: Any) -> str:
+        """Like `json.dumps`, but write the ids of a known prompt as they came, on one line."""
+        texts = list[str]()
 
-def dumps(value: Any, **options: Any) -> str:
-    """Like `json.dumps`, but write each `PromptIds` as it came, on one line."""
-    texts = list[str]()
+        def written(ids: Any) -> Any:
+            text = next((known.text for known in self._known if known.ids is ids), None)
+            if text is None:
+                return ids.tolist()
+            texts.append(text.replace(b"\n", b"").decode())
+            return _MARK
 
-    def mark(ids: PromptIds) -> str:
-        texts.append(ids.text.replace(b"\n", b"").decode())
-        return _MARK
-
-    pieces = json.dumps(value, default=mark, **options).split(f'"{_MARK}"')
-    return "".join([text for pair in zip(pieces, [*texts, ""], strict=True) for text in pair])
+        shortened = json.dumps(value, default=written, check_circular=False, **options)
+        if not texts:
+            return shortened
+        pairs = zip(shortened.split(f'"{_MARK}"'), [*texts, ""], strict=True)
+        return "".join([text for pair in pairs for text in pair])

@@ -28,6 +28,9 @@ class Prompts:
         """
         if key != self._key:
             return SharedPrefix(key, 0) if key else None
-        known = b"".join([self._prompt, self._generated])
-        length = shared_bytes(known, row[PROMPT].tobytes()) // TOKEN_BYTES
+        prompt, known = row[PROMPT].tobytes(), memoryview(self._prompt).cast("B")
+        size = shared_bytes(known, prompt)
+        if size == len(known):
+            size += shared_bytes(self._generated.tobytes(), prompt, size)
+        length = size // TOKEN_BYTES
         return SharedPrefix(key, length) if length else None

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 from collections.abc import AsyncIterator, Callable, Sequence
 from functools import partial
 from typing import Any
@@ -20,7 +21,7 @@ from quiesce.participants.gym.servers.http import sse
 from quiesce.participants.gym.servers.policy.asking import ModelRequest, beside, decodable
 from quiesce.participants.gym.servers.policy.formats import UNKNOWN
 from quiesce.participants.gym.servers.policy.formats.reply_format import ABORT, ERROR, ReplyFormat
-from quiesce.participants.gym.servers.policy.prompt_ids import IN_REPLY, Shortened, dumps
+from quiesce.participants.gym.servers.policy.prompt_ids import IN_REPLY, Shortened
 from quiesce.participants.gym.servers.policy.reply_stream import ReplyStream
 
 ABORTED = "the model server aborted the generation"
@@ -220,5 +221,5 @@ def _words_of(failed: Any) -> str:
     inside = mapping(mapping(failed).get("response")) or mapping(failed)
     error = inside.get("error")
     if isinstance(error, str):  # TGI says beside the message whether the request was at fault
-        return dumps({"error": error, "error_type": inside.get("error_type")})
-    return dumps(error or failed)
+        return json.dumps({"error": error, "error_type": inside.get("error_type")})
+    return json.dumps(error or failed, default=list)

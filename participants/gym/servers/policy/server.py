@@ -510,7 +510,8 @@ async def _pieces(stream: ReplyStream, gate: GateView) -> AsyncIterator[bytes]:
 
 async def _of(task: asyncio.Task[Reply]) -> Reply:
     """The reply of a call that may be closed meanwhile (its run is over)."""
-    await asyncio.wait([task])
+    if not task.done():
+        await asyncio.wait([task])
     if task.cancelled():
         raise Refused(wire.STALE_ATTEMPT, "the run of this call is over")
     return task.result()
@@ -522,7 +523,7 @@ def _reply_of(refusal: Refused) -> Reply:
 
 
 def _with_row(reply: Reply, call: Call) -> Reply:
-    return evolve(reply, headers=(*reply.headers, (wire.ROW, call.row)))
+    return Reply(reply.status, (*reply.headers, (wire.ROW, call.row)), reply.body)
 
 
 def _answer(reply: Reply) -> Response:

@@ -10,7 +10,7 @@ from quiesce.participants.gym.protocol.loose_json import mapping, mappings
 from quiesce.participants.gym.servers.policy.formats.reply_format import Output, VersionSpan
 
 MAX_ID = 1 << 31  # more than any vocabulary has, and a whole number in every data plane
-_TEXTS = ("content", "text", "parts")
+TEXTS = ("content", "text", "parts")
 
 
 def output(places: Iterable[Any], text: Any) -> Output:
@@ -80,7 +80,7 @@ def text_length(value: Any) -> int:
         if isinstance(item, str):
             length += len(item)
         elif isinstance(item, dict):
-            pending += filter(None, map(item.get, _TEXTS))
+            pending += filter(None, map(item.get, TEXTS))
         elif isinstance(item, list):
             pending += item
     return length
@@ -200,9 +200,10 @@ def whole(pieces: Sequence[Any]) -> dict[str, Any]:
     grown = ("token_ids", "response_token_ids", "generation_token_ids", "generation_log_probs")
     once = ("prompt_token_ids", "meta_info", "weight_versions", "routed_experts")
     tokens = [token for logprobs in at(pieces, "logprobs") for token in tokens_of(logprobs)]
+    present = set().union(*map(mapping, pieces))  # A stream has many pieces, and few of the names.
     return {
-        **{name: joined(pieces, name) for name in grown},
-        **{name: last(pieces, name) for name in once},
+        **{name: joined(pieces, name) if name in present else None for name in grown},
+        **{name: last(pieces, name) if name in present else None for name in once},
         "logprobs": tokens,
     }
 

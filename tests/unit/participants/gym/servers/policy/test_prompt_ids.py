@@ -17,7 +17,10 @@ from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.protocol.loose_json import json_of
 from quiesce.participants.gym.servers.http import id_arrays
 from quiesce.participants.gym.servers.policy import prompt_ids
-from quiesce.participants.gym.servers.policy.prompt_ids import IN_REPLY, PromptParser, dumps
+from quiesce.participants.gym.servers.policy.formats.fields import text_length
+from quiesce.participants.gym.servers.policy.loop_request import read_request
+from quiesce.participants.gym.servers.policy.model_inputs import image_id, images_in
+from quiesce.participants.gym.servers.policy.prompt_ids import IN_REPLY, PromptParser
 from quiesce.participants.gym.servers.policy.server import PolicyServer
 from quiesce.participants.testing.in_process import InProcess
 from tests.gym_world import TOKEN
@@ -32,6 +35,7 @@ LAYOUTS: list[dict[str, Any]] = [
     {"sort_keys": True, "ensure_ascii": False},
 ]
 KEYS = [*IN_REPLY.keys, "choices", "message", "usage", 'a"prompt_token_ids', "my_input_ids"]
+CHARACTERS = st.sampled_from('a"\\\0\x7f\ud800\udc00é\U0001f600')
 NO_IDS = st.sampled_from([-1, 1 << 31, 1.0, True, None, "7", [7], "]", {"input_ids": [7]}])
 
 
@@ -77,7 +81,9 @@ def test_any_text_is_read_and_written_as_json_does(texts):
         for text in texts:
             value = parser.shorten(text, IN_REPLY).parse()
             assert json.dumps(value, default=list) == by_the_standard_library(text)
-            assert by_the_standard_library(dumps(value).encode()) == by_the_standard_library(text)
+            assert by_the_standard_library(parser.dumps(value).encode()) == by_the_standard_library(
+                text
+            )
 
 
 @pytest.mark.parametrize("end", [",]", ",,1]", "0]", ".5]", ",01]", ' ],"prompt_token_ids":null'])
@@ -90,8 +96,8 @@ def test_an_array_that_ends_oddly_after_a_known_prefix(end):
 
 @given(
     st.recursive(
-        st.none() | st.integers() | st.floats() | st.text(st.characters()),
-        lambda inner: st.lists(inner) | st.dictionaries(st.text(), inner),
+        st.none() | st.integers() | st.floats() | st.text(CHARACTERS),
+        lambda inner: st.lists(inner) | st.dictionaries(st.text(CHARACTERS), inner),
         max_leaves=8,
     ),
     st.sampled_from(["utf-8", "utf-8-sig", "utf-16"]),
@@ -99,6 +105,26 @@ def test_an_array_that_ends_oddly_after_a_known_prefix(end):
 def test_the_quick_decoder_agrees_with_json(value, encoding):
     text = json.dumps(value, ensure_ascii=False).encode(encoding, "surrogatepass")
     assert json.dumps(json_of(text)) == by_the_standard_library(text)
+
+
+PARTS = st.recursive(
+    st.sampled_from([None, "", "abc", "image", 7]),
+    lambda inner: (
+        st.lists(inner, max_size=2)
+        | st.dictionaries(st.sampled_from(["type", "text", "content", "output", "parts"]), inner)
+    ),
+    max_leaves=4,
+)
+MESSAGES = st.fixed_dictionaries({"role": st.just("user"), "content": st.just("abc") | PARTS})
+
+
+@given(st.lists(MESSAGES | PARTS, max_size=3))
+def test_plain_messages_are_measured_like_any_others(messages):
+    fields = {"messages": messages, "image_data": "x"}
+    request = read_request(CHAT, json.dumps(fields).encode(), PromptParser())
+    assert request.prompt_chars == text_length(messages)
+    images = images_in(fields, "messages")
+    assert request.image_columns["image_ids"].split() == list(map(image_id, images))
 
 
 # -- through a policy server -----------------------------------------------------------------------
