@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import zlib
 from collections import Counter, OrderedDict, defaultdict
+from collections.abc import Iterable
+from itertools import chain
 
 from quiesce.participants.gym.protocol.reply import Reply
 from quiesce.participants.gym.servers.http import limits
@@ -11,11 +13,12 @@ from quiesce.participants.gym.servers.http.id_arrays import id_array_spans
 
 OVERHEAD_BYTES = 1024  # of a reply besides its body
 BLOCK_BYTES = 4096
+PAGE_BYTES = 1 << 16
 _REFERENCE_BYTES = 8
 
-# Plain tuples of plain values, which the garbage collector stops looking at. A body with arrays of
-# token ids is a pair: the compressed texts around the arrays, and the blocks of each array.
-_Body = bytes | tuple[tuple[bytes, ...], tuple[tuple[bytes, ...], ...]]
+# Plain tuples of plain values, which the garbage collector stops looking at.
+_Text = tuple[bytearray, int, int]  # a page, and a range in it
+_Body = tuple[tuple[_Text, ...], tuple[tuple[bytes, ...], ...]]  # texts, and arrays between them
 _Kept = tuple[str, int, tuple[tuple[str, str], ...], _Body]
 
 
@@ -23,12 +26,15 @@ class KeptReplies:
     """Beyond `limits.KEPT_BYTES` the oldest go.
 
     Each reply of a model may repeat the token ids of the whole conversation. Long arrays of ids are
-    therefore cut into blocks, and equal blocks are stored once.
+    therefore cut into blocks, and equal blocks are stored once. The rest is appended to a page of
+    its rollout: as separate objects, small replies would pin the gaps that ever longer requests
+    leave in the heap.
     """
 
     def __init__(self) -> None:
         self._replies = OrderedDict[tuple[str, str], _Kept]()
         self._calls = defaultdict[str, dict[str, None]](dict)  # by rollout
+        self._pages = defaultdict[str, bytearray](bytearray)  # the latest of each rollout
         self._blocks: dict[bytes, bytes] = {}
         self._uses = Counter[bytes]()
         self._bytes = 0
@@ -42,7 +48,7 @@ class KeptReplies:
 
     def put(self, rollout_id: str, call: str, asked: str, reply: Reply) -> None:
         self._remove(rollout_id, call)
-        body = self._packed(reply.body)
+        body = self._packed(rollout_id, reply.body)
         self._replies[rollout_id, call] = asked, reply.status, reply.headers, body
         self._calls[rollout_id][call] = None
         self._bytes += _own_bytes(body)
@@ -56,13 +62,13 @@ class KeptReplies:
     def _remove(self, rollout_id: str, call: str) -> None:
         if (kept := self._replies.pop((rollout_id, call), None)) is not None:
             self._bytes -= _own_bytes(kept[3])
-            self._release(_blocks_of(kept[3]))
+            self._release(chain.from_iterable(kept[3][1]))
             del self._calls[rollout_id][call]
             if not self._calls[rollout_id]:
-                del self._calls[rollout_id]
+                del self._calls[rollout_id], self._pages[rollout_id]
 
-    def _packed(self, body: bytes) -> _Body:
-        """The text around the ids is compressed, because it is mostly the keys of logprobs."""
+    def _packed(self, rollout_id: str, body: bytes) -> _Body:
+        """Text around arrays of ids is compressed, because it is mostly the keys of logprobs."""
         texts, arrays, done = [], [], 0
         for start, end in id_array_spans(body):
             blocks = [
@@ -71,9 +77,15 @@ class KeptReplies:
             texts.append(body[done:start])
             arrays.append(self._shared(blocks))
             done = end
-        if not arrays:
-            return body
-        return tuple([zlib.compress(text, 1) for text in (*texts, body[done:])]), tuple(arrays)
+        texts = [zlib.compress(text, 1) for text in (*texts, body[done:])] if arrays else [body]
+        return tuple([self._appended(rollout_id, text) for text in texts]), tuple(arrays)
+
+    def _appended(self, rollout_id: str, text: bytes) -> _Text:
+        if len(self._pages[rollout_id]) + len(text) > PAGE_BYTES:
+            del self._pages[rollout_id]
+        page = self._pages[rollout_id]
+        page += text
+        return page, len(page) - len(text), len(page)
 
     def _shared(self, blocks: list[bytes]) -> tuple[bytes, ...]:
         self._bytes += sum(map(len, set(blocks).difference(self._blocks)))
@@ -81,7 +93,7 @@ class KeptReplies:
         self._uses.update(shared)
         return shared
 
-    def _release(self, blocks: list[bytes]) -> None:
+    def _release(self, blocks: Iterable[bytes]) -> None:
         for block in blocks:
             self._uses[block] -= 1
             if not self._uses[block]:
@@ -90,20 +102,15 @@ class KeptReplies:
 
 
 def _unpacked(body: _Body) -> bytes:
-    if isinstance(body, bytes):
-        return body
-    texts, arrays = body
-    pairs = zip(texts, (*arrays, ()), strict=True)
-    return b"".join([piece for text, blocks in pairs for piece in (zlib.decompress(text), *blocks)])
-
-
-def _blocks_of(body: _Body) -> list[bytes]:
-    return [] if isinstance(body, bytes) else [block for blocks in body[1] for block in blocks]
+    texts, arrays = [bytes(page[start:end]) for page, start, end in body[0]], body[1]
+    if not arrays:
+        return texts[0]
+    pairs = zip(map(zlib.decompress, texts), (*arrays, ()), strict=True)
+    return b"".join([piece for text, blocks in pairs for piece in (text, *blocks)])
 
 
 def _own_bytes(body: _Body) -> int:
     """Return the size of a reply without its blocks."""
-    if isinstance(body, bytes):
-        return OVERHEAD_BYTES + len(body)
     texts, arrays = body
-    return OVERHEAD_BYTES + sum(map(len, texts)) + _REFERENCE_BYTES * sum(map(len, arrays))
+    text_bytes = sum([end - start for _, start, end in texts])
+    return OVERHEAD_BYTES + text_bytes + _REFERENCE_BYTES * sum(map(len, arrays))

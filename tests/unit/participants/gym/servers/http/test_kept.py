@@ -29,7 +29,7 @@ def test_replies_come_back_unchanged_and_leave_nothing_behind(puts):
     for rollout in "ab":
         assert all(kept.get(*name, "") in (reply, None) for name, reply in latest.items())
         kept.drop(rollout)
-    assert (kept._bytes, kept._blocks, kept._uses) == (0, {}, {})
+    assert (kept._bytes, kept._blocks, kept._uses, kept._pages) == (0, {}, {}, {})
 
 
 def test_each_prompt_id_is_stored_once():
