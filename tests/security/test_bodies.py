@@ -192,7 +192,7 @@ def test_a_long_body_may_come_slowly() -> None:
 
     async def main() -> None:
         for then_s, arrives in ((0.0, True), (400.0, False)):
-            request = _Streamed(pieces(200, then_s))  # five minutes
+            request = _streamed(pieces(200, then_s))  # five minutes
             if arrives:
                 assert len(await body_of(request, limits.CALL_BYTES)) == 200 * len(second)
             else:
@@ -202,14 +202,12 @@ def test_a_long_body_may_come_slowly() -> None:
     virtual_time.run(main())
 
 
-class _Streamed(Request):
-    def __init__(self, pieces: AsyncIterator[bytes]) -> None:
-        super().__init__({"type": "http"})
-        self._pieces = pieces
+def _streamed(pieces: AsyncIterator[bytes]) -> Request:
+    async def receive() -> dict[str, Any]:
+        piece = await anext(pieces, b"")
+        return {"type": "http.request", "body": piece, "more_body": bool(piece)}
 
-    async def stream(self) -> AsyncIterator[bytes]:  # type: ignore[override]
-        async for piece in self._pieces:
-            yield piece
+    return Request({"type": "http"}, receive)
 
 
 # -- token-capture rows ----------------------------------------------------------------------------
