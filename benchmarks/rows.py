@@ -14,6 +14,7 @@ from attrs import frozen
 from benchmarks.tables import Table
 from quiesce import Anchor, Attempt, Config, Engine, FolderStore, Participant, Saved
 from quiesce.participants.data_plane.memory import MemoryDataPlane
+from quiesce.participants.data_plane.packed import put_packed
 from quiesce.participants.data_plane.participant import DataPlanePart
 from quiesce.participants.data_plane.plane import CAPTURE, DataPlane, Row, batches
 
@@ -98,7 +99,7 @@ async def _two_cuts(part: DataPlanePart, count: int, row: Row) -> _Cuts:
         engine = Engine(Config(), store, [gym, part], anchor=lambda: Anchor(1, "weights"))
         for begin, end in ((0, count), (count, count + count // 100)):
             for keys in batches(f"p{number}/call-1" for number in range(begin, end)):
-                await part.plane.put_rows(CAPTURE, dict.fromkeys(keys, row), {})
+                await put_packed(part.plane, CAPTURE, dict.fromkeys(keys, row), {})
                 gym.rows |= {key.partition("/")[0]: [key] for key in keys}
             saved = await engine.save()
             assert isinstance(saved, Saved), saved
