@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import tempfile
 from collections.abc import Iterator
 from itertools import chain
@@ -54,6 +55,11 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         action="store_true",
         help="write what the scenarios do into their files; review the difference",
     )
+
+
+# Tasks of killed simulated processes never end. asyncio reports each when the garbage collector
+# finds it, which is during some later test that may be checking its own log.
+logging.getLogger("asyncio").addFilter(lambda record: "was destroyed" not in str(record.msg))
 
 
 @pytest.fixture(autouse=True)
