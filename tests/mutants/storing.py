@@ -93,7 +93,7 @@ ROWS = (
               f"{OF_ROWS}::test_a_precopy_that_fails_does_not_fail_the_save"),
     Safeguard(ENCODING, "if not fits or chunk.id != saved.id:", "if False:",
               "F11.1: a chunk must match its id and its parent",
-              f"{OF_ROWS}::test_invalid_columns_and_chunks_are_refused"),
+              f"{OF_ROWS}::test_a_chunk_with_other_tokens_than_its_id_says_is_refused"),
     Safeguard(ENCODING, "if not 0 <= start < stop <= chunk.stop:", "if False:",
               "F11.2: a span lies within its chunk's sequence",
               f"{OF_ROWS}::test_invalid_columns_and_chunks_are_refused"),

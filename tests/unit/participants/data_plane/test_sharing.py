@@ -223,6 +223,13 @@ def test_encoding_keeps_every_value(row):
     assert repr(unpack_row(plain | decoded)) == repr(row)
 
 
+def test_a_chunk_with_other_tokens_than_its_id_says_is_refused():
+    _, _, chunks = encoded(ROWS[0])
+    chunks[0]["tokens"]["data"] = "AAAA"
+    with pytest.raises(ValueError, match="does not match its id"):
+        encoding.decode_chunks(chunks)
+
+
 def test_an_array_of_zeros_keeps_its_length():
     _, columns, _ = encoded({"logprobs": [0.0] * 20})
     assert unpack_row(encoding.decode_columns(columns, {})) == {"logprobs": [0.0] * 20}
