@@ -43,7 +43,7 @@ class Rollouts(RunServer[LoopRun]):
         self.app.routes[precopy] = evolve(self.app.routes[precopy], work=self._precopy)
 
     async def _precopy(self, message: wire.Precopy) -> wire.Report:
-        """Let replays end first. Otherwise the pause would wait for them, with everybody held."""
+        """Wait for replays to finish first, so that they do not lengthen the pause."""
         runs = map(self._known.entries.get, self._restless)
         replaying = [run for run in runs if isinstance(run, LoopRun) and run.is_replaying]
         end_s = now_s() + message.timeout_s / 3

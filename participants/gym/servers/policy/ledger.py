@@ -43,8 +43,12 @@ class Call:
 
 @define(eq=False)
 class Ledger:
-    """The calls of one rollout, of one lineage. recent: those whose replies may be asked for again,
-    or are under way. lines: in the snapshot that it was read from, by file."""
+    """The model calls of one lineage of a rollout.
+
+    Attributes:
+        recent: The calls that are in flight, or whose replies may be requested again.
+        lines: By file, its records in the snapshot that it was restored from.
+    """
 
     run: wire.RunId
     lineage: int
