@@ -51,13 +51,14 @@ async def garbage(sizes: Sequence[int]) -> list[Table]:
                     gc.collect()
                 objects = len(gc.get_objects()) - before
         taken_s = [took_s for _, took_s in meanwhile]
+        longest_s = max(taken_s, default=0.0)  # A small job may end before the first collection.
         row = (
             round(objects / rollouts),
             sum(generation == FULL for generation, _ in meanwhile),
             100 * sum(taken_s) / cpu_s,
-            max(taken_s) * MS,
+            longest_s * MS,
             full.cpu_s * MS,
-            max(taken_s) / full.cpu_s,
+            longest_s / full.cpu_s,
         )
         table.rows.append((rollouts, *row))
     return [table]
