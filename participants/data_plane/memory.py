@@ -7,10 +7,11 @@ awaited before every call, which makes a slow plane without a clock.
 from __future__ import annotations
 
 import copy
+from collections import defaultdict
 from collections.abc import Awaitable, Callable, Hashable, Iterable, Mapping
 from typing import Any
 
-from attrs import field, frozen
+from attrs import frozen
 
 from quiesce.participants.data_plane.packed import (
     PackedRow,
@@ -27,7 +28,26 @@ from quiesce.participants.data_plane.tokens import PrefixTree
 class _Stored:
     row: PackedRow
     tag: dict[str, Any] | None  # the commit mark
-    version: object = field(factory=object, eq=False)
+
+
+class _Partition(dict[str, _Stored]):
+    """Rows by key.
+
+    Attributes:
+        versions: Of the committed rows. They stand apart because a cut copies them twice.
+    """
+
+    def __init__(self) -> None:
+        self.versions: dict[str, object] = {}
+
+    def put(self, key: str, entry: _Stored) -> None:
+        self[key], self.versions[key] = entry, object()
+        if entry.tag is None:
+            del self.versions[key]
+
+    def delete(self, key: str) -> None:
+        self.pop(key, None)
+        self.versions.pop(key, None)
 
 
 class MemoryDataPlane:
@@ -37,7 +57,7 @@ class MemoryDataPlane:
     """
 
     def __init__(self) -> None:
-        self._partitions: dict[str, dict[str, _Stored]] = {}
+        self._partitions = defaultdict[str, _Partition](_Partition)
         self._tokens = PrefixTree()
         self.calls = 0
         self.pause: Callable[[], Awaitable[None]] | None = None
@@ -79,12 +99,14 @@ class MemoryDataPlane:
 
     async def half_born(self, partition: str) -> list[str]:
         stored = await self._called(partition)
-        return sorted(key for key, entry in stored.items() if entry.tag is None)
+        return (
+            [] if len(stored) == len(stored.versions) else sorted(stored.keys() - stored.versions)
+        )
 
     async def clear(self, partition: str, keys: Iterable[str]) -> None:
         stored = await self._called(partition)
         for key in keys:
-            stored.pop(key, None)
+            stored.delete(key)
 
     # -- PackedPlane ---------------------------------------------------------------------------
 
@@ -104,14 +126,13 @@ class MemoryDataPlane:
 
     async def row_versions(self, partition: str) -> Mapping[str, Hashable]:
         """Return a value for each committed key, which changes whenever its row or tag does."""
-        stored = self._partitions.get(partition, {})
-        return {key: entry.version for key, entry in stored.items() if entry.tag is not None}
+        return self._partitions[partition].versions.copy()
 
     async def _put(self, partition: str, rows: Mapping[str, PackedRow], tag: Tag) -> None:
         stored = await self._called(partition)
         mark = None if self._lose_tag else copy.deepcopy(dict(tag))
         for key, row in rows.items():
-            stored[key] = _Stored(pack_row(row, self._tokens), mark)
+            stored.put(key, _Stored(pack_row(row, self._tokens), mark))
         if self._lose_tag:
             self._lose_tag = False
             raise OSError(f"the writer of {sorted(rows)} in {partition!r} died before the tag")
@@ -125,10 +146,10 @@ class MemoryDataPlane:
             result[key] = stored[key].row
         return result
 
-    async def _called(self, partition: str) -> dict[str, _Stored]:
+    async def _called(self, partition: str) -> _Partition:
         if self.pause is not None:
             await self.pause()
         self.calls += 1
         if self.calls == self._fail_at:
             raise self._error
-        return self._partitions.setdefault(partition, {})
+        return self._partitions[partition]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
+from itertools import filterfalse
 
 from quiesce.participants.data_plane.tokens import Chunk
 
@@ -33,10 +34,12 @@ class ChunkReferences:
     def retain(self, partition: str, present: Mapping[str, object]) -> set[str]:
         """Forget the rows that are not present. Return the present keys that are unknown here."""
         known = self._of_rows[partition]
-        for key in known.keys() - present.keys():
+        for key in list(filterfalse(present.__contains__, known)):
             for chunk in known.pop(key):
                 self._release(chunk)
-        return set() if len(known) == len(present) else present.keys() - known.keys()
+        if len(known) == len(present):
+            return set()
+        return set(filterfalse(known.__contains__, present))
 
     def _acquire(self, chunk: Chunk | None) -> None:
         while chunk is not None:

@@ -12,7 +12,7 @@ from __future__ import annotations
 import weakref
 from collections.abc import Mapping
 from io import BytesIO
-from itertools import accumulate, chain, compress, repeat
+from itertools import accumulate, compress, filterfalse, repeat
 from operator import ne
 from typing import Any
 
@@ -117,9 +117,10 @@ class Log:
         news: keys that may have changed, be new or gone; what need not be asked for again is taken
         out. None: any may. compact: also what is in a segment that is to go.
         """
-        if news is None or not self._at:  # nothing was written, or all of it is forgotten
-            news = {} if news is None else news
-            news.update(dict.fromkeys(chain(self._at, versions)))
+        if news is None:
+            news = dict.fromkeys(self._changed(versions))
+        elif not self._at:  # nothing was written, or all of it is forgotten
+            news.update(dict.fromkeys(versions))
         # No loop of Python's: there may be hundreds of thousands.
         known = map(self._versions.get, news, repeat(_UNKNOWN))
         differ = list(compress(news, map(ne, known, map(versions.get, news, repeat(_GONE)))))
@@ -132,6 +133,15 @@ class Log:
         if compact and (going := self._going()):
             stale |= dict.fromkeys(key for key, at in self._at.items() if at[0].number in going)
         return list(stale)
+
+    def _changed(self, versions: Mapping[str, Any]) -> list[str]:
+        """Return the keys that are new, changed or gone, in one pass unless some are gone."""
+        known = map(self._versions.get, versions, repeat(_UNKNOWN))
+        changed = list(compress(versions, map(ne, known, versions.values())))
+        added = sum(key not in self._versions for key in changed)
+        if len(self._versions) + added > len(versions):
+            changed += filterfalse(versions.__contains__, self._versions)
+        return changed
 
     def _going(self) -> frozenset[int]:
         """Segments that are mostly waste; and where there are too many, the two smallest, with each

@@ -100,7 +100,7 @@ ROWS = (
     Safeguard(ENCODING, " or {0: zeros}", "",
               "F11.3: an array of zeros keeps its length",
               f"{OF_ROWS}::test_an_array_of_zeros_keeps_its_length"),
-    Safeguard("participants/data_plane/memory.py", "{key: entry.version for", "{key: 0 for",
+    Safeguard("participants/data_plane/memory.py", "entry, object()", "entry, 0",
               "F11.4: a row that changes after the precopy is written again",
               f"{OF_ROWS}::test_only_what_changes_after_the_precopy_is_written_in_the_pause"),
 
