@@ -10,6 +10,7 @@ records, nearly all of them right: msgspec takes those, and whatever it refuses 
 from __future__ import annotations
 
 import functools
+import gc
 import json
 import math
 import reprlib
@@ -38,6 +39,7 @@ MAX_PROBLEMS = 100  # members of one list or mapping that are named: each costs 
 # Of lists and dicts in each other. A JSON reader gives up at a depth that depends on its caller's:
 # what is written stays far from that.
 MAX_NESTING = 500
+_USUAL_NESTING = 32
 _FLAT = frozenset({str, int, float, bool, NoneType})
 _CONTAINERS = (dict, list, tuple)
 
@@ -86,6 +88,8 @@ def encoded(value: Any, where: str) -> str:
     Raises `BadValue` for every other value (NaN, bytes, a set, the keys 1 and "1" in one dict).
     where: what the value is, for the message; the path of keys to the culprit is put behind it.
     """
+    if (text := _quickly_kept(value)) is not None:
+        return text
     text = _kept(value)
     if text is None or is_too_deep(value, text):
         path, why = _culprit(value)
@@ -109,15 +113,28 @@ def is_too_deep(value: Any, text: str | bytes) -> bool:
     return True
 
 
-def _kept(value: Any) -> str | None:
-    """msgspec takes a fifth of the time. What it refuses, writes otherwise or makes something else
-    of, `json` looks at: it decides."""
+def is_shallow(parsed: Any) -> bool:
+    """Return quickly whether a value that a JSON parser made is nested no deeper than usual."""
+    level = [parsed]
+    for _ in range(_USUAL_NESTING):
+        level = gc.get_referents(*level)  # This lists the members of a whole level in C.
+        if not level:
+            return True
+    return False
+
+
+def _quickly_kept(value: Any) -> str | None:
+    """msgspec takes a fifth of the time. Return None if `json` has to decide."""
     try:
         data = _QUICK_ENCODE(value)
-        if data.isascii() and _QUICK_DECODE(data) == value:
+        if data.isascii() and (parsed := _QUICK_DECODE(data)) == value and is_shallow(parsed):
             return data.decode()
     except (msgspec.MsgspecError, TypeError, ValueError, RecursionError):
         pass
+    return None
+
+
+def _kept(value: Any) -> str | None:
     try:
         text = _ENCODE(value)
         read = _DECODE(text)

@@ -26,7 +26,10 @@ class _Chunk(msgspec.Struct, forbid_unknown_fields=True, gc=False):
     tokens: _Numbers
 
 
-_Columns = dict[str, _Numbers | list[tuple[str, int, int]]]
+class _Columns(msgspec.Struct, array_like=True, gc=False):
+    """A struct, because msgspec would analyze a bare type again for each row."""
+
+    by_name: dict[str, _Numbers | list[tuple[str, int, int]]]
 
 
 def split_row(row: PackedRow) -> tuple[dict[str, Any], dict[str, Any]]:
@@ -51,7 +54,7 @@ def decode_columns(data: Any, chunks: Mapping[str, Chunk]) -> dict[str, Any]:
         name: TokenSpans([_span(chunks, *span) for span in value])
         if isinstance(value, list)
         else _decode_numbers(value)
-        for name, value in msgspec.convert(data, _Columns).items()
+        for name, value in msgspec.convert([data], _Columns).by_name.items()
     }
 
 

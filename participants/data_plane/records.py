@@ -17,6 +17,7 @@ from quiesce.participants.data_plane import encoding
 from quiesce.participants.data_plane.packed import PackedRow
 from quiesce.participants.data_plane.plane import Tag
 from quiesce.participants.data_plane.tokens import Chunk
+from quiesce.storage.format.jsontext import loads
 
 T = TypeVar("T")
 
@@ -142,7 +143,7 @@ def data_of(record: Record) -> dict[str, Any]:
 
 def content_of(record: Record) -> tuple[dict[str, Any], dict[str, Any]]:
     """Return the tag and the packed row. Raises ValueError for texts that we never wrote."""
-    tag, row = json.loads(record.tag), json.loads(record.row)
+    tag, row = loads(record.tag), loads(record.row)
     if not isinstance(tag, dict) or not isinstance(row, dict):
         raise ValueError(f"row {record.key!r}: neither row nor tag may be anything but a mapping")
     return tag, row | record.packed

@@ -52,7 +52,7 @@ def appender(append: Callable[[bytes], object], name: str) -> Callable[[Any], No
 _DECODE = msgspec.json.Decoder().decode
 
 
-def loads(data: bytes) -> Any:
+def loads(data: bytes | str) -> Any:
     """As `json.loads`, in a third of the time: for many records, or long ones, of our own writing.
     `strict_loads` is for what somebody else wrote."""
     try:

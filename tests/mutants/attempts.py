@@ -27,7 +27,7 @@ ROWS = (
     Safeguard(ENGINE, "else SAVE_RELEASE_AT_CUT", "else SAVE",
               "S10: releasing at the cut resumes rollouts before the seal",
               f"{OF_ENGINE}::test_release_at_cut_lets_go_before_sealing"),
-    Safeguard(STRICT, "and _QUICK_DECODE(data) == value", "",
+    Safeguard(STRICT, "(data)) == value and", "(data)) and",
               "S12: a value that JSON would change is refused",
               f"{OF_STRICT}::test_what_would_not_come_back_is_refused_with_the_path_of_keys"),
     Safeguard(HEAP, "_NEVER if _waiting else full", "full",

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import gc
 import json
 import sys
 from collections.abc import Mapping
@@ -10,9 +9,7 @@ from typing import Any
 
 import msgspec
 
-from quiesce.fsm.ports.strict import is_too_deep
-
-_USUAL_NESTING = 32
+from quiesce.fsm.ports.strict import is_shallow, is_too_deep
 
 
 def json_of(body: bytes) -> Any:
@@ -21,7 +18,7 @@ def json_of(body: bytes) -> Any:
         value = _loads(body)
     except (ValueError, RecursionError):
         return None
-    if _is_shallow(value):
+    if is_shallow(value):
         return value
     return None if is_too_deep(value, body) else value
 
@@ -32,16 +29,6 @@ def _loads(body: bytes) -> Any:
         return msgspec.json.decode(body)
     except ValueError:
         return json.loads(body)
-
-
-def _is_shallow(value: Any) -> bool:
-    """The garbage collector lists the members of a whole level of lists and dicts in C."""
-    level = [value]
-    for _ in range(_USUAL_NESTING):
-        level = gc.get_referents(*level)
-        if not level:
-            return True
-    return False
 
 
 def mapping(value: Any) -> Mapping[str, Any]:
