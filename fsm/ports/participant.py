@@ -280,6 +280,8 @@ class Participant:
             "load_controller".
         saves_hold_rollouts: Set it to False if its rollouts keep running during a save, so that
             they are not reported as held (S17).
+        repeats_precopy: Set it to True to have `precopy` called once more if the other participants
+            took much longer for theirs (H11).
     """
 
     name: str
@@ -288,6 +290,7 @@ class Participant:
     calls: frozenset[str] = frozenset()
     restore_step: str = "restore_gym"
     saves_hold_rollouts: bool = True
+    repeats_precopy: bool = False
 
     # -- both ----------------------------------------------------------------------------------
 

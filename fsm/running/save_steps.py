@@ -29,6 +29,8 @@ from quiesce.fsm.tables.save import SAVES
 
 log = logger("quiesce.engine")
 
+OUTDATED_S = 0.3  # What changes in less time after a precopy is left to the pause.
+
 
 async def ask_first(
     operation: Operation, hook: str, asking: Coroutine[Any, Any, None], limit_s: float
@@ -95,8 +97,21 @@ class Saving(Performing, tables=SAVES):
             raise Skip(SkipReason.NO_ROOM, str(error)) from error
 
     async def precopy(self) -> None:
-        if self.operation.budget is None:  # it shortens the pause, and lengthens the whole
-            await self.operation.callers_first(self.calling("precopy"))
+        if self.operation.budget is not None:  # it shortens the pause, and lengthens the whole
+            return
+        copy, now_s = self.calling("precopy"), asyncio.get_running_loop().time
+        copied_at_s: dict[str, float] = {}
+
+        async def first(participant: Participant) -> None:
+            await copy(participant)
+            copied_at_s[participant.name] = now_s()
+
+        async def again(participant: Participant) -> None:
+            if participant.repeats_precopy and now_s() > copied_at_s[participant.name] + OUTDATED_S:
+                await copy(participant)
+
+        await self.operation.callers_first(first)
+        await self.operation.callers_first(again)
 
     async def pause(self) -> None:
         await self.operation.callers_first(self.calling("pause", tell=True))

@@ -58,6 +58,7 @@ class Gym(Participant):
 
     name = "gym"
     restore_step = "restore_gym"
+    repeats_precopy = True
 
     def __init__(
         self, actors: Sequence[Any], *, discover_timeout_s: float = DISCOVER_TIMEOUT_S

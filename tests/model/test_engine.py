@@ -90,6 +90,21 @@ class CopiesAhead(MemoryParticipant):
             pass
 
 
+class CopiesSlowly(MemoryParticipant):
+    async def precopy(self, attempt: Attempt) -> None:
+        await asyncio.sleep(self.takes_s)
+
+
+@pytest.mark.parametrize(
+    ("repeats", "others_s", "expected"), [(True, 1.0, 2), (True, 0.1, 1), (False, 1.0, 1)]
+)
+async def test_a_precopy_that_ended_long_before_the_others_is_repeated(repeats, others_s, expected):
+    quick, slow = CopiesAhead("quick"), CopiesSlowly("slow")
+    quick.repeats_precopy, slow.takes_s = repeats, others_s
+    assert isinstance(await SnapshotEngine(CONFIG, MemoryStore(), [quick, slow]).save(), Saved)
+    assert quick.hooks().count("precopy") == expected
+
+
 @pytest.mark.parametrize("fault", [Fault.refuse(), Fault.fail(), Fault.hang()], ids=str)
 async def test_what_is_not_copied_ahead_is_written_in_the_pause(fault: Fault) -> None:
     """H11: nobody waits for it, and it is not why a later failure ends the attempt."""
