@@ -38,6 +38,7 @@ STOP = signal.SIGHUP
 POLL_S = 0.05
 STOP_TIMEOUT_S = 5.0
 MAX_BACKOFF_S = 10.0
+POLICY_GC_THRESHOLD = 10_000
 
 
 @define
@@ -149,6 +150,10 @@ class Supervisor:
             self._report(f"The server {spec.name} could not start: {type(error).__name__}: {error}")
             return os.EX_CONFIG
         self._channel.close()
+        if spec.kind == "policy":
+            # A parsed reply has three lists or dicts for each token, and leaves no cycles. At
+            # Python's threshold, every reply would set off a collection.
+            gc.set_threshold(POLICY_GC_THRESHOLD)
         serve(app, UNIX + self._sockets.path_of(spec.name), stop_signal=STOP)
         return 0
 
