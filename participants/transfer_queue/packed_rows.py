@@ -96,7 +96,8 @@ class PackedRows:
         client = tq.get_client()
         meta = await client.async_kv_retrieve_meta(keys, partition, create=False)
         self.released += sum(len(cells.references(tag)) for tag in meta.custom_meta)
-        await client.async_clear_samples(meta)
+        if meta.size:  # TransferQueue logs a warning otherwise.
+            await client.async_clear_samples(meta)
 
     @property
     def is_sweep_due(self) -> bool:
