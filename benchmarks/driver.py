@@ -21,6 +21,7 @@ class Save:
 
     Attributes:
         cpu_s: Of the whole save, over all processes.
+        turns: How many the rollouts took meanwhile. `cpu_s` includes them.
         part_bytes: The size of each participant's folder, and of the manifest.
         new_bytes: How much of all that the files of the earlier snapshots did not have.
     """
@@ -28,6 +29,7 @@ class Save:
     pause_s: float
     phases: Mapping[str, float]
     cpu_s: float
+    turns: int
     part_bytes: Mapping[str, int]
     new_bytes: int
 
@@ -93,13 +95,13 @@ class Driver:
         await self.trainer.wait_for(self.model.until_held(self.live))
 
     async def save(self) -> Save:
-        before = file_sizes(*self.root.glob("snapshot_*"))
+        before, calls = file_sizes(*self.root.glob("snapshot_*")), len(self.model.calls)
         with self.trainer.cpu_s() as used_s:
             saved = await self.trainer.call("save")
-        folder = self.root / saved["snapshot"]
+        folder, turns = self.root / saved["snapshot"], len(self.model.calls) - calls
         sizes = {part.name: sum(file_sizes(part).values()) for part in folder.iterdir()}
         new = sum(size - before.get(file, 0) for file, size in file_sizes(folder).items())
-        return Save(saved["pause_s"], saved["phases"], used_s["all"], sizes, new)
+        return Save(saved["pause_s"], saved["phases"], used_s["all"], turns, sizes, new)
 
     async def finish(self) -> None:
         """Play all rollouts to their end. Raises RuntimeError if a training row is wrong."""

@@ -53,6 +53,8 @@ async def _measure(job: Driver, plane: str, saves: Table, memory: Table, cpu: Ta
     restored = await _save_while_moving(job)
     _, restored_peak_mb = job.trainer.memory_mb()
 
+    await job.advance(shape.turns + 1)
+    paced_turn_s = await _paced_turn_s(job)
     later = []
     for repeat in range(1, LATER_SAVES + 1):
         await job.advance(shape.turns + 2 * repeat)
@@ -62,7 +64,8 @@ async def _measure(job: Driver, plane: str, saves: Table, memory: Table, cpu: Ta
     for name, save in ((FIRST, first), (RESTORED, restored), (TWO_TURNS, median)):
         times_ms = (save.pause_s * MS, *(save.phases[step] * MS for step in ("commit", "cut")))
         sizes_mb = (save.size_bytes / MB, save.new_bytes / MB)
-        saves.rows.append((plane, name, *times_ms, save.cpu_s, *sizes_mb))
+        cpu_s = (save.cpu_s, save.cpu_s - save.turns * paced_turn_s)
+        saves.rows.append((plane, name, *times_ms, *cpu_s, *sizes_mb))
     peaks_mb = (peak_mb, restored_peak_mb, max(peak_mb, restored_peak_mb))
     memory.rows.append((plane, idle_mb, playing_mb, *peaks_mb))
     turn_s = playing_s / (shape.rollouts + shape.waiting) / shape.turns
@@ -72,6 +75,15 @@ async def _measure(job: Driver, plane: str, saves: Table, memory: Table, cpu: Ta
 async def _save_while_moving(job: Driver) -> Save:
     async with job.model.trickling(MODEL_CALL_S):
         return await job.save()
+
+
+async def _paced_turn_s(job: Driver) -> float:
+    """Return the CPU time of a turn at the pace of `_save_while_moving`, without a save."""
+    turns = max(1, job.shape.rollouts // 4)
+    with job.trainer.cpu_s() as used_s:
+        async with job.model.trickling(MODEL_CALL_S):
+            await job.model.until_called(len(job.model.calls) + turns)
+    return used_s["all"] / turns
 
 
 async def _own_work_s(shape: Shape) -> float:

@@ -26,8 +26,12 @@ LAYOUTS = {
         "{rollouts} live rollouts of {turns} turns and {tokens:,} tokens, and {waiting} finished "
         "ones. During each save, rollouts take turns at the rate of {call_s:g} s model calls. "
         "`pause`, `commit` and `cut` are wall-clock times. `CPU s` covers the whole save and those "
-        "turns. The save after two turns is the one with the median pause of {repeats}.",
-        ("data plane", "save", "pause ms", "commit ms", "cut ms", "CPU s", "MB", "new MB"),
+        "turns. `net CPU s` subtracts what as many turns cost at that pace without a save. The "
+        "save after two turns is the one with the median pause of {repeats}.",
+        (
+            *("data plane", "save", "pause ms", "commit ms", "cut ms"),
+            *("CPU s", "net CPU s", "MB", "new MB"),
+        ),
     ),
     "job memory": Layout(
         "Reference job: memory",

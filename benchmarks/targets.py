@@ -85,7 +85,7 @@ def _of_plane(tables: Sequence[Table], plane: str) -> Iterator[Row]:
         yield row(name, "", f"{limit_ms} ms", f"{cell(pause_ms)} ms", pause_ms <= limit_ms)
 
     for name, cpu_s, floor, limit_s in (
-        ("whole first save, CPU", value("job saves", "CPU s", save=FIRST), "write s", 2),
+        ("whole first save, CPU", value("job saves", "net CPU s", save=FIRST), "write s", 2),
         ("restore without replay, CPU", value("job CPU", "restore s"), "read s", 3),
     ):
         floor_s = value("job floors", floor)
