@@ -225,7 +225,7 @@ class SnapshotEngine(Pauser):
         restore_steps.check_token(token, choices)
         async with self._turn("restore"):
             await self._make_way()
-            with heap.undisturbed():
+            with heap.undisturbed(held=True):
                 restoring = (
                     self._restore(choices, until)
                     if token is None

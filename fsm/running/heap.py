@@ -61,9 +61,9 @@ class _Stretch:
 
 
 @contextmanager
-def undisturbed() -> Iterator[None]:
+def undisturbed(*, held: bool = False) -> Iterator[None]:
     stretch = _Stretch()
-    put_off(stretch)
+    put_off(stretch, held=held)
     try:
         yield
     finally:
