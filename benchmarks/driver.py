@@ -20,7 +20,7 @@ class Save:
     """One measured save.
 
     Attributes:
-        cpu_s: Of the whole save, over all processes.
+        cpu_s: Of the whole save, by process, and in total as "all".
         turns: How many the rollouts took meanwhile. `cpu_s` includes them.
         part_bytes: The size of each participant's folder, and of the manifest.
         new_bytes: How much of all that the files of the earlier snapshots did not have.
@@ -28,7 +28,7 @@ class Save:
 
     pause_s: float
     phases: Mapping[str, float]
-    cpu_s: float
+    cpu_s: Mapping[str, float]
     turns: int
     part_bytes: Mapping[str, int]
     new_bytes: int
@@ -67,11 +67,11 @@ class Driver:
         await self._processes.aclose()
         self.model.hang_up()
 
-    async def restore(self) -> float:
-        """Restore the newest snapshot, if there is one. Return the CPU time of all processes."""
+    async def restore(self) -> dict[str, float]:
+        """Restore the newest snapshot, if there is one. Return the CPU time by process."""
         with self.trainer.cpu_s() as used_s:
             await self.trainer.call("restore")
-        return used_s["all"]
+        return used_s
 
     async def play(self, turns: int) -> dict[str, float]:
         """Send the rollouts to the servers, which replay the restored ones, and `advance` them."""
@@ -101,7 +101,7 @@ class Driver:
         folder, turns = self.root / saved["snapshot"], len(self.model.calls) - calls
         sizes = {part.name: sum(file_sizes(part).values()) for part in folder.iterdir()}
         new = sum(size - before.get(file, 0) for file, size in file_sizes(folder).items())
-        return Save(saved["pause_s"], saved["phases"], used_s["all"], turns, sizes, new)
+        return Save(saved["pause_s"], saved["phases"], used_s, turns, sizes, new)
 
     async def finish(self) -> None:
         """Play all rollouts to their end. Raises RuntimeError if a training row is wrong."""

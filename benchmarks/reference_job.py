@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import statistics
+from collections.abc import Mapping
 
 import httpx
 import msgspec
@@ -22,6 +23,8 @@ LATER_SAVES = 3
 FURTHER_TURNS = 2 * LATER_SAVES + 2
 MEASURED_TURNS = 10
 FIRST, RESTORED, TWO_TURNS = "first", "first after a restore", "after two turns each"
+PLAYING, FIRST_SAVE, RESTORE, REPLAY = "all turns", "first save, net", "restore", "replay"
+PROCESSES = ("trainer", "agent/0", "policy/0", "shell/0")
 
 
 async def reference_job(shape: Shape, plane: str) -> list[Table]:
@@ -42,14 +45,14 @@ async def reference_job(shape: Shape, plane: str) -> list[Table]:
 async def _measure(job: Driver, plane: str, saves: Table, memory: Table, cpu: Table) -> None:
     shape = job.shape
     idle_mb, _ = job.trainer.memory_mb()
-    playing_s = (await job.play(shape.turns))["all"]
+    playing_s = await job.play(shape.turns)
     playing_mb, _ = job.trainer.memory_mb()
     first = await _save_while_moving(job)
     _, peak_mb = job.trainer.memory_mb()
 
     await job.start()
     restore_s = await job.restore()
-    replay_s = (await job.play(shape.turns))["all"]
+    replay_s = await job.play(shape.turns)
     restored = await _save_while_moving(job)
     _, restored_peak_mb = job.trainer.memory_mb()
 
@@ -64,12 +67,22 @@ async def _measure(job: Driver, plane: str, saves: Table, memory: Table, cpu: Ta
     for name, save in ((FIRST, first), (RESTORED, restored), (TWO_TURNS, median)):
         times_ms = (save.pause_s * MS, *(save.phases[step] * MS for step in ("commit", "cut")))
         sizes_mb = (save.size_bytes / MB, save.new_bytes / MB)
-        cpu_s = (save.cpu_s, save.cpu_s - save.turns * paced_turn_s)
+        cpu_s = (save.cpu_s["all"], _net_s(save, paced_turn_s)["all"])
         saves.rows.append((plane, name, *times_ms, *cpu_s, *sizes_mb))
     peaks_mb = (peak_mb, restored_peak_mb, max(peak_mb, restored_peak_mb))
     memory.rows.append((plane, idle_mb, playing_mb, *peaks_mb))
-    turn_s = playing_s / (shape.rollouts + shape.waiting) / shape.turns
-    cpu.rows.append((plane, turn_s * MS, restore_s, replay_s))
+    for name, used_s in (
+        (PLAYING, playing_s),
+        (FIRST_SAVE, _net_s(first, paced_turn_s)),
+        (RESTORE, restore_s),
+        (REPLAY, replay_s),
+    ):
+        ours_s = [used_s[process] for process in PROCESSES]
+        cpu.rows.append((plane, name, used_s["all"], *ours_s, used_s["all"] - sum(ours_s)))
+
+
+def _net_s(save: Save, turn_s: Mapping[str, float]) -> dict[str, float]:
+    return {name: cpu_s - save.turns * turn_s.get(name, 0.0) for name, cpu_s in save.cpu_s.items()}
 
 
 async def _save_while_moving(job: Driver) -> Save:
@@ -77,13 +90,13 @@ async def _save_while_moving(job: Driver) -> Save:
         return await job.save()
 
 
-async def _paced_turn_s(job: Driver) -> float:
+async def _paced_turn_s(job: Driver) -> dict[str, float]:
     """Return the CPU time of a turn at the pace of `_save_while_moving`, without a save."""
     turns = max(1, job.shape.rollouts // 4)
     with job.trainer.cpu_s() as used_s:
         async with job.model.trickling(MODEL_CALL_S):
             await job.model.until_called(len(job.model.calls) + turns)
-    return used_s["all"] / turns
+    return {name: cpu_s / turns for name, cpu_s in used_s.items()}
 
 
 async def _own_work_s(shape: Shape) -> float:

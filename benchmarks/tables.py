@@ -41,10 +41,10 @@ LAYOUTS = {
         ("data plane", "idle", "playing", "peak, saved", "peak, restored", "peak"),
     ),
     "job CPU": Layout(
-        "Reference job: turns, restore and replay",
-        "CPU time of all processes. A turn is the mean of the first {turns}, and includes the work "
-        "of the loop and the tool.",
-        ("data plane", "turn ms", "restore s", "replay s"),
+        "Reference job: CPU time by process",
+        "In seconds. `all turns` are the first {turns} of every rollout, and include the work of "
+        "the loop and the tool. `others` are the servers' supervisor, Ray and TransferQueue.",
+        ("data plane", "phase", "total", "trainer", "agent", "policy", "tool", "others"),
     ),
     "job floors": Layout(
         "Reference job: floors",

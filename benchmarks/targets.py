@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 
 from benchmarks.goals import Figure
 from benchmarks.peers.compare import DBOS, JOB, LANGGRAPH, LANGGRAPH_TUNED, LOCAL, PEERS, Contender
-from benchmarks.reference_job import FIRST, RESTORED, TWO_TURNS
+from benchmarks.reference_job import FIRST, REPLAY, RESTORE, RESTORED, TWO_TURNS
 from benchmarks.tables import Table, cell
 from benchmarks.trainer import MEMORY, TRANSFER_QUEUE
 
@@ -86,12 +86,12 @@ def _of_plane(tables: Sequence[Table], plane: str) -> Iterator[Row]:
 
     for name, cpu_s, floor, limit_s in (
         ("whole first save, CPU", value("job saves", "net CPU s", save=FIRST), "write s", 2),
-        ("restore without replay, CPU", value("job CPU", "restore s"), "read s", 3),
+        ("restore without replay, CPU", value("job CPU", "total", phase=RESTORE), "read s", 3),
     ):
         floor_s = value("job floors", floor)
         yield row(name, f"{cell(floor_s)} s", f"{limit_s} s", f"{cell(cpu_s)} s", cpu_s <= limit_s)
 
-    replay_s, loops_s = value("job CPU", "replay s"), value("job floors", "loops s")
+    replay_s, loops_s = value("job CPU", "total", phase=REPLAY), value("job floors", "loops s")
     floor, result = (
         f"The loops alone: {cell(loops_s)} s",
         f"{cell(replay_s)} s, {replay_s / loops_s:.2f}x",

@@ -58,7 +58,7 @@ async def test_ten_times_the_rollouts_cost_ten_times_as_much() -> None:
         async with driven(shape) as job:
             playing_s = (await job.play(shape.turns))["all"]
             saved = await job.save()
-            costs.append((saved.size_bytes, playing_s, saved.cpu_s))
+            costs.append((saved.size_bytes, playing_s, saved.cpu_s["all"]))
 
     size, playing, saving = (many / few for few, many in zip(*costs, strict=True))
     assert size < 11
