@@ -157,6 +157,9 @@ class Workspace:
         self._sizes, self._pages = "", dict[str, _Page]()
         self._origin = _Origin({})
         self._removed = set[str]()  # paths in program folders that an earlier state had
+        # The image's folders that were once gone. A replay cannot bring them back, so a later
+        # folder of the same name must be saved as a new one.
+        self._cleared = set[str]()
         self._side_effects: Tree = {}  # what writing the saved files changed besides
         self._watched: dict[str, str] = {}
         self._watched_after_setup: dict[str, str] = {}
@@ -332,12 +335,13 @@ class Workspace:
         Returns the files that changed meanwhile, with the bytes by which each has grown.
         """
         known = {number: page.stamp for number, page in self._pages.items()}
+        self._cleared.update(_cleared_in(written.items()))
         scan, _ = await ask(
             self._send,
             _Scan,
             operation="scan",
             known=known,
-            cleared=self._origin.cleared,
+            cleared=sorted({*self._origin.cleared, *self._cleared}),
             **self._where,
         )
         changed = {number: seen for number, (_, seen) in scan.pages.items() if seen is not None}
@@ -359,6 +363,8 @@ class Workspace:
         new = await to_daemon(pages)
         await to_daemon(self._note_removed, kept, new)
         self._pages, self._watched = kept | new, scan.watched
+        for page in changed.values():
+            self._cleared.update(_cleared_in((path, seen.node) for path, seen in page.items()))
         return await to_daemon(_growth, unread, afterwards)
 
     def _note_removed(self, kept: Collection[str], new: Mapping[str, _Page]) -> None:
@@ -404,6 +410,12 @@ class Workspace:
         while batch := await to_daemon(next, batches, None):
             steps, data = [step for step, _ in batch], b"".join(data for _, data in batch)
             await ask(self._send, dict, data, operation="write", steps=steps)
+
+
+def _cleared_in(nodes: Iterable[tuple[str, Node]]) -> list[str]:
+    return [
+        path for path, node in nodes if node.was == "replaced" or node.was == "dir" != node.kind
+    ]
 
 
 def _latin(path: str) -> str:

@@ -244,8 +244,8 @@ def _changes_since(
     baseline: Baseline, root: bytes, foreign: Foreign, cleared: set[bytes]
 ) -> Iterator[Change]:
     """On an overlay, a folder that was made anew is `replaced`: unlike the image's, it can be
-    renamed, so a restore has to make it anew too. So is one of the `cleared` folders, which the
-    setup deletes in every restore."""
+    renamed, so a restore has to make it anew too. So is one of the `cleared` folders, which an
+    earlier turn or the setup has deleted."""
     types = (baseline.mounts.get(at) for at in (root, *_above(root), b"/"))
     layered = b"overlay" in next(filter(None, types), b"")
     folders = [(root, True)]

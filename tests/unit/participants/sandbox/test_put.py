@@ -146,3 +146,16 @@ async def test_a_file_that_has_a_name_in_the_home_folder_too_is_put_back(tmp_pat
         assert await again.sh("echo 2 >> /tmp/used; cat ~/cached") == "1\n2\n"
         await again.put(state)
         assert await again.sh("cat /tmp/used") == "1\n"
+
+
+@on_all
+async def test_a_replay_gets_past_a_folder_that_one_turn_deletes_and_a_later_one_makes(lab):
+    box, states = await lab.start(), []
+    for turn in ("rm -r old", "mkdir old; echo new > old/n"):
+        await box.sh(turn)
+        states.append(await box.save())
+    replay = await lab.start()
+    for state in states:
+        await replay.put(state)
+    assert await replay.tree() == await box.tree()
+    assert (await replay.save()).contents == states[-1].contents
