@@ -74,7 +74,8 @@ def test_a_restore_is_undisturbed():
         name = "seeing"
 
         async def fence(self, _: Restore) -> None:
-            seen.append(put_off())
+            young, _middle, full = gc.get_threshold()
+            seen.append(young == heap.YOUNG and full > 1_000_000)
 
     async def main():
         engine = Engine(Config(), MemoryStore(), [Seeing()])
