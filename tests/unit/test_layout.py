@@ -28,7 +28,7 @@ MAY_IMPORT = {
     ),
     "storage/bucket": ("fsm/ports", "storage"),
     "participants": (),
-    "participants/data_plane": ("fsm/ports",),
+    "participants/data_plane": ("fsm/ports", "storage/format"),
     "participants/transfer_queue": ("fsm/ports", "storage/parts", "participants/data_plane"),
     "participants/gym/protocol": ("fsm/ports", "fsm/tables", "storage/format"),
     "participants/gym/client": (
