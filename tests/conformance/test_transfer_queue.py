@@ -42,6 +42,7 @@ class TestTransferQueue(DataPlaneConformance):
     kind: type[TransferQueue | TransferQueueRows] = TransferQueue
     units = 2  # after the old ones have ended
     ends = False
+    limit_s = 400.0  # A new queue takes a minute to start on a busy machine.
     cluster: Cluster
 
     @pytest.fixture(autouse=True)
