@@ -14,6 +14,7 @@ import os
 import secrets
 import signal
 import stat
+import time
 from collections.abc import Iterator
 from functools import cache
 from pathlib import Path
@@ -46,6 +47,9 @@ def point(name: str) -> None:
     """A labelled place for crash tests: with QUIESCE_CRASH_AT=name this process kills itself."""
     if os.environ.get("QUIESCE_CRASH_AT") == name:
         os.kill(os.getpid(), signal.SIGKILL)
+
+
+_RETRY_PAUSES_S = (0.01, 0.05, 0.25)
 
 
 @contextlib.contextmanager
@@ -147,18 +151,41 @@ def open_below(root: Path, parts: tuple[str, ...], *, make_from: int | None = No
     One component after another, each relative to the descriptor before it (F5): portable, and
     as tight as openat2(RESOLVE_BENEATH | RESOLVE_NO_SYMLINKS) as long as no part is ".." or has
     a "/" in it, which `names.check_parts` refuses. `root` itself is the operator's and may be a
-    link. make_from: make missing components from this index on, each with the mode of the one
-    before it. The caller closes the descriptor.
+    link. make_from: make missing components from this index on, all with the mode of the
+    directory above them. The caller closes the descriptor.
     """
+    # Between another user's mkdir and its chmod, that user's umask keeps us out of the directory.
+    for pause_s in () if make_from is None else _RETRY_PAUSES_S:
+        try:
+            return _open_below(root, parts, make_from)
+        except PermissionError:
+            time.sleep(pause_s)
+    return _open_below(root, parts, make_from)
+
+
+def _open_below(root: Path, parts: tuple[str, ...], make_from: int | None) -> int:
+    mode = None  # It is read once, because a directory that is being made has the wrong one.
     with step("open directory", root):
         fd = os.open(root, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     for index, part in enumerate(parts):
         with opened(fd), step("open directory", root.joinpath(*parts[: index + 1])):
             if make_from is not None and index >= make_from:
+                mode = mode or mode_in(fd)
                 with contextlib.suppress(FileExistsError):
-                    _make(part, mode_in(fd), fd)
+                    _make(part, mode, fd)
             fd = os.open(part, DIRECTORY, dir_fd=fd)
     return fd
+
+
+def refresh_lookup(path: Path) -> None:
+    """Make a network file system forget that it has not found `path`, or a folder above it.
+
+    A listing bypasses its cache of missing names, and so does the attempt to create one.
+    """
+    for folder in (*reversed(path.parents), path):
+        with contextlib.suppress(OSError):
+            if not os.path.lexists(folder) and folder.name in os.listdir(folder.parent):
+                os.mkdir(folder, 0o700)  # It exists, so this fails.
 
 
 # -- files -------------------------------------------------------------------------------------

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import errno
 import hashlib
-import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import partial
 from pathlib import Path
@@ -29,7 +28,6 @@ from quiesce.storage.parts.new_file import Data, NewFile
 
 MAX_OPEN = 128  # files of one part; a process often has 1,024 descriptors for everything
 LARGE_BYTES = 1 << 22  # of a file that is worth a thread of its own to hash
-_LOOK_AGAIN_S = (0.01, 0.05, 0.25)
 # Errors that say something about the file; the others (too many open files...) are the process's.
 _ABOUT_THE_FILE = {
     errno.ENOENT, errno.ENOTDIR, errno.EISDIR, errno.ELOOP, errno.EINVAL, errno.EFBIG, errno.EIO,
@@ -98,7 +96,7 @@ class PartFolder:
 
     def open(self) -> None:
         with self._lock:
-            self._fd = self._opened()
+            self._fd = durable.open_below(self._root, self._parts, make_from=1)
 
     def records(self, name: str) -> Callable[[Any], None]:
         """A function that appends one record to the new file `<name>.jsonl`.
@@ -171,16 +169,6 @@ class PartFolder:
     def idle(self, within_s: float) -> bool:
         """Wait until no thread works on it. False: one still does."""
         return self._lock.idle(within_s)
-
-    def _opened(self) -> int:
-        """Servers of several users make the folders above their parts at the same time, and between
-        a mkdir and its mode another one's umask counts: look again before that is an error."""
-        for pause_s in _LOOK_AGAIN_S:
-            try:
-                return durable.open_below(self._root, self._parts, make_from=1)
-            except PermissionError:
-                time.sleep(pause_s)
-        return durable.open_below(self._root, self._parts, make_from=1)
 
     def _let_go(self) -> None:
         for file in self._files.values():

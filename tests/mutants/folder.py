@@ -91,7 +91,7 @@ ROWS = (
     Safeguard(DURABLE, "mode | status.st_mode & stat.S_ISGID", "mode",
               "F7.2: setgid is never removed",
               f"{OF_ACCESS}::test_setgid_is_kept_and_given_to_the_roots_own_group"),
-    Safeguard(DURABLE, "_make(part, mode_in(fd), fd)", "_make(part, 0o700, fd)",
+    Safeguard(DURABLE, "_make(part, mode, fd)", "_make(part, 0o700, fd)",
               "F7.3: a server's folders inherit the snapshot's mode",
               f"{OF_ACCESS}::test_one_choice_decides_for_everything_in_a_root"),
     Safeguard(ROOT, "tree.set_modes(self._lineage, mode)", "pass",

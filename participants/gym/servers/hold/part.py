@@ -20,6 +20,7 @@ from quiesce.participants.gym.protocol import placement, wire
 from quiesce.participants.gym.protocol.tracked import TrackedDict, TrackedDicts
 from quiesce.participants.gym.servers.hold.growing import key_of
 from quiesce.participants.gym.servers.hold.last_seen import Still
+from quiesce.storage.disk import durable
 from quiesce.storage.folder.root import incarnation_name, read_identity
 from quiesce.storage.parts.part import SavedFolder
 
@@ -167,13 +168,16 @@ def _below(root: Path, path: str) -> str:
 
 def check_root(root: Path, fence: Fence) -> None:
     """W41: raises Refused(io_error) or OSError unless a save of this trainer could write here."""
+    lineage = root / "lineage" / incarnation_name(fence.incarnation)
+    for path in (root / "root.json", lineage):  # The server may have looked before they were made.
+        durable.refresh_lookup(path)
     try:
         if read_identity(root) != fence.root:
             problem = (
                 f"belongs to another job ({wire.FOREIGN_ROOT}); restore(if_foreign='take_over') "
                 "ends that job's rollouts, but does not change the root"
             )
-        elif not (root / "lineage" / incarnation_name(fence.incarnation)).exists():
+        elif not lineage.exists():
             problem = "is an older copy of the trainer's"
         elif os.statvfs(root).f_flag & os.ST_RDONLY:
             problem = "is mounted read-only"

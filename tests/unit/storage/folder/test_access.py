@@ -151,17 +151,25 @@ def test_a_folder_that_another_server_is_just_making_is_looked_at_again(
 ) -> None:
     folder = "tmp_000001-000001_0123abcd"
     (tmp_path / folder).mkdir()
-    opened, refused = durable.open_below, [True]
+    opened, refused = durable._open_below, [True]
 
-    def narrow(root: Path, parts: tuple[str, ...], *, make_from: int | None = None) -> int:
+    def narrow(root: Path, parts: tuple[str, ...], make_from: int | None) -> int:
         if refused and refused.pop():
             raise PermissionError(13, "Permission denied", str(root))
-        return opened(root, parts, make_from=make_from)
+        return opened(root, parts, make_from)
 
-    monkeypatch.setattr(durable, "open_below", narrow)
+    monkeypatch.setattr(durable, "_open_below", narrow)
     with PartFolder(tmp_path, folder, PART) as part:
         part.document("state", {})
     assert [entry.path for entry in part.files] == [f"{PART}/state.json"]
+
+
+def test_a_folder_does_not_inherit_the_mode_of_one_that_is_just_being_made(tmp_path):
+    draft = tmp_path / "tmp_000001-000001_0123abcd"
+    (draft / "gym").mkdir(0o750, parents=True)
+    draft.chmod(0o2770)
+    with PartFolder(tmp_path, draft.name, "gym/agent/a0"):
+        assert (draft / "gym/agent").stat().st_mode & 0o7777 == 0o2770
 
 
 # -- what is there already ------------------------------------------------------------------------
