@@ -35,7 +35,13 @@ from quiesce.participants.gym.protocol.credentials import bearer
 from quiesce.participants.gym.protocol.loose_json import json_of, mapping
 from quiesce.participants.gym.servers.http import limits
 from quiesce.participants.gym.servers.http.admission import Admission
-from quiesce.participants.gym.servers.http.asgi import answered, body_of, json_answer, message_from
+from quiesce.participants.gym.servers.http.asgi import (
+    LOOPBACK,
+    answered,
+    body_of,
+    json_answer,
+    message_from,
+)
 from quiesce.participants.gym.servers.http.listening import serving
 from quiesce.participants.gym.servers.policy import row_codec
 
@@ -168,17 +174,20 @@ async def _capture_row(plane: CaptureSink, key: str) -> PackedRow:
         return {}
 
 
-def receiving(plane: CaptureSink, token: str, port: int) -> AbstractAsyncContextManager[str]:
+def receiving(
+    plane: CaptureSink, token: str, port: int, *, host: str = LOOPBACK
+) -> AbstractAsyncContextManager[str]:
     """Return a context manager that receives rows from `HttpSink`s, and yields the URL for them.
 
-    It listens on 127.0.0.1, in the current event loop.
+    It listens in the current event loop.
 
     Args:
         plane: Where to put the rows.
         token: The bearer token that senders must present.
         port: The port to listen on. 0 picks a free one.
+        host: The address to listen on. Give another one for policy servers on other hosts.
 
     Raises:
         OSError: The port is in use.
     """
-    return serving(receiver(plane, token), port)
+    return serving(receiver(plane, token), port, host)
