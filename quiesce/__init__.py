@@ -39,6 +39,7 @@ from quiesce.fsm.ports.outcome import (
     SnapshotRejected,
     Unavailable,
     Unresolved,
+    Unresponsive,
 )
 from quiesce.fsm.ports.participant import Attempt, Elsewhere, Participant, Pause, Restore
 from quiesce.fsm.ports.store import SavedPart
@@ -101,6 +102,7 @@ __all__ = [
     "Tool",
     "Unavailable",
     "Unresolved",
+    "Unresponsive",
     "ray_drain",
 ]
 

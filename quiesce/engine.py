@@ -15,13 +15,13 @@ from quiesce.fsm.ports import config as durations
 from quiesce.fsm.ports.config import Duration, EngineConfig
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.observer import Outcome
-from quiesce.fsm.ports.outcome import SaveOutcome
+from quiesce.fsm.ports.outcome import Saved, SaveOutcome
 from quiesce.fsm.ports.participant import Participant
 from quiesce.fsm.ports.spelling import check_choice
 from quiesce.fsm.ports.store import Store
 from quiesce.fsm.running.budget import Budget, now_s
 from quiesce.fsm.running.engine import KeptAnchors, Then
-from quiesce.fsm.running.hurry import HurryingEngine
+from quiesce.fsm.running.hurry import Finish, HurryingEngine
 from quiesce.fsm.running.interval import AutoInterval
 from quiesce.fsm.running.performing import AnchorSource
 from quiesce.participants.data_plane.plane import Barrier
@@ -114,10 +114,15 @@ class Engine(HurryingEngine):
             ValueError: It was called inside `exclusive` or `paused`.
         """
         check_choice("then", then, Then)
-        budget = Budget(durations.seconds("seconds", seconds))
+        return await self._save_before(durations.seconds("seconds", seconds), then)
+
+    async def _save_before(
+        self, seconds: float, then: Then, finish: Finish | None = None
+    ) -> SaveOutcome:
+        budget = Budget(seconds)
         if estimate := await self._estimator.estimate(budget.answer_s / 5):
             budget = evolve(budget, write_s=estimate.write_s)
-        outcome = await self._save_within(budget, then)
+        outcome = await self._save_within(budget, then, finish)
         note_last_save(outcome, budget.total_s)
         return outcome
 
@@ -142,17 +147,17 @@ class Engine(HurryingEngine):
             raise ValueError(
                 'hand_over needs a Gym, and names of its servers: hand_over("tools/1")'
             )
-        await gym.check_stand_ins(servers, budget.answer_s)
-        paused_before = self._held
-        outcome = await self.save_before(
-            max(budget.end_s - now_s(), budget.answer_s), "stay_paused"
-        )
-        try:
-            await gym.leave(servers)
-        finally:
-            if self._held is not paused_before:
-                await self.let_go()
-        return outcome
+
+        async def leave(outcome: SaveOutcome) -> None:
+            try:
+                await gym.leave(servers)
+            finally:
+                if isinstance(outcome, Saved):
+                    await self.let_go()
+
+        async with gym.handing_over(servers, budget.answer_s):
+            left_s = max(budget.end_s - now_s(), budget.answer_s)
+            return await self._save_before(left_s, "stay_paused", leave)
 
     async def estimate(self) -> Estimate | None:
         """Estimate how long a save would take, or return None if nothing was measured yet."""

@@ -59,6 +59,15 @@ class Unavailable(Refused):
         super().__init__("unavailable", detail)
 
 
+class Unresponsive(Unavailable):
+    """A server went silent during a hold, which ends early so that the others can continue."""
+
+    CODE = "unresponsive"
+
+    def __init__(self, detail: str) -> None:
+        Refused.__init__(self, self.CODE, detail)
+
+
 class NotReleased(Refused):
     """Some servers did not confirm that they were released.
 

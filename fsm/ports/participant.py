@@ -142,6 +142,8 @@ class Attempt(Context):
             from the start of the save (R6).
         last_saved: The fence of the newest snapshot that this process knows to be published.
         releases_at_cut: Whether rollouts resume before the seal, so that `until_seal` defers.
+        answer_timeout_s: In `save_before`, the time after which a server that has not answered a
+            short message counts as silent. It is None in a save without a deadline.
     """
 
     _draft: Draft | None
@@ -150,6 +152,7 @@ class Attempt(Context):
     anchor: Anchor | None = None
     last_saved: Fence | None = None
     releases_at_cut: bool = field(default=False, kw_only=True)
+    answer_timeout_s: float | None = field(default=None, kw_only=True)
 
     @property
     def folder(self) -> str:

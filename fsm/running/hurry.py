@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import math
+from collections.abc import Awaitable, Callable
+from typing import TypeGuard
 
 from attrs import evolve
 
@@ -23,6 +25,7 @@ from quiesce.fsm.running.budget import MADE_WAY, Budget, now_s
 from quiesce.fsm.running.engine import SnapshotEngine, Then
 from quiesce.fsm.running.operation import together
 from quiesce.fsm.running.save_steps import Saving, ask_first
+from quiesce.fsm.tables.hold import INVALID_PHASE
 from quiesce.fsm.tables.save import RULES
 
 log = logger("quiesce.engine")
@@ -39,10 +42,13 @@ PASSING = frozenset(
         SkipReason.PREVIOUS_CUT_RUNNING,
         SkipReason.PUBLISH_UNRESOLVED,
         AbortReason.TRAINER_MOVED,
-        AbortReason.HOLD_LOST,
         AbortReason.CANCELLED,
     }
 )
+# A server may have failed since the save began, and the next try can leave it out.
+OF_SERVERS = frozenset({AbortReason.HOLD_LOST, AbortReason.UNAVAILABLE, SkipReason.RELEASE_PENDING})
+
+Finish = Callable[[SaveOutcome], Awaitable[None]]
 
 
 class HurryingEngine(SnapshotEngine):
@@ -50,20 +56,38 @@ class HurryingEngine(SnapshotEngine):
 
     _hurrying: Budget | None = None  # of the attempt that has the turn
 
-    async def _save_within(self, budget: Budget, then: Then) -> SaveOutcome:
-        """Observers hear of each attempt that began, and of a skip only if it is the last word."""
+    async def _save_within(
+        self, budget: Budget, then: Then, finish: Finish | None = None
+    ) -> SaveOutcome:
+        """Observers hear of each attempt that began, and of a skip only if it is the last word.
+
+        Args:
+            finish: Runs once at the end. After an attempt that published, no other operation comes
+                before it.
+        """
+        outcome: SaveOutcome | None = None
+        silent, clearing = list[str](), None
         try:
-            silent = await self._leave_out_silent(budget)
-        except Skip as skip:
-            outcome: SaveOutcome = Skipped(skip.reason, skip.detail)
-        else:
-            clearing = asyncio.ensure_future(self._clear_the_way(budget))
-            try:
-                outcome = await self._keep_trying(budget, then, silent)
-            finally:
+            while outcome is None or _may_pass(outcome, budget):
+                if outcome is not None:
+                    await asyncio.sleep(RETRY_PAUSE_S)  # The trainer may need the turn to go on.
+                found: tuple[str, ...] = ()
+                if outcome is None or _is_of_servers(outcome):
+                    try:
+                        found = await self._leave_out_silent(budget)
+                    except Skip as skip:
+                        outcome = outcome or Skipped(skip.reason, skip.detail)
+                        break
+                silent += found
+                clearing = clearing or asyncio.ensure_future(self._clear_the_way(budget))
+                outcome = await self._try_in_turn(budget, then, finish, silent, wait=bool(found))
+        finally:
+            if clearing is not None:
                 clearing.cancel()
         if isinstance(outcome, Skipped) and self._opening.is_open:
             self.observer.ended(outcome)
+        if finish is not None and not isinstance(outcome, Saved):
+            await finish(outcome)
         return outcome
 
     async def _leave_out_silent(self, budget: Budget) -> tuple[str, ...]:
@@ -75,42 +99,40 @@ class HurryingEngine(SnapshotEngine):
             silent.extend(names or ())
 
         asking = together(map(ask, self.participants))
-        await ask_first(operation, "leave_out_silent", asking, 3 * budget.answer_s)
+        limit_s = min(4 * budget.answer_s, budget.last_s - now_s())
+        await ask_first(operation, "leave_out_silent", asking, limit_s)
         if silent:
             log.warning("saving without these servers, which are silent: %s", ", ".join(silent))
         return tuple(sorted(silent))
 
-    async def _keep_trying(
-        self, budget: Budget, then: Then, silent: tuple[str, ...]
+    async def _try_in_turn(
+        self, budget: Budget, then: Then, finish: Finish | None, silent: list[str], *, wait: bool
     ) -> SaveOutcome:
-        moving_s = budget.answer_s if silent else 0.0
+        """wait: servers were just declared lost, and their rollouts need a moment to move."""
 
         async def attempt() -> SaveOutcome:
-            nonlocal moving_s
             self._hurrying = budget
             try:
                 # S16: rollouts move to other servers only while nobody is held.
-                await asyncio.sleep(min(moving_s, budget.share_s()))
-                moving_s = 0.0
+                await asyncio.sleep(min(budget.answer_s if wait else 0.0, budget.share_s()))
                 outcome = await self._attempt(then, budget)
             finally:
                 self._hurrying = None
-            return evolve(outcome, silent=silent) if isinstance(outcome, Saved) else outcome
+            names = tuple(sorted(silent))
+            return evolve(outcome, silent=names) if isinstance(outcome, Saved) else outcome
 
-        while True:
-            try:
-                async with asyncio.timeout_at(budget.last_s) as waiting, self._turn("save_before"):
-                    await self.open()
-                    waiting.reschedule(None)
-                    outcome = await self._observed(attempt(), skips=False)
-            except TimeoutError:
-                if not waiting.expired():
-                    raise
-                return self._in_the_way()
-            passes = isinstance(outcome, Skipped | Aborted) and outcome.reason in PASSING
-            if not passes or now_s() + 2 * RETRY_PAUSE_S >= budget.last_s:
+        try:
+            async with asyncio.timeout_at(budget.last_s) as waiting, self._turn("save_before"):
+                await self.open()
+                waiting.reschedule(None)
+                outcome = await self._observed(attempt(), skips=False)
+                if finish is not None and isinstance(outcome, Saved):
+                    await finish(outcome)
                 return outcome
-            await asyncio.sleep(RETRY_PAUSE_S)  # without the turn: the trainer may need it to go on
+        except TimeoutError:
+            if not waiting.expired():
+                raise
+            return self._in_the_way()
 
     def _in_the_way(self) -> Skipped:
         if self._holds.pauses:
@@ -139,3 +161,15 @@ class HurryingEngine(SnapshotEngine):
                 drive.performing.releasing.hurry(budget.answer_s)
             elif waited_s >= allowed_s.get(step, math.inf):
                 drive.cancel_step(Cause(step, AbortReason.CANCELLED, None, MADE_WAY))
+
+
+def _may_pass(outcome: SaveOutcome, budget: Budget) -> TypeGuard[Skipped | Aborted]:
+    """Return whether another try may succeed in the time that is left."""
+    if not isinstance(outcome, Skipped | Aborted) or now_s() + 2 * RETRY_PAUSE_S >= budget.last_s:
+        return False
+    return outcome.reason in PASSING or _is_of_servers(outcome)
+
+
+def _is_of_servers(outcome: Skipped | Aborted) -> bool:
+    was_restarted = isinstance(outcome, Aborted) and outcome.cause.code == INVALID_PHASE
+    return was_restarted or outcome.reason in OF_SERVERS

@@ -136,6 +136,7 @@ class Operation:
         self.told: dict[str, Participant] = {}
         self.holding: dict[str, Participant] = {}
         self.waiting: dict[str, tuple[str, ...]] = {}
+        self._renewing = set[str]()
         self.waits_s: list[float] = []  # as participants report them
         self._deferred: list[tuple[str, AsyncExitStack]] = []  # with the participant's name
         self.bug: BaseException | None = None
@@ -161,6 +162,7 @@ class Operation:
         """Who has not answered, and for which rollouts or servers: what there is to look at."""
         waiting = self.waiting.items()
         named = [f"{who} ({', '.join(names)})" if names else who for who, names in waiting]
+        named = named or [f"{who} to renew its hold" for who in sorted(self._renewing)]
         return f"waited for {', '.join(named) or SLOW_STORE}"
 
     def called(self, participant: str, server: str, operation: str, **times: Any) -> None:
@@ -192,6 +194,8 @@ class Operation:
         waited_for = name != "renew"  # it runs beside the hook that the step waits for
         if waited_for:
             self.waiting[participant.name] = ()
+        else:
+            self._renewing.add(participant.name)
         begun_s = self.trace.clock()
         outcome = "ok"
         try:
@@ -208,6 +212,8 @@ class Operation:
         finally:
             if waited_for:
                 self.waiting.pop(participant.name, None)
+            else:
+                self._renewing.discard(participant.name)
             times = {"begun_s": begun_s, "took_s": self.trace.clock() - begun_s}
             self.trace.add("call", f"{participant.name}.{name}", outcome=outcome, **times)
 

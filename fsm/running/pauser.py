@@ -7,13 +7,12 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
 from quiesce.fsm.ports.config import Duration, seconds
-from quiesce.fsm.ports.outcome import (
-    PauseFailed,
-)
+from quiesce.fsm.ports.outcome import PauseFailed, Unresponsive
 from quiesce.fsm.ports.participant import Generations
 from quiesce.fsm.ports.pause_block import inside_pause
 from quiesce.fsm.ports.spelling import check_choice
 from quiesce.fsm.running import heap, verdict
+from quiesce.fsm.running.budget import now_s
 from quiesce.fsm.running.drive import Drive
 from quiesce.fsm.running.driver import Driver
 from quiesce.fsm.running.held import Held
@@ -21,6 +20,8 @@ from quiesce.fsm.running.operation import Operation
 from quiesce.fsm.running.pause_steps import ActivePause, Pausing, check_why
 from quiesce.fsm.tables.pause import HOLDING, PAUSE
 from quiesce.fsm.tables.save import CANCELLED
+
+RETRY_PAUSE_S = 3.0
 
 
 class Pauser(Driver):
@@ -47,17 +48,31 @@ class Pauser(Driver):
         """
         check_why(why)
         check_choice("generations", generations, Generations)
-        left_s = {} if timeout_s is None else {"prepare_timeout_s": seconds("timeout_s", timeout_s)}
-        async with self._holds.for_pause(why):
-            pausing = Pausing(self._setting, await self._begin_pause(why), why, generations)
-            drive = Drive(PAUSE, pausing, left_s)
-            await self._park(drive, pausing)
-            held, active = Held(drive), ActivePause(pausing)
-            try:
-                with self._holds.inside(), inside_pause(active.fence):
-                    yield active
-            finally:
-                await self._end_pause(held, pausing, active)
+        left_s = self.config.prepare_timeout_s
+        left_s = left_s if timeout_s is None else seconds("timeout_s", timeout_s)
+        while True:
+            async with self._holds.for_pause(why):
+                pausing = Pausing(self._setting, await self._begin_pause(why), why, generations)
+                drive, end_s = (
+                    Drive(PAUSE, pausing, {"prepare_timeout_s": left_s}),
+                    now_s() + left_s,
+                )
+                try:
+                    await self._park(drive, pausing)
+                except PauseFailed as failed:
+                    left_s = end_s - now_s() - RETRY_PAUSE_S
+                    if failed.outcome.cause.code != Unresponsive.CODE or left_s <= 0:
+                        raise
+                else:
+                    held, active = Held(drive), ActivePause(pausing)
+                    try:
+                        with self._holds.inside(), inside_pause(active.fence):
+                            yield active
+                    finally:
+                        await self._end_pause(held, pausing, active)
+                    return
+            # The other servers' rollouts run until this one answers or is declared lost (U14).
+            await asyncio.sleep(RETRY_PAUSE_S)
 
     async def _begin_pause(self, why: str) -> Operation:
         """Raises ValueError where its release would start rollouts that are meant to stand."""

@@ -70,16 +70,17 @@ class Saving(Performing, tables=SAVES):
         self.releasing = Release(self, "resume")
 
     def view(self, participant: Participant) -> Attempt:
-        config = self.setting.config
+        config, budget = self.setting.config, self.operation.budget
         return Attempt(
             participant.name,
             self.operation,
             self.draft,
             config.drain,
-            "start_over" if self.operation.budget else config.straggler,
+            "start_over" if budget else config.straggler,
             self.anchor,
             self.last_saved,
-            releases_at_cut=config.release_at == "cut" and self.operation.budget is None,
+            releases_at_cut=config.release_at == "cut" and budget is None,
+            answer_timeout_s=None if budget is None else budget.answer_s,
         )
 
     async def preflight(self) -> None:

@@ -42,17 +42,8 @@ class AckOutbox:
         return len(self._rl.ledger.owed())
 
     async def flush_while_open(self) -> None:
-        """`flush`, given up at once when dispatch stops: nothing may move on Gym then (S4)."""
-        if self._rl.gate.closed:
-            return
-        flush = asyncio.create_task(self.flush(SEND_TIMEOUT_S))
-        stopped = asyncio.create_task(self._rl.gate.stopped())
-        try:
-            await asyncio.wait({flush, stopped}, return_when=asyncio.FIRST_COMPLETED)
-        finally:
-            flush.cancel()
-            stopped.cancel()
-            await asyncio.gather(flush, stopped, return_exceptions=True)
+        if not self._rl.gate.closed:
+            await self._rl.gate.while_open(self.flush(SEND_TIMEOUT_S))
 
     async def _all(self, limit_s: float) -> None:
         """The newest first, and past refusals: while one server is away, the others still hear of

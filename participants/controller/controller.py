@@ -9,10 +9,10 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Awaitable, Callable, Collection, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping, Sequence
 from itertools import chain
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import InvariantError, Refused, Unavailable
@@ -20,7 +20,8 @@ from quiesce.participants.controller import restoring
 from quiesce.participants.controller.arrays import with_arrays
 from quiesce.participants.controller.costs import UNUSED
 from quiesce.participants.controller.forking import Forking
-from quiesce.participants.controller.gym_calls import GymCalls, answer_of
+from quiesce.participants.controller.gym_calls import GymCalls, Recovers, answer_of
+from quiesce.participants.controller.join import NOT_IN_GYM, mismatch
 from quiesce.participants.controller.loader import Loader
 from quiesce.participants.controller.restoring import GAVE_UP
 from quiesce.participants.controller.results import Assemble, put_row
@@ -32,7 +33,7 @@ from quiesce.participants.data_plane.packed import PackedRow, get_packed, unpack
 from quiesce.participants.data_plane.plane import CAPTURE, TRAIN, Barrier, DataPlane
 from quiesce.participants.gym.protocol.merge import some
 from quiesce.participants.gym.protocol.placement import home
-from quiesce.participants.gym.protocol.wire import RunReply, RunRequest, explained
+from quiesce.participants.gym.protocol.wire import RunReply, RunRequest, capture_key, explained
 
 _log = logger("quiesce.controller")
 RETIRE_TIMEOUT_S = 30.0
@@ -101,6 +102,7 @@ class RlController(Forking):
         )  # fmt: skip
         self._assemble, self._route = assemble, route
         self.dropping = list[str]()  # groups
+        self._losses_settled, self._unsaved = 0, cast("Collection[str]", ())
         self._missed = set[tuple[str, int]]()  # runs that the last cut found on none
         self.avoided = frozenset[str]()  # servers that are given up
         self.max_masked, self.max_outages = max_masked, max_outages
@@ -158,18 +160,55 @@ class RlController(Forking):
 
     async def until_recovered(self, limit_s: float) -> bool:
         """L13: a snapshot without them would replace the one that has them."""
-        if not any(map(self._is_unfinished, self.adrift)) or not hasattr(self.gym, "recover"):
+        if not hasattr(self.gym, "recover"):
             return True
+        gym = cast("Recovers", self.gym)
         with contextlib.suppress(TimeoutError, Refused):
             async with asyncio.timeout(limit_s):
-                if (await answer_of(self.gym.recover())).silent:
-                    return False  # this save fails, and says why
+                outlook = await answer_of(gym.outlook())
+                if outlook.loss_count == self._losses_settled and not self._any_adrift():
+                    return True
+                if outlook.silent or (outlook := await answer_of(gym.recover())).silent:
+                    return True  # The save fails, or `check_recovered` has the last word.
                 calm = 0
                 while calm < CALM_POLLS:
+                    self.backoffs.cut_all()
                     await asyncio.sleep(POLL_S)
-                    calm = 0 if any(map(self._is_unfinished, self.adrift)) else calm + 1
+                    calm = 0 if self._any_adrift() else calm + 1
+                self._losses_settled = outlook.loss_count
                 return True
         return False
+
+    def _any_adrift(self) -> bool:
+        return any(map(self._is_unfinished, self.adrift))
+
+    async def unsaved(
+        self, runs: Mapping[str, tuple[str, int] | None], *, after_loss: bool
+    ) -> dict[str, str]:
+        """Return the rollouts whose turns Gym's part neither has nor names, with the reasons (S20).
+
+        Args:
+            runs: The server and the run of each saved rollout, and None for each that is left out.
+            after_loss: Whether a server may have lost runs.
+        """
+        reasons, fresh = {}, []
+        for entry in self.ledger.entries():
+            if not entry.unfinished or entry.begins_anew:
+                continue
+            if entry.rollout_id in runs:
+                if (run := runs[entry.rollout_id]) and (reason := mismatch(entry, *run)):
+                    reasons[entry.rollout_id] = reason
+            elif entry.expect != "fresh":
+                reasons[entry.rollout_id] = NOT_IN_GYM
+            elif after_loss:
+                fresh.append(entry)
+        if fresh:  # One without a turn was sent as the save began, and waits at its server.
+            with_turns = {key.partition("/")[0] for key in await self.plane.keys(CAPTURE)}
+            for entry in fresh:
+                if capture_key(entry.rollout_id, entry.attempt_index) in with_turns:
+                    reasons[entry.rollout_id] = NOT_IN_GYM
+        self._unsaved = reasons.keys()
+        return reasons
 
     def check_recovered(self, runs: Collection[str]) -> None:
         """L13: a loss may be news since the wait, and a run that was sent may not have arrived.
@@ -179,7 +218,7 @@ class RlController(Forking):
             (entry.rollout_id, entry.attempt_index)
             for entry in self.ledger.entries()
             if entry.unfinished and entry.rollout_id not in runs
-            if entry.expect == "recovery" or entry.rollout_id in self.adrift
+            if entry.rollout_id in self._unsaved or entry.rollout_id in self.adrift
         }
         if names := some(name for name, _ in self._missed - before):
             raise Unavailable(f"{names} are being recovered, and no agent server has them yet")
@@ -304,22 +343,15 @@ class RlController(Forking):
             self.bell.ring()
 
     async def _drop(self, group: str, reason: str, *, put_back: bool) -> None:
+        """The ledger goes first, so that no snapshot has a rollout that its server has ended."""
         incarnation = self.incarnation
         await self.gate.opened()
-        if incarnation != self.incarnation:
-            return
-        members = self.ledger.group(group)
-        unfinished = [entry.rollout_id for entry in members if entry.unfinished]
-        try:
-            await answer_of(self.gym.retire(unfinished, RETIRE_TIMEOUT_S, incarnation))
-        except Refused as error:  # its late answers are stale; the drop stands
-            _log.warning("%s: retire did not reach everybody: %s", group, error)
-        await self.gate.opened()
         async with self.change("drop", incarnation) as slot:
-            members = self.ledger.group(group)
+            keys = await self.plane.keys(CAPTURE)
+            members = self.ledger.group(group)  # Only now: siblings give up at the same time.
             if slot is None or not members or members[0].over:
                 return
-            rows = owned(await self.plane.keys(CAPTURE), [entry.rollout_id for entry in members])
+            rows = owned(keys, [entry.rollout_id for entry in members])
             self.ledger.drop(slot, group, reason, rows)
             self.costs.count("rollouts_dropped", reason, len(members))
             generated = self._generated(chain.from_iterable(rows.values()), members)
@@ -329,6 +361,14 @@ class RlController(Forking):
             if put_back and not self.forks.has(members[0]):
                 self.loader.put_back(members[0].prompt)
             self._note_drop(members[0].prompt, reason)
+        unfinished = [entry.rollout_id for entry in members if entry.unfinished]
+        await self.gate.opened()
+        try:
+            if incarnation == self.incarnation:
+                await answer_of(self.gym.retire(unfinished, RETIRE_TIMEOUT_S, incarnation))
+        except Refused as error:  # The next reconciliation tells that server.
+            _log.warning("%s: retire did not reach everybody: %s", group, error)
+        async with self.mutation("clear") as slot:
             await self._clear(slot)
 
     def _note_drop(self, prompt: int, reason: str) -> None:

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Coroutine
+from typing import Any
 
 
 class Bell:
@@ -35,6 +37,15 @@ class DispatchGate:
         self.closed, self._unavailable = False, unavailable
         self._bell.ring()
 
+    @property
+    def excluded(self) -> frozenset[str]:
+        """The servers that get no work although the gate is open."""
+        return frozenset() if self.closed else self._unavailable
+
+    async def until_excluding(self) -> None:
+        while not self.excluded:
+            await self._bell.heard().wait()
+
     def admit(self, server: str) -> None:
         if server in self._unavailable:
             self._unavailable -= {server}
@@ -53,6 +64,16 @@ class DispatchGate:
     async def opened(self) -> None:
         while self.closed:
             await self._bell.heard().wait()
+
+    async def while_open(self, work: Coroutine[Any, Any, object]) -> None:
+        """Do this work, but cancel it when dispatch stops: nothing may move on Gym then (S4)."""
+        working, stopped = asyncio.create_task(work), asyncio.create_task(self.stopped())
+        try:
+            await asyncio.wait({working, stopped}, return_when=asyncio.FIRST_COMPLETED)
+        finally:
+            working.cancel()
+            stopped.cancel()
+            await asyncio.gather(working, stopped, return_exceptions=True)
 
     async def stopped(self) -> None:
         while not self.closed:

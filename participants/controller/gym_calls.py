@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Sequence
+from collections.abc import Awaitable, Mapping, Sequence
 from typing import Protocol, TypeVar
 
 from quiesce.fsm.ports.outcome import Refused
@@ -28,6 +28,15 @@ class Recovers(Protocol):
 
     async def recover(self) -> Outlook: ...
     async def outlook(self) -> Outlook: ...
+
+
+class Reconciles(Protocol):
+    """Optional too. Without these, what a server was not told to forget stays there."""
+
+    async def inventory(self, timeout_s: float, incarnation: int) -> dict[str, tuple[str, ...]]: ...
+    async def retire_on(
+        self, rollouts: Mapping[str, Sequence[str]], timeout_s: float, incarnation: int
+    ) -> None: ...
 
 
 async def answer_of(call: Awaitable[T]) -> T:

@@ -86,18 +86,23 @@ def join(entry: Rollout, gym: GymPart, capture: Collection[str], train: Collecti
         return entry.anew(gym.restarts[name])
     if part is None:
         return entry.anew(NOT_IN_GYM)
-    if service_of(part["server"]) != service_of(entry.server):
-        return entry.anew(OTHER_SERVER)
-    # A run that is to be recovered, and has not begun yet, has its history in the one before.
-    unsent = entry.expect == "recovery"
-    if not entry.attempt_index - unsent <= part["attempt_index"] <= entry.attempt_index:
-        return entry.anew(OTHER_RUN)
+    if reason := mismatch(entry, part["server"], part["attempt_index"]):
+        return entry.anew(reason)
     if any(key not in capture for key in gym.rows.get(name, ())):
         return entry.anew(CAPTURE_MISSING)
     if name in gym.finished:
         return entry.next_run("finished")
     recovers = name in gym.recover or entry.expect == "recovery"
     return entry.next_run("recovery" if recovers else "continuation", part["last_call"])
+
+
+def mismatch(entry: Rollout, server: str, attempt_index: int) -> str:
+    """Return why this saved run is not the entry's history, or "" if it is."""
+    if server != entry.server and service_of(server) != service_of(entry.server):
+        return OTHER_SERVER
+    # A run that is to be recovered, and has not begun yet, has its history in the one before.
+    earliest = entry.attempt_index - (entry.expect == "recovery")
+    return "" if earliest <= attempt_index <= entry.attempt_index else OTHER_RUN
 
 
 def sentence(before: Rollout, after: Rollout) -> str:

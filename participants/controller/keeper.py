@@ -16,6 +16,7 @@ from quiesce.participants.controller.forks import ForkedGroups
 from quiesce.participants.controller.gym_calls import GymCalls
 from quiesce.participants.controller.loader import Loader, starts_anew
 from quiesce.participants.controller.losses import RestoreLosses, discarded_work
+from quiesce.participants.controller.reconciler import Reconciler
 from quiesce.participants.controller.recoveries import Recoveries, Waiting
 from quiesce.participants.controller.recovery_ledger import Ledger, Slot
 from quiesce.participants.controller.replay_index import ReplayIndex
@@ -23,6 +24,7 @@ from quiesce.participants.controller.restoring import Books, balance
 from quiesce.participants.controller.rollout import Rollout
 from quiesce.participants.controller.state import Found, Loaded, Records, RlCut
 from quiesce.participants.controller.turns import live_turns, tokens_in
+from quiesce.participants.cutoff import Cutoff
 from quiesce.participants.data_plane.plane import CAPTURE, TRAIN, Barrier, DataPlane
 from quiesce.participants.trouble import Trouble
 
@@ -53,10 +55,11 @@ class BookKeeper:
         self.losses, self.recoveries = RestoreLosses(self.costs), Recoveries(self.costs)
         self._anchors = AnchorCheck()
         self.adrift = set[str]()  # rollouts that no agent server may have just now
+        self.backoffs = Cutoff()  # of the runs that wait to be sent again, by agent server
         self.incarnation = 0
         self._replaced: int | None = None  # the incarnation that a restore under way replaced
         self.gate, self.bell = DispatchGate(), Bell()
-        self.outbox = AckOutbox(self)
+        self.outbox, self.reconciler = AckOutbox(self), Reconciler(self)
         self._clearing = Trouble(_log)
         self.committing = False
 
@@ -209,6 +212,7 @@ class BookKeeper:
         if self.ledger.uncleared() and not self.gate.closed:
             async with self.mutation("clear") as slot:
                 await self._clear(slot)
+        await self.reconciler.run_if_due()
 
     def conservation(self) -> dict[str, int]:
         """Return how many drawn prompts are in each state.

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from functools import partial
-from typing import Any
+from typing import Any, cast
 
 from attrs import frozen
 
 from quiesce.fsm.ports import strict
 from quiesce.fsm.ports.outcome import DAMAGED, Skip, SkipReason, SnapshotRejected
-from quiesce.fsm.ports.participant import Attempt, Facts, Participant, Restore
+from quiesce.fsm.ports.participant import Attempt, Facts, Participant, Pause, Restore
 from quiesce.fsm.ports.store import Fence, PartWriter, SavedPart
 from quiesce.participants.controller.controller import RlController
 from quiesce.participants.controller.loader import OtherDataSet
@@ -27,13 +27,15 @@ from quiesce.participants.controller.state import (
 )
 from quiesce.participants.data_plane.participant import INSPECTED
 
+SETTLE_S = 5.0
 INDEX = "index"  # {"records": {name: how many}, "counts": {...}}
 
 
 class Controller(Participant):
     """The participant that saves and restores a trainer's rollout bookkeeping.
 
-    A save reports the facts `records`, `counts`, `_settled` and `_train`, which come from `RlCut`.
+    A save reports the facts `records`, `counts`, `_settled` and `_train`, which come from `RlCut`,
+    and in `restarts` the unfinished rollouts that no server had.
     The facts of a restore come from `Loaded`.
 
     Args:
@@ -56,7 +58,7 @@ class Controller(Participant):
         self.rl, self.calls, self.ack_limit_s = rl, frozenset(calls), ack_limit_s
         self._saved: tuple[object, ...] | None = None  # the last cut: fence, changes, anchor
         self._before: Records | None = None  # the bookkeeping that a restore replaced
-        self._all_back: Fence | None = None  # the save that found no run left to wait for (L13)
+        self._gave_up_waiting: Fence | None = None  # the last save that could not wait (L13)
 
     # -- save ----------------------------------------------------------------------------------
 
@@ -72,18 +74,34 @@ class Controller(Participant):
             raise Skip(SkipReason.NOTHING_CHANGED)
 
     async def precopy(self, attempt: Attempt) -> None:
-        if isinstance(self.rl, Recovered):
-            all_back = await self.rl.until_recovered(attempt.remaining_s() / 2)
-            self._all_back = attempt.fence if all_back else None
+        await self._until_recovered(attempt, attempt.remaining_s() / 2)
 
     async def pause(self, attempt: Attempt) -> None:
+        if not isinstance(attempt, Pause):  # The servers' precopy may have found a loss.
+            await self._until_recovered(attempt, min(SETTLE_S, attempt.remaining_s() / 2))
         self.rl.stop_dispatch()
         await self.rl.flush_acks(min(self.ack_limit_s, attempt.remaining_s()))
 
+    async def _until_recovered(self, attempt: Attempt, limit_s: float) -> None:
+        may_wait = isinstance(self.rl, Recovered) and self._gave_up_waiting != attempt.fence
+        if may_wait and not await cast("Recovered", self.rl).until_recovered(limit_s):
+            self._gave_up_waiting = attempt.fence
+
+    async def _unsaved(self, attempt: Attempt) -> dict[str, str]:
+        """Check Gym's part against the ledger, and return the rollouts that it lacks (S20)."""
+        gym, unsaved = attempt.facts.get("gym", {}), {}
+        if (runs := gym.get("_runs")) is None:
+            return {}
+        if isinstance(self.rl, RlController):
+            unsaved = await self.rl.unsaved(runs, after_loss=gym["_losses"])
+        # If this save aborts, the next one has them. One with a deadline may be the last.
+        may_abort = attempt.answer_timeout_s is None and self._gave_up_waiting != attempt.fence
+        if may_abort and gym["_losses"] and isinstance(self.rl, Recovered):
+            self.rl.check_recovered(runs.keys() - unsaved.keys())
+        return unsaved
+
     async def cut(self, attempt: Attempt) -> Facts:
-        runs = attempt.facts.get("gym", {}).get("_runs")  # only after a loss
-        if runs is not None and self._all_back == attempt.fence and isinstance(self.rl, Recovered):
-            self.rl.check_recovered(set(runs))
+        unsaved = await self._unsaved(attempt)
         if isinstance(self.rl, Anchored):
             self.rl.anchor_saved(attempt.anchor)
         cut = self.rl.state()
@@ -92,7 +110,10 @@ class Controller(Participant):
         async with attempt.until_seal(attempt.part()) as part:
             await attempt.in_thread(partial(_write, part, cut.records, index))
         self._saved = (attempt.fence, seen, attempt.anchor)
-        return {**index, "_settled": list(cut.settled), "_train": list(cut.train)}
+        facts = {**index, "_settled": list(cut.settled), "_train": list(cut.train)}
+        if isinstance(self.rl, RlController):
+            facts["_open"] = {it.rollout_id for it in self.rl.ledger.entries() if it.unfinished}
+        return facts | ({"restarts": unsaved} if unsaved else {})
 
     async def resume(self, attempt: Attempt | Restore) -> None:
         """Gym has confirmed, or is named: those servers get nothing until they have. After a

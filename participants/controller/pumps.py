@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator
 from functools import partial
 from itertools import chain
@@ -37,6 +38,7 @@ FINAL = LOST | OF_THE_LOOP
 NO_TASK = "no_task"  # why a group was dropped: the loader does not give its prompt
 BAD_TASK = "bad_task"  # why a group was dropped: its prompt cannot be sent
 SILENT = "silent"  # it has not confirmed the end of a save: nothing is sent to it
+ADMIT_EVERY_S = 5.0
 MAX_RETRY_DELAY_S = 30.0
 MAX_BAD_TASKS = 100  # in a row: then it is the data set, and not a prompt
 
@@ -108,7 +110,7 @@ class RolloutPump:
         self._bad_tasks, self.last_refusal = 0, ""
         incarnation = self.rl.incarnation
         async with asyncio.TaskGroup() as tasks:
-            tending = tasks.create_task(self._tend())
+            tending, admitting = tasks.create_task(self._tend()), tasks.create_task(self._admit())
             while True:
                 heard = self.rl.bell.heard()
                 if groups is not None and incarnation != self.rl.incarnation:
@@ -121,6 +123,7 @@ class RolloutPump:
                     break
                 await heard.wait()
             tending.cancel()
+            admitting.cancel()
         await self.rl.tend()
 
     def _check_data_set(self) -> None:
@@ -174,7 +177,17 @@ class RolloutPump:
             if self.rl.owes and not self.rl.gate.closed:
                 await self._sleep(self._delay(self.rl.troubles))
             else:
-                await heard.wait()
+                with contextlib.suppress(TimeoutError):
+                    async with asyncio.timeout(self.rl.reconciler.due_in_s()):
+                        await heard.wait()
+
+    async def _admit(self) -> None:
+        """A run that has not been sent asks for no health check, so this does."""
+        while self._recovering.informed:
+            await self.rl.gate.until_excluding()
+            await asyncio.sleep(ADMIT_EVERY_S)
+            if self.rl.gate.excluded:
+                await self._recovering.admit_open_servers()
 
     async def _one(self, rollout_id: str) -> None:
         """One run, from the gate to its end in the ledger."""
@@ -222,7 +235,7 @@ class RolloutPump:
             await self._persist(partial(self.rl.drop, entry.group, reason))
 
     async def _leaves_with_its_group(self, rollout_id: str) -> bool:
-        """A drop cancels the runs in Gym first: a sibling that began anew then would outlive it."""
+        """Wait for a drop of its group, which would only cancel a run that began now."""
         entry = self.rl.ledger.get(rollout_id)
         if entry is None or entry.group not in self.rl.dropping:
             return False
@@ -239,7 +252,8 @@ class RolloutPump:
                 reason = await self._play(entry.server, request) or ""
                 event = event_of(NO_ANSWER if reason == SILENT else reason)
             elif step == "recall":
-                excused = bool(waits) or reason == SILENT
+                is_adrift = request.rollout_id in self.rl.adrift  # Its server may just be back.
+                excused = bool(waits) or reason == SILENT or is_adrift
                 reason = NO_ANSWER if reason == SILENT else reason
                 event = await self._recovering.recall(entry, reason, excused=excused)
             elif step == "move":
@@ -247,7 +261,7 @@ class RolloutPump:
             else:
                 await self._start_over(request, reason, entry.start_overs)
             if event == AWAY:
-                await self._sleep(self._delay(waits))
+                await self._back_off(entry.server, request, waits)
                 waits += 1
             state = RECOVER.next(state, event) or ""
         if state not in ("recovered", "started_over"):
@@ -273,7 +287,8 @@ class RolloutPump:
         """Ask for it as often as that may help. Returns why there is none; None: nothing more is to
         be done. Refused("unauthorized"): no rollout of this trainer was ever let in."""
         again: str | None = None
-        for attempt in range(self._attempts):
+        attempt = 0
+        while attempt < self._attempts:
             if self.rl.in_flight(request) is None:
                 return None
             again = await self._ask(server, request)
@@ -283,11 +298,22 @@ class RolloutPump:
                 return again  # a look tells whether it is still held
             if self._recovering.informed and attempt + 1 == self._attempts:
                 break  # the look has to be of this moment
-            await self._sleep(self._delay(attempt))
+            attempt += await self._back_off(server, request, attempt)
         if again == wire.UNAUTHORIZED and not self._answered:
             why = f"{server} takes no rollout of this trainer: give both the same run_token"
             raise Refused(again, why)
         return NO_ANSWER
+
+    async def _back_off(self, server: str, request: wire.RunRequest, attempt: int) -> bool:
+        """Wait before the next try. Return False if news of its server has cut that short."""
+        if request.rollout_id not in self.rl.adrift:
+            await self._sleep(self._delay(attempt))
+            return True
+        with contextlib.suppress(TimeoutError):
+            async with self.rl.backoffs.calling(server):
+                await self._sleep(self._delay(attempt))
+                return True
+        return False
 
     async def _persist(self, change: Callable[[], Awaitable[object]]) -> None:
         """Raises the last OSError or TimeoutError of a data plane that stays away: nobody's
@@ -313,6 +339,7 @@ class RolloutPump:
         nothing more is to be done."""
         await self.rl.gate.opened()
         if not self.rl.gate.lets(server):
+            self.rl.adrift.add(request.rollout_id)
             return SILENT
         self.rl.adrift.discard(request.rollout_id)
         try:

@@ -71,6 +71,8 @@ class Recovering:
         self._rl.gate.admit(entry.server)  # it is open, whether or not it has confirmed that
         if reason == NO_ANSWER:
             return OK if excused else FAILED
+        if reason in PERHAPS_LOST and outlook.silent - {*await self._rl.agents()}:
+            return AWAY  # That server may have restarted, and cannot be told of the snapshot.
         if reason in PERHAPS_LOST and not outlook.losses:
             return FAILED
         if reason == wire.SERVER_AWAY and outlook.silent:
@@ -112,9 +114,19 @@ class Recovering:
         if self._outlook.lost and self._gym is not None:
             with contextlib.suppress(Refused):
                 now = await answer_of(self._gym.outlook())
-                self._hear(evolve(self._outlook, lost=now.lost))  # in a look, everybody is silent
+                self._hear(evolve(self._outlook, lost=now.lost))
+
+    async def admit_open_servers(self) -> None:
+        """Let work go again to servers that did not confirm a release, once they are open."""
+        if self._gym is not None:
+            with contextlib.suppress(Refused):
+                self._hear(outlook := await answer_of(self._gym.recover()))
+                for name in self._rl.gate.excluded - outlook.silent - outlook.held:
+                    self._rl.gate.admit(name)
 
     def _hear(self, outlook: Outlook) -> None:
+        for name in outlook.lost - self._outlook.lost:
+            self._rl.backoffs.cut(name)
         self._outlook, self._rl.avoided = outlook, outlook.lost
         self._rl.recoveries.unreachable = outlook.silent
         for name in outlook.lost:

@@ -241,6 +241,7 @@ class Ledger:
     ) -> None:
         """Give a group up. rows: capture rows of its rollouts, to be cleared."""
         slot.check("drop")
+        _must(group in self._groups, f"group {group} has left, and cannot be dropped")
         for entry in self.group(group):
             capture = rows.get(entry.rollout_id, ())
             self._change(evolve(entry, state="dropped", reason=reason, rows=capture))

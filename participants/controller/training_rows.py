@@ -35,12 +35,17 @@ def owner(capture_row: str) -> str:
     return found["rollout"]
 
 
+def owner_of(capture_row: str) -> str:
+    """Return the rollout that a capture row belongs to, or "" for any other key."""
+    known = _CAPTURE.fullmatch(capture_row)
+    return known["rollout"] if known else ""
+
+
 def owned(capture_rows: Iterable[str], rollouts: Iterable[str]) -> dict[str, tuple[str, ...]]:
     """Of these keys, those of these rollouts, by rollout. Whoever put another key owns it."""
     found: dict[str, list[str]] = {rollout_id: [] for rollout_id in rollouts}
     for key in capture_rows:
-        known = _CAPTURE.fullmatch(key)
-        if known is not None and (mine := found.get(known["rollout"])) is not None:
+        if (mine := found.get(owner_of(key))) is not None:
             mine.append(key)
     return {rollout_id: tuple(keys) for rollout_id, keys in found.items()}
 

@@ -6,6 +6,7 @@ awaited before every call, which makes a slow plane without a clock.
 
 from __future__ import annotations
 
+import asyncio
 import copy
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Hashable, Iterable, Mapping
@@ -147,8 +148,8 @@ class MemoryDataPlane:
         return result
 
     async def _called(self, partition: str) -> _Partition:
-        if self.pause is not None:
-            await self.pause()
+        # Like a remote plane, it lets other tasks run, so that it hides no race of its callers.
+        await (asyncio.sleep(0) if self.pause is None else self.pause())
         self.calls += 1
         if self.calls == self._fail_at:
             raise self._error

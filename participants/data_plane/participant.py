@@ -153,10 +153,13 @@ class DataPlanePart(Participant):
         sealed = frozenset(ledger.get("_settled", ()))
         if lost := [key for key in ledger.get("_train", ()) if key not in held.train]:
             raise row_missing(TRAIN, lost[0], "the ledger")
+        named = attempt.facts.get("gym", {}).get("_rows", {})
+        unfinished = ledger.get("_open", named)  # A server may not have heard of a drop yet.
         incomplete = {
             rollout: ROW_MISSING
-            for rollout, rows in attempt.facts.get("gym", {}).get("_rows", {}).items()
-            if rollout not in sealed and not held.capture.keys() >= set(rows)
+            for rollout, rows in named.items()
+            if rollout in unfinished and rollout not in sealed
+            if not held.capture.keys() >= set(rows)
         }
         if half_born := held.half_born_names():
             _log.warning("rows without commit mark in the cut: %s", ", ".join(half_born))

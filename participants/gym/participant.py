@@ -19,7 +19,13 @@ from typing import Any, TypeVar
 from attrs import asdict, evolve
 
 from quiesce.fsm.ports.logs import logger
-from quiesce.fsm.ports.outcome import NotReleased, Refused, SnapshotRejected
+from quiesce.fsm.ports.outcome import (
+    NotReleased,
+    Refused,
+    SnapshotRejected,
+    Unavailable,
+    Unresponsive,
+)
 from quiesce.fsm.ports.participant import Attempt, Facts, Participant, Pause, Restore
 from quiesce.fsm.ports.store import Fence, FileEntry, SavedPart
 from quiesce.fsm.tables import hold
@@ -38,6 +44,7 @@ log = logger("quiesce.gym")
 T = TypeVar("T")
 DISCOVER_TIMEOUT_S = 30.0
 SAY_EVERY_S = 5.0
+CHECK_EVERY_S = 1.5  # while a step of a hold takes longer
 SHORT_ROUND_S = 0.2  # of the precopy: what changes in that time is left to the pause
 # What each finished step makes of a server: a hold in another phase does not stand (S4).
 CLOSED = frozenset({hold.CLOSING, hold.HELD, hold.COMMITTED})
@@ -175,7 +182,8 @@ class Gym(Participant):
     async def _before_update(self, pause: Pause, drained: Mapping[str, wire.Report]) -> None:
         tools_work = any(report.counts.get(weights.STATELESS_CALLS) for report in drained.values())
         message = weights.BeforeUpdate(**_control(pause), wait_for_tools=tools_work)
-        await self._each(lambda actor: actor.before_update(message), offers="before_update")
+        async with self._watching(pause):
+            await self._each(lambda actor: actor.before_update(message), offers="before_update")
 
     async def _after_update(self, pause: Pause, timeout_s: float) -> None:
         """Have the prefix caches reset, and warn about each new reason why one was not (U11)."""
@@ -324,15 +332,29 @@ class Gym(Participant):
     # -- lost servers --------------------------------------------------------------------------
 
     async def leave_out_silent(self, timeout_s: float) -> Sequence[str]:
-        found = await self._each(lambda actor: actor.look(timeout_s), offers="look")
-        # S16: raises Unavailable, naming a silent server that nobody can stand in for.
-        await self._each(lambda actor: actor.discover_checkpoint_capabilities(timeout_s))
+        found = list[tuple[str, ...]]()
+
+        async def check(limit_s: float) -> None:
+            found.extend(await self._each(lambda actor: actor.look(limit_s), offers="look"))
+            # S16: raises Unavailable, naming a silent server that nobody can stand in for.
+            await self._each(lambda actor: actor.discover_checkpoint_capabilities(limit_s))
+
+        try:
+            await check(timeout_s)
+        except Unavailable:  # A replica may have failed between the two steps.
+            await check(timeout_s / 2)
         if any(found):  # L3: a save with a deadline has no precopy that would catch up
-            await self._each(lambda actor: actor.recover(), offers="recover")
+            with contextlib.suppress(TimeoutError):  # The moving rollouts ask for it too.
+                async with asyncio.timeout(timeout_s / 2):
+                    await self._each(lambda actor: actor.recover(), offers="recover")
         return [name for names in found for name in names]
 
     async def check_stand_ins(self, names: Sequence[str], timeout_s: float) -> None:
         """Raises ValueError unless other replicas can take the rollouts of these servers now."""
+        async with self.handing_over(names, timeout_s):
+            pass
+
+    async def _find_stand_ins(self, names: Sequence[str], timeout_s: float) -> None:
         answers = await self._each(lambda actor: actor.stand_ins(names, timeout_s))
         found = {name: others for answer in answers for name, others in answer.items()}
         if unknown := {*names} - found.keys():
@@ -342,6 +364,15 @@ class Gym(Participant):
                 f"no other replica can take the rollouts of {merge.some(alone)}: take a snapshot "
                 "with save_before(), and start a new server at the same address"
             )
+
+    @contextlib.asynccontextmanager
+    async def handing_over(self, names: Sequence[str], timeout_s: float) -> AsyncIterator[None]:
+        """Like `check_stand_ins`. During the block, no hand-over can rely on these servers."""
+        try:
+            await self._find_stand_ins(names, timeout_s)
+            yield
+        finally:
+            await self._each(lambda actor: actor.stay(names), offers="stay")
 
     async def leave(self, names: Sequence[str]) -> None:
         await self._each(lambda actor: actor.leave(names))
@@ -411,7 +442,7 @@ class Gym(Participant):
         call: Callable[[NemoGymActor], Coroutine[Any, Any, dict[str, Any]]],
     ) -> dict[str, Any]:
         """Every actor's answers by name of server; the first failure ends the others."""
-        async with meanwhile(self._name_silent(attempt)):
+        async with self._watching(attempt), meanwhile(self._name_silent(attempt)):
             answers = await together({name: call(actor) for name, actor in self._actors.items()})
         merged: dict[str, Any] = {}
         for answer in answers.values():
@@ -420,6 +451,33 @@ class Gym(Participant):
                 raise Refused("duplicate_server", detail)
             merged |= answer
         return merged
+
+    @contextlib.asynccontextmanager
+    async def _watching(self, attempt: Attempt | Restore | None) -> AsyncIterator[None]:
+        """End a slow step of a save or a pause with `Unresponsive`, if a server or link is down."""
+        if not isinstance(attempt, Attempt):
+            yield
+            return
+        fence, timeout_s, found = attempt.fence, attempt.answer_timeout_s, list[Unresponsive]()
+
+        async def watch() -> None:
+            while not found:
+                await asyncio.sleep(min(CHECK_EVERY_S, timeout_s or math.inf))
+                try:
+                    await self._each(lambda at: at.check_members(fence, timeout_s), "check_members")
+                except Unresponsive as problem:
+                    found.append(problem)
+                    step.reschedule(0.0)
+                except Refused:
+                    return  # The step itself reports an actor that is gone.
+
+        try:
+            async with asyncio.timeout(None) as step, meanwhile(watch()):
+                yield
+        except TimeoutError:
+            if not step.expired():
+                raise
+            raise found[0] from None
 
     async def _each(
         self, call: Callable[[NemoGymActor], Coroutine[Any, Any, T]], offers: str = "take_over"

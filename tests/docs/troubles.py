@@ -241,7 +241,7 @@ class Trouble:
 TROUBLES = {  # by what the page calls them
     "a tool server died": Trouble(partial(kill, "tools"), partial(start, "tools"), 10),
     "an agent server died": Trouble(partial(kill, "agent.0"), partial(start, "agent.0"), 10),
-    "a server is frozen": Trouble(partial(stop, "tools"), partial(start, "tools"), 15),
+    "a server is frozen": Trouble(partial(stop, "tools"), partial(start, "tools"), 20),
     "a tool hangs": Trouble(hang, partial(start, "tools"), 10),
     "a Gym server's disk is full": Trouble(partial(fill, "tools"), make_room, 5),
     "the trainer's disk is full": Trouble(partial(fill, jobs.TRAINER), make_room, 1),

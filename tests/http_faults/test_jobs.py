@@ -94,10 +94,8 @@ def test_a_server_that_was_started_anew_costs_nobody_the_snapshot(
         job.start_server(server)
         outcome = await first.does(first.engine.save())
         assert isinstance(outcome, Saved), outcome
-        used = (
-            {"p0_g0", "p0_g1"} if server == "tools" else {f"p{n}_g{g}" for n in "01" for g in "01"}
-        )
-        assert (outcome.left_out, {*outcome.facts["gym"]["recover"]}) == ({}, used)
+        lacking = {"p0_g0", "p0_g1"} if server == "tools" else set()  # Ledgers are back by now.
+        assert (outcome.left_out, {*outcome.facts["gym"].get("recover", ())}) == ({}, lacking)
         verify(job.root / outcome.snapshot)
         first.process.kill()
         second = job.start_trainer()

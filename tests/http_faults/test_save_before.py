@@ -112,7 +112,7 @@ def test_a_silent_server_without_a_replica_is_named_in_time(tmp_path: Path, peri
         job.network.hosts["tools"].process.stop()
         if periodic:
             stuck = trainer.process.start(trainer.engine.save())
-            await asyncio.sleep(3 * NOTICE_S)
+            await asyncio.sleep(3)
             assert not stuck.done(), "a plain save waits for the server"
         assert "server 'tools'" in described(await last_save(trainer))["detail"]
         assert len(read_catalog(job.root).eligible) == 1

@@ -35,10 +35,10 @@ ROWS = (
     Safeguard("fsm/running/release.py", "wait.reschedule(begun_s + patience_s)", "pass",
               "S15: a release goes past a silent participant to the others",
               f"{OF_SAVE}::test_a_release_that_makes_way_still_reaches_everybody"),
-    Safeguard(HURRY, "silent = await self._leave_out_silent(budget)", "silent = ()",
+    Safeguard(HURRY, "found = await self._leave_out_silent(budget)", "found = ()",
               "S16: a silent server that is needed is named early",
               f"{OF_SAVE}::test_one_that_cannot_be_left_out_fails_early_and_disturbs_nobody"),
-    Safeguard(HURRY, "budget.answer_s if silent else 0.0", "0.0",
+    Safeguard(HURRY, "budget.answer_s if wait else 0.0", "0.0",
               "S16: the rollouts of a silent replica move before the snapshot replaces theirs",
               f"{OF_SAVE}::test_silent_servers_are_left_out_and_named"),
 )

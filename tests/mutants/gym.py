@@ -158,7 +158,7 @@ ROWS = (
     Safeguard(KNOWN, "partial(stir, request.rollout_id)", "lambda: None",
               "H4: a run that may have changed is looked at in the pause",
               f"{OF_SEEN}::test_what_an_agent_and_its_tools_did_since_the_last_look_is_seen"),
-    Safeguard(RESOURCE, "self._sessions.stir(rollout_id)\n            self.gate", "self.gate",
+    Safeguard(RESOURCE, "self._sessions.stir(rollout_id)\n                self.gate", "self.gate",
               "H4: a session that was called is looked at in the pause",
               f"{OF_SEEN}::test_what_an_agent_and_its_tools_did_since_the_last_look_is_seen"),
     Safeguard(POLICY, "self._ledgers.stir(caller.rollout_id)", "pass",
@@ -298,7 +298,7 @@ ROWS = (
     Safeguard(GATE, 'now_s() + patience_s, "none"', 'math.inf, "none"',
               "H8: a restore does not wait for what a dead trainer has left running",
               f"{OF_GATE}::test_a_restore_gives_up_what_does_not_end_soon"),
-    Safeguard(SESSIONS_HELD, "await self.gate.until_open()", "pass",
+    Safeguard(SESSIONS_HELD, "await self.gate.until_open()\n        busy", "busy",
               "H9: what a held snapshot names is not forgotten",
               f"{OF_RESOURCE}::test_nothing_is_forgotten_under_a_hold"),
 

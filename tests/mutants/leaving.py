@@ -35,8 +35,8 @@ ROWS = (
               "True",
               "R4: what an older trainer says ends no newer run",
               f"{OLDER_BOOKS}[policy]"),
-    Safeguard(f"{SERVERS}/resource/part.py", "session.run.incarnation <= message.incarnation",
-              "True",
+    Safeguard(f"{SERVERS}/resource/part.py", " and session.run.incarnation <= incarnation",
+              "",
               "R4: what an older trainer says ends no newer run",
               f"{OLDER_BOOKS}[resource]"),
 

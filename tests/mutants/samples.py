@@ -17,8 +17,8 @@ ROWS = (
               f"{OF_FAILURES}::test_a_failure_is_an_outage_unless_the_same_request_is_answered"),
     Safeguard(f"{GYM}/servers/resource/sessions.py", "next(_REWINDS)", "self.rewind + 1",
               "T1: no tool call is applied to what a dropped session left in its app",
-              "tests/recovery/test_random_losses.py"
-              "::test_a_session_that_failed_to_rebuild_leaves_nothing_to_the_next"),
+              "tests/unit/participants/gym/servers/resource/test_asking.py"
+              "::test_a_rewound_session_never_has_the_name_of_one_that_was_dropped"),
     Safeguard(f"{CONTROLLER}/trajectory.py", "key=lambda one: len(one.prompt_ids)",
               "key=lambda one: -len(one.prompt_ids)",
               "T2: there are as few sequences as possible",

@@ -223,15 +223,12 @@ class Sampling(Long):
     def prompt(self, turn: object, answers: list[Any]) -> object:
         return turn, answers[-1:]
 
-    def generation_s(self) -> float:
-        return MODEL_S
-
     def _app(self, name: str) -> Any:
         return self._model if name == MODEL else super()._app(name)
 
     async def _model(self, scope: Any, receive: Any, send: Any) -> None:
         token = next(self._numbers)
-        await asyncio.sleep(self.generation_s())
+        await asyncio.sleep(MODEL_S)
         logprobs = {"content": [{"token": f"token_id:{token}", "logprob": -0.5}]}
         choice = {"message": {"content": str(token)}, "logprobs": logprobs}
         await JSONResponse({"choices": [choice]})(scope, receive, send)

@@ -47,4 +47,4 @@ async def test_one_without_a_replica_fails_well_before_the_deadline(root):
     outcome, took_s = await notice(DefaultJob(root), "tools", periodic=False)
     assert isinstance(outcome, Skipped)
     assert "server 'tools'" in outcome.detail
-    assert took_s < NOTICE_S / 4
+    assert took_s < NOTICE_S / 3

@@ -13,7 +13,7 @@ from tests.recovery.job import REPLICAS, ROLLOUTS, SINGLE, Job, Long, simulated
 
 
 async def goes_on_after_a_crash(job, saved):
-    assert not saved.facts["gym"]["restarts"]
+    assert not saved.left_out
     restored = await job.crash()
     assert restored.snapshot == saved.snapshot
     assert job.start_overs() == []
@@ -76,12 +76,10 @@ async def test_a_save_gives_way_to_an_agent_that_is_replaced_after_precopy(root)
 
 
 @simulated
-async def test_a_save_gives_way_to_an_agent_that_is_replaced_in_precopy(root):
+async def test_a_save_waits_for_an_agent_that_is_replaced_in_precopy(root):
     job = Job(root)
     await job.begin()
-    outcome = await replaced_in_a_save(job, "agent", "precopy")
-    assert "p0_g0, p0_g1, p1_g0" in str(outcome)
-    await goes_on_after_a_crash(job, await job.save())
+    await goes_on_after_a_crash(job, await replaced_in_a_save(job, "agent", "precopy"))
 
 
 def delays_recovered_runs(job, delay_s):
@@ -112,7 +110,8 @@ async def test_runs_that_never_arrive_cost_one_save(root):
     delays_recovered_runs(job, 3000.0)
     job.replace("agent")
     assert not isinstance(await job.trainer.does(job.trainer.engine.save()), Saved)
-    assert (await job.save()).facts["gym"]["continuations"] == 0
+    saved = await job.save()
+    assert (saved.facts["gym"]["continuations"], len(saved.left_out)) == (0, ROLLOUTS)
 
 
 @pytest.mark.parametrize(("operation", "redone"), [("prepare", ROLLOUTS), ("resume", 0)])

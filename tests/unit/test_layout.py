@@ -33,6 +33,7 @@ MAY_IMPORT = {
     "participants/gym/protocol": ("fsm/ports", "fsm/tables", "storage/format"),
     "participants/gym/client": (
         *("fsm/ports", "fsm/tables/hold", "storage/format", "participants/gym/protocol"),
+        "participants/cutoff",
     ),
     "participants/local": (
         *("fsm/ports", "storage/disk", "participants/trouble", "participants/gym/protocol/values"),
@@ -51,7 +52,7 @@ MAY_IMPORT = {
     ),
     f"{SERVERS}/runs": (
         *("fsm/ports", "storage/format", "participants/replay", "participants/trouble"),
-        *("participants/gym/client", "participants/gym/protocol"),
+        *("participants/cutoff", "participants/gym/client", "participants/gym/protocol"),
         *(f"{SERVERS}/http", f"{SERVERS}/hold"),
     ),
     f"{SERVERS}/agent": (
@@ -81,6 +82,7 @@ MAY_IMPORT = {
     "participants/controller": (
         *("fsm/ports", "fsm/tables", "participants/trouble", "participants/histories"),
         *("participants/data_plane", "participants/gym/protocol", f"{SERVERS}/policy/formats"),
+        "participants/cutoff",
     ),
     f"{SERVERS}/nemo": (
         *("fsm/ports", "participants/data_plane", "participants/replay", "participants/gym"),

@@ -34,6 +34,8 @@ Reports = dict[str, wire.Report]  # by name of server
 LeftS = Callable[[], float]
 
 LOST_AFTER_S = 60.0
+RECHECK_S = 2.0  # for a server that was silent when it was last asked
+RELEASE_POLL_S = 0.5
 POLL_S = 1.0  # one long poll of a drain
 POLL_UP_S, UP_PAUSE_S = 5.0, 0.2  # of a server that starts
 POLL_PAUSE_S = 0.02  # between polls: a server that answers at once must not be asked in a circle
@@ -141,6 +143,10 @@ class NemoGymActor(RolloutCalls, WeightUpdates):
 
     async def prepare_checkpoint(self, message: wire.Prepare, **for_policies: Any) -> Reports:
         """Close the servers; answers at once. `drain` waits. for_policies: keys that differ."""
+        self._health.before_hold()
+        if not all(map(self._presence.answers, self._presence.members(message.fence))):
+            # Nobody is held for a server that is known to be in trouble (L15).
+            await self.check_members(message.fence, min(RECHECK_S, message.timeout_s / 4))
         reports = await self._stop("prepare", message, **for_policies)
         self._captures = {name for name, it in reports.items() if it.counts.get(wire.CAPTURES)}
         fence, emptied = self._settled
@@ -372,12 +378,40 @@ class NemoGymActor(RolloutCalls, WeightUpdates):
             # A silent server uses up the share of its kind, not the time of those after it.
             timed = evolve(message, timeout_s=left_s() / kinds_left)
             servers = [server for server in self._client.of(kind) if server.name in targets]
-            silent |= await past_failures(
-                {server.name: let_go(server, timed) for server in servers}
-            )
+            is_restore = operation == "rollback" or message.activate
+            wait = let_go if is_restore else partial(self._while_responsive, let_go)
+            silent |= await past_failures({server.name: wait(server, timed) for server in servers})
         if silent:
             raise NotReleased(frozenset(silent), "; ".join(map(str, silent.values())))
         return self._client.timings.take()
+
+    async def _while_responsive(
+        self,
+        let_go: Callable[[GymServer, wire.Release], Coroutine[Any, Any, None]],
+        server: GymServer,
+        message: wire.Release,
+    ) -> None:
+        """Release a server, but wait only while it responds. The message is still delivered later,
+        so that its rollouts need not wait for their lease to end (L15)."""
+        name, presence, left_s = server.name, self._presence, countdown(message.timeout_s)
+        fence, task = self._releasing.get(name, (None, None))
+        poll_s = 0.0
+        if task is None or task.done() or fence != message.fence or not presence.is_silent(name):
+            await client.cancel_all([task])
+            patient = evolve(message, timeout_s=max(message.timeout_s, presence.lost_after_s))
+            task = asyncio.create_task(let_go(server, patient))
+            task.add_done_callback(lambda done: done.cancelled() or done.exception())
+            self._releasing[name], poll_s = (message.fence, task), RELEASE_POLL_S
+        while not (await asyncio.wait([task], timeout=min(poll_s, left_s())))[0]:
+            if left_s() and not presence.is_silent(name):
+                await presence.ping([name], min(self._health.patience_s, left_s()))
+            if not task.done() and (presence.is_silent(name) or not left_s()):
+                self._recalling.watch()
+                raise Unavailable(
+                    f"{server} did not answer POST {wire.CHECKPOINT}/resume in time. "
+                    "Check that it is running, and read its log"
+                )
+        task.result()
 
 
 def countdown(timeout_s: float) -> LeftS:

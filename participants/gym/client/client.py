@@ -33,7 +33,7 @@ T = TypeVar("T")
 # Control messages may be repeated (H2), so a lost connection is tried again, within the deadline.
 RETRY_PAUSES_S = (0.05, 0.2, 0.8)
 NEVER_SENT = (httpx.ConnectError, httpx.ConnectTimeout, httpx.PoolTimeout)
-REPLY_SLACK_S = 5.0  # of a drain: how long its answer may be on its way
+REPLY_SLACK_S = 7.0  # for the answer to a drain; a health check gives its verdict sooner (L15)
 
 
 @frozen
@@ -185,6 +185,18 @@ class GymClient:
 def _encoded(message: Any) -> bytes:
     """ASCII only, as `json_answer`."""
     return json.dumps(message, separators=(",", ":"), allow_nan=False).encode()
+
+
+def now_s() -> float:
+    return asyncio.get_running_loop().time()
+
+
+async def cancel_all(tasks: Iterable[asyncio.Task[Any] | None]) -> None:
+    """Cancel these background tasks, and wait until they have ended."""
+    running = list(filter(None, tasks))
+    for task in running:
+        task.cancel()
+    await asyncio.gather(*running, return_exceptions=True)
 
 
 async def together(calls: Mapping[str, Coroutine[Any, Any, T]]) -> dict[str, T]:

@@ -11,7 +11,15 @@ import select
 import ssl
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Mapping
-from socket import IPPROTO_TCP, SO_KEEPALIVE, SOL_SOCKET, TCP_KEEPCNT, TCP_KEEPIDLE, TCP_KEEPINTVL
+from socket import (
+    IPPROTO_TCP,
+    SO_KEEPALIVE,
+    SOL_SOCKET,
+    TCP_KEEPCNT,
+    TCP_KEEPIDLE,
+    TCP_KEEPINTVL,
+    TCP_USER_TIMEOUT,
+)
 from typing import Any
 
 import h11
@@ -23,11 +31,13 @@ MAX_HEAD_BYTES = 100 * 1024
 MAX_UNREAD_CHUNKS = 4  # then the server has to wait for the reader
 # A run is one request that may take hours, and a machine that loses its power ends no connection:
 # without probes the caller waits for ever, also when that machine is back at the same address.
+# The first probe that a new machine gets ends the call, so they are frequent (L15).
 KEEP_ALIVE = (
     (SOL_SOCKET, SO_KEEPALIVE, 1),
-    (IPPROTO_TCP, TCP_KEEPIDLE, 30),
-    (IPPROTO_TCP, TCP_KEEPINTVL, 10),
-    (IPPROTO_TCP, TCP_KEEPCNT, 3),
+    (IPPROTO_TCP, TCP_KEEPIDLE, 5),
+    (IPPROTO_TCP, TCP_KEEPINTVL, 5),
+    (IPPROTO_TCP, TCP_KEEPCNT, 11),
+    (IPPROTO_TCP, TCP_USER_TIMEOUT, 60_000),  # ms; no probes are sent while data is unacknowledged
 )
 
 

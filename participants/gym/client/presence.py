@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+import math
+from collections.abc import Iterable, Sequence
 
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import Refused, Unavailable
 from quiesce.fsm.ports.store import Fence
-from quiesce.participants.gym.client.client import GymClient, GymServer
-from quiesce.participants.gym.client.cutoff import Cutoff
+from quiesce.participants.cutoff import Cutoff
+from quiesce.participants.gym.client.client import GymClient, GymServer, cancel_all, now_s
 from quiesce.participants.gym.protocol import placement, wire
 
 log = logger("quiesce.gym")
@@ -27,13 +28,18 @@ class Presence:
         self.services = placement.services(client.servers)
         self.replicas = {name for names in self.services.values() if names[1:] for name in names}
         self.lost, self.emptied, self.ever_lost = set[str](), set[str](), set[str]()
-        self.losses = False
+        self.losses, self.loss_count = False, 0
+        self.connections = Cutoff()  # of /run, which are made again after a restart
+        self.broken: dict[tuple[str, str], float] = {}  # since when, by caller and callee
+        self.departing = set[str]()  # being handed over, so they cannot stand in for others
         self.said: dict[str, wire.Capabilities] = {}
         self.instances: dict[str, str] = {}
         self.anew = set[str]()  # started since they were given up
         self.leaving = set[str]()  # handed over: lost, though they answer
         self._silent_since_s: dict[str, float] = {}
-        self._probes: dict[str, asyncio.Task[None]] = {}
+        self.errors: dict[str, str] = {}  # of the last probe of each server, if it has failed
+        self._heard_at_s: dict[str, float] = {}
+        self._probes: dict[asyncio.Task[None], str] = {}
         self._members: tuple[Fence | None, dict[str, GymServer]] = None, {}
         client.heard = self._heard
 
@@ -52,83 +58,120 @@ class Presence:
         return [server for server in self.members(fence).values() if server.kind == kind]
 
     def answers(self, name: str) -> bool:
-        return name not in self._silent_since_s and name not in self.leaving
+        """Return whether the server can work: it responds, and reaches the servers it calls."""
+        responds = name not in self._silent_since_s and name not in self.leaving
+        return responds and not self._is_cut_off(name)
 
-    def miss(self, name: str) -> None:
-        """It is silent from now on, until it answers. Of one whose control routes have never
-        answered, that would say nothing."""
-        if name in self.instances:
-            self._silent_since_s.setdefault(name, asyncio.get_running_loop().time())
+    def _is_cut_off(self, name: str) -> bool:
+        """The caller is blamed for a broken link, unless its other end has been declared lost."""
+        return any(
+            name == (callee if callee in self.lost else caller) for caller, callee in self.broken
+        )
+
+    def is_silent(self, name: str) -> bool:
+        return name in self._silent_since_s
+
+    def miss(self, name: str, since_s: float | None = None) -> None:
+        """It is silent until it answers. Of one whose control routes have never answered, that
+        would say nothing."""
+        since_s = now_s() if since_s is None else since_s
+        if name in self.instances and self._heard_at_s.get(name, -math.inf) <= since_s:
+            self._silent_since_s.setdefault(name, since_s)
 
     def stand_ins(self, name: str) -> list[str]:
         """Replicas that could take its rollouts now. State that sessions share cannot move."""
         replicas = self.services[placement.service_of(name)]
-        others = [
-            self.said[other]
-            for other in replicas
-            if other != name and other in self.said and other not in self.lost
-        ]
+        gone = self.lost | self.departing | {name}
+        others = [self.said[it] for it in replicas if it in self.said and it not in gone]
         return [it.name for it in others if self.answers(it.name) and it.isolation != "shared"]
 
+    async def ping(self, names: Iterable[str], timeout_s: float) -> list[str]:
+        """Return those of these servers that do not respond in time, and are not lost."""
+        began_s, probes = now_s(), dict[str, asyncio.Task[None]]()
+        for name in names:
+            # A probe outlives this call, so that a server which is only slow is still heard.
+            probe = probes[name] = asyncio.create_task(self._probe(name, began_s))
+            self._probes[probe] = name
+            probe.add_done_callback(self._probes.pop)
+        if waited_for := [probe for name, probe in probes.items() if name not in self.lost]:
+            await asyncio.wait(waited_for, timeout=timeout_s)
+        for name, probe in probes.items():
+            if not probe.done() and name not in self.lost:
+                self.miss(name, began_s)
+        return [name for name in probes if self.is_silent(name) and name not in self.lost]
+
     async def look(self, timeout_s: float, patience_s: float) -> list[str]:
-        """Ask everybody. Gives up, and names, those that had been silent for `patience_s` before,
-        still are after `timeout_s`, and have a stand-in."""
-        for name in self.instances:
-            if name not in self._probes or self._probes[name].done():
-                if name not in self.lost:  # nobody waits for the answer of one that is
-                    self.miss(name)
-                self._probes[name] = asyncio.create_task(self._probe(name))
-        now_s = asyncio.get_running_loop().time()
-        if probes := [probe for name, probe in self._probes.items() if name not in self.lost]:
-            await asyncio.wait(probes, timeout=timeout_s)
-        overdue = [
-            name
-            for name, since_s in self._silent_since_s.items()
-            if since_s <= now_s - patience_s and name not in self.lost and self.stand_ins(name)
-        ]
-        for name in overdue:
-            others = ", ".join(self.stand_ins(name))
-            log.warning("%s does not answer and is given up: its rollouts go to %s", name, others)
-            self._give_up(name)
-        return overdue
+        """Ask everybody. Gives up, and names, those that had been silent or cut off for
+        `patience_s` before, still are after `timeout_s`, and have a stand-in."""
+        due_s, given_up = now_s() - patience_s, []
+        await self.ping(list(self.instances), timeout_s)
+        for name, since_s in list(self._silent_since_s.items()):
+            if since_s <= due_s and self._replace(name, "does not answer"):
+                given_up.append(name)
+                for probe in [probe for probe, its in self._probes.items() if its == name]:
+                    probe.cancel()  # Nobody waits for it any longer.
+        for (caller, callee), since_s in list(self.broken.items()):
+            if since_s <= due_s and self.lost.isdisjoint((caller, callee)):
+                if self._replace(caller, f"cannot reach {callee}"):
+                    given_up.append(caller)
+                elif callee in self.said and self._replace(callee, f"is cut off from {caller}"):
+                    given_up.append(callee)
+        return given_up
+
+    def _replace(self, name: str, why: str) -> bool:
+        """Give the server up if another replica can take its rollouts."""
+        if name in self.lost or not (others := self.stand_ins(name)):
+            return False
+        log.warning("%s %s and is given up: its rollouts go to %s", name, why, ", ".join(others))
+        self._give_up(name)
+        return True
 
     def leave(self, names: Sequence[str]) -> None:
         """Give these up until they are started anew."""
-        self.leaving.update(names)
+        self.departing.difference_update(names)
         for name in names:
-            self._give_up(name)
+            if self._give_up(name):
+                self.leaving.add(name)
 
-    def _give_up(self, name: str) -> None:
+    def _give_up(self, name: str) -> bool:
+        """L2: every service keeps a replica, because a snapshot without one cannot be restored."""
+        service = placement.service_of(name)
+        if not {*self.services[service]} - self.lost - {name}:
+            return False
         self.lost.add(name)
         self.anew.discard(name)
-        self.ever_lost.add(placement.service_of(name))
+        self.ever_lost.add(service)
         self._emptied(name)
+        return True
 
     def _emptied(self, name: str) -> None:
         self.emptied.add(name)
         self.losses = True
+        self.loss_count += 1
 
-    async def _probe(self, name: str) -> None:
+    async def _probe(self, name: str, began_s: float) -> None:
         try:
             self.said[name] = await self._client.capabilities(
                 self._client.servers[name], self.lost_after_s
             )
         except Refused as refusal:
             if isinstance(refusal, Unavailable) or refusal.code == wire.NO_ROUTE:
-                self.miss(name)
+                self.miss(name, began_s)
+                self.errors[name] = refusal.detail
             else:
                 self._heard(name, "")  # a server that says no is there
 
     def _heard(self, name: str, instance: str) -> None:
         self._silent_since_s.pop(name, None)
+        self.errors.pop(name, None)
+        self._heard_at_s[name] = now_s()
         if instance and self.instances.setdefault(name, instance) != instance:
             log.info("%s was started anew", name)
             self.instances[name] = instance
             self.leaving.discard(name)
             self.anew.add(name)
             self._emptied(name)
+            self.connections.cut(name)  # A host that lost its power has closed none of them.
 
     async def aclose(self) -> None:
-        for probe in self._probes.values():
-            probe.cancel()
-        await asyncio.gather(*self._probes.values(), return_exceptions=True)
+        await cancel_all(self._probes)

@@ -13,7 +13,8 @@ from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import Refused, Unavailable
 from quiesce.fsm.ports.store import FileEntry
 from quiesce.fsm.tables import hold
-from quiesce.participants.gym.client.client import GymClient, GymServer, together
+from quiesce.participants.gym.client.client import GymClient, GymServer, cancel_all, now_s, together
+from quiesce.participants.gym.client.health import Health
 from quiesce.participants.gym.client.presence import Presence
 from quiesce.participants.gym.protocol import placement, recovery, wire
 
@@ -35,15 +36,17 @@ class _Told:
 class Recalling:
     """Works out what each server has to know, and tells those that do not know it yet."""
 
-    def __init__(self, client: GymClient, presence: Presence) -> None:
-        self._client, self._presence = client, presence
+    def __init__(self, client: GymClient, presence: Presence, health: Health) -> None:
+        self._client, self._presence, self._health = client, presence, health
         self._every_s = presence.lost_after_s / LOOKS
         self._newest = recovery.Recall(incarnation=0)
         self._told: dict[str, _Told] = {}
         self.writers: dict[str, str] = {}  # the process that wrote each part of the last commit
         self._telling: dict[str, asyncio.Task[None]] = {}
-        self._turn, self._begun, self._done = asyncio.Lock(), 0, 0
+        self._turn = asyncio.Lock()  # for telling; nobody holds it while waiting for a probe
+        self._recovering, self._begun, self._done = asyncio.Lock(), 0, 0
         self._watching: asyncio.Task[None] | None = None
+        self._checking_links: asyncio.Task[None] | None = None
 
     async def remember(self, newest: recovery.Recall, *, restored: bool, unsettled: bool) -> None:
         """This snapshot was published or restored. unsettled: it has rollouts to be recovered."""
@@ -63,7 +66,7 @@ class Recalling:
     async def recover(self) -> recovery.Outlook:
         """By a look that began after this call. Thousands of runs that ask at once share one."""
         asked = self._begun
-        async with self._turn:
+        async with self._recovering:
             if self._done <= asked:
                 self._begun += 1
                 await self._look(wanted=True)
@@ -72,7 +75,8 @@ class Recalling:
 
     async def _look(self, *, wanted: bool) -> None:
         await self._presence.look(self._every_s, self._presence.lost_after_s)
-        await self._tell_all(wanted=wanted)
+        async with self._turn:
+            await self._tell_all(wanted=wanted)
 
     def outlook(self) -> recovery.Outlook:
         presence = self._presence
@@ -81,6 +85,7 @@ class Recalling:
         return recovery.Outlook(
             frozenset(presence.lost), frozenset(silent), frozenset(held),
             presence.losses, bool(self._reading()), frozenset(presence.ever_lost),
+            presence.loss_count,
         )  # fmt: skip
 
     async def catch_up(self) -> None:
@@ -98,14 +103,14 @@ class Recalling:
         async with self._turn:
             self._presence.leave(names)
             await self._tell_all()
-            await together({name: self._empty(self._client.servers[name]) for name in names})
+            left = self._presence.leaving.intersection(names)
+            await together({name: self._empty(self._client.servers[name]) for name in left})
 
     @contextlib.asynccontextmanager
     async def watching(self, agent: str) -> AsyncIterator[None]:
         """For a call of /run. Raises Refused(given_up) once that server is given up."""
         presence = self._presence
-        if presence.replicas and (self._watching is None or self._watching.done()):
-            self._watching = asyncio.create_task(self._watch())
+        self.watch()
         if agent not in presence.lost:
             with contextlib.suppress(TimeoutError):
                 async with presence.runs.calling(agent):
@@ -117,14 +122,26 @@ class Recalling:
                 return
         raise Refused(wire.GIVEN_UP, f"{agent} is given up")
 
+    def watch(self) -> None:
+        """Look at the servers at least once more, and for as long as there is a reason."""
+        if self._watching is None or self._watching.done():
+            self._watching = asyncio.create_task(self._watch())
+
     async def _watch(self) -> None:
-        """Only a replica can be given up, so nothing else needs watching."""
-        await asyncio.sleep(self._every_s)
-        while self._presence.runs.under_way or self.outlook().silent & self._presence.replicas:
-            next_s = asyncio.get_running_loop().time() + self._every_s
-            async with self._turn:
+        presence, next_s, is_first = self._presence, now_s() + self._every_s, True
+        while True:
+            await asyncio.sleep(next_s - now_s())
+            is_troubled = presence.broken or self.outlook().silent & presence.replicas
+            may_return = presence.lost and (is_first or any(map(presence.answers, presence.lost)))
+            if not (presence.runs.under_way or is_troubled or may_return):
+                return
+            next_s, is_first = now_s() + self._every_s, False
+            if self._checking_links is None or self._checking_links.done():
+                callers = [name for name in presence.instances if not presence.is_silent(name)]
+                checking = self._health.check_links(callers, self._health.patience_s)
+                self._checking_links = asyncio.create_task(checking)
+            if presence.replicas:  # Only a replica can be given up.
                 await self._look(wanted=False)
-            await asyncio.sleep(next_s - asyncio.get_running_loop().time())
 
     async def _tell_all(self, *, wanted: bool = False) -> None:
         """Agents last: they send calls to where sessions have just been read. wanted: a run waits
@@ -196,8 +213,5 @@ class Recalling:
         return tuple(chain.from_iterable(parts.get(owner, ()) for owner in owners))
 
     async def aclose(self) -> None:
-        tasks = [*self._telling.values(), *filter(None, [self._watching])]
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await cancel_all([*self._telling.values(), self._watching, self._checking_links])
         await self._presence.aclose()

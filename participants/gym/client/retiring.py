@@ -8,7 +8,7 @@ from collections import defaultdict, deque
 from collections.abc import Collection
 
 from quiesce.fsm.ports.outcome import Refused
-from quiesce.participants.gym.client.client import GymClient
+from quiesce.participants.gym.client.client import GymClient, cancel_all
 from quiesce.participants.gym.client.presence import Presence
 from quiesce.participants.gym.protocol import placement, wire
 
@@ -17,8 +17,8 @@ MAX_WAITING = 1000  # messages for one server; the oldest are dropped
 
 
 class Retiring:
-    """Best effort, in the background: a server that misses a message keeps longer what nobody asks
-    for, and nothing else. One message at a time goes to each server."""
+    """Best effort, in the background: what a server misses, the controller's next reconciliation
+    makes up for (L16). One message at a time goes to each server."""
 
     def __init__(self, client: GymClient, presence: Presence) -> None:
         self._client, self._presence = client, presence
@@ -52,6 +52,4 @@ class Retiring:
 
     async def aclose(self) -> None:
         """What still waits is not sent."""
-        for task in self._tasks.values():
-            task.cancel()
-        await asyncio.gather(*self._tasks.values(), return_exceptions=True)
+        await cancel_all(self._tasks.values())

@@ -2,18 +2,28 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import asyncio
+import contextlib
+from collections.abc import Mapping, Sequence
 
 from attrs import evolve
 
 from quiesce.fsm.ports.outcome import Refused
 from quiesce.fsm.ports.participant import IfDiverged
-from quiesce.participants.gym.client.client import GymClient, GymServer, past_failures, together
+from quiesce.fsm.ports.store import Fence
+from quiesce.participants.gym.client.client import (
+    GymClient,
+    GymServer,
+    cancel_all,
+    past_failures,
+    together,
+)
 from quiesce.participants.gym.client.forks import ForkCalls
+from quiesce.participants.gym.client.health import Health
 from quiesce.participants.gym.client.presence import Presence
 from quiesce.participants.gym.client.recalling import Recalling
 from quiesce.participants.gym.client.retiring import Retiring
-from quiesce.participants.gym.protocol import wire
+from quiesce.participants.gym.protocol import recovery, wire
 from quiesce.participants.gym.protocol.recovery import Outlook, Recall
 
 OFFER_TIMEOUT_S = 60.0
@@ -23,7 +33,9 @@ class RolloutCalls(ForkCalls):
     def __init__(self, client: GymClient, lost_after_s: float) -> None:
         self._client, self._presence = client, Presence(client, lost_after_s)
         self._retiring = Retiring(client, self._presence)
-        self._recalling = Recalling(client, self._presence)
+        self._health = Health(client, self._presence)
+        self._recalling = Recalling(client, self._presence, self._health)
+        self._releasing: dict[str, tuple[Fence, asyncio.Task[None]]] = {}  # by server
         self._goes_back = False
 
     async def acknowledge(
@@ -53,6 +65,38 @@ class RolloutCalls(ForkCalls):
         for refusal in refusals.values():
             raise refusal
 
+    async def inventory(self, timeout_s: float, incarnation: int) -> dict[str, tuple[str, ...]]:
+        """Return the rollouts that each server has state for, leaving out those that fail (L16)."""
+        presence, found = self._presence, {}
+        if presence.lost - presence.leaving:
+            self._recalling.watch()  # One that is back gets emptied.
+
+        async def ask(server: GymServer) -> None:
+            message = recovery.TakeInventory(incarnation=incarnation)
+            route, kind = recovery.INVENTORY, recovery.Inventory
+            answer = await self._client.ask(server, route, message, kind, timeout_s)
+            found[server.name] = answer.rollouts
+
+        await past_failures({name: ask(at) for name, at in presence.present().items()})
+        return found
+
+    async def retire_on(
+        self, rollouts: Mapping[str, Sequence[str]], timeout_s: float, incarnation: int
+    ) -> None:
+        """Have each of these servers forget its rollouts. Failures are ignored."""
+        messages = {
+            self._client.servers[name]: wire.Retire(incarnation=incarnation, rollouts=tuple(over))
+            for name, over in rollouts.items()
+        }
+        for kinds in (("agent",), ("policy", "resource")):  # A run would make its state again.
+            await past_failures(
+                {
+                    server.name: self._client.tell(server, wire.RETIRE, message, timeout_s)
+                    for server, message in messages.items()
+                    if server.kind in kinds
+                }
+            )
+
     async def agents(self) -> tuple[str, ...]:
         """Return the names of the agent servers.
 
@@ -76,7 +120,12 @@ class RolloutCalls(ForkCalls):
         if self._goes_back and replays and request.attempt_index:
             request = evolve(request, go_back=True)
         async with self._recalling.watching(server_name):
-            return await self._client.run(server, request)
+            while True:
+                with contextlib.suppress(TimeoutError):
+                    async with self._presence.connections.calling(server_name):
+                        return await self._client.run(server, request)
+                # The server was restarted. A repeat joins the run if the new process has it.
+                self._client.unanswered[request.rollout_id] = request.run
 
     async def if_diverged(self, choice: IfDiverged) -> None:
         """Of the last restore. It is kept here, so that it holds for any controller."""
@@ -88,6 +137,7 @@ class RolloutCalls(ForkCalls):
 
     async def close(self) -> None:
         """Stop the background work, and close the connections to the servers."""
+        await cancel_all(task for _, task in self._releasing.values())
         await self._recalling.aclose()
         await self._retiring.aclose()
         await self._client.aclose()
@@ -98,6 +148,7 @@ class RolloutCalls(ForkCalls):
         self, newest: Recall, *, restored: bool = False, unsettled: bool = False
     ) -> None:
         """This snapshot was published or restored: what is lost from now on comes back from it."""
+        self._health.published()
         await self._recalling.remember(newest, restored=restored, unsettled=unsettled)
 
     async def recover(self) -> Outlook:
@@ -112,11 +163,34 @@ class RolloutCalls(ForkCalls):
         """Give up, and name, replicas that do not answer in this time while another one does."""
         return tuple(await self._presence.look(timeout_s, 0.0))
 
+    async def check_members(self, fence: Fence, timeout_s: float | None = None) -> None:
+        """Raise `Unresponsive` if a server of this hold is lost, silent, or cut off from another.
+
+        Args:
+            fence: The hold's fence.
+            timeout_s: How long a server may take to answer. The default adapts to the servers.
+        """
+        try:
+            await self._health.check(list(self._presence.members(fence)), timeout_s)
+        except Refused:
+            self._recalling.watch()  # Without runs in flight, nobody would declare it lost.
+            raise
+
     async def stand_ins(self, names: Sequence[str], timeout_s: float) -> dict[str, list[str]]:
-        """For those of these servers that are ours: the other replicas that answer now."""
+        """For those of these servers that are ours: the other replicas that answer now.
+
+        If all of them have some, they stop being stand-ins themselves until `stay` is called.
+        """
         await self._presence.look(timeout_s, self._presence.lost_after_s)
         ours = filter(self._client.servers.__contains__, names)
-        return {name: sorted({*self._presence.stand_ins(name)} - {*names}) for name in ours}
+        found = {name: sorted({*self._presence.stand_ins(name)} - {*names}) for name in ours}
+        if all(found.values()):
+            self._presence.departing.update(found)
+        return found
+
+    async def stay(self, names: Sequence[str]) -> None:
+        """End what `stand_ins` began for these servers."""
+        self._presence.departing.difference_update(names)
 
     async def leave(self, names: Sequence[str]) -> None:
         """Go on without those of these servers that are ours, until they are started anew."""

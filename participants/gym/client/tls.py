@@ -64,7 +64,7 @@ def explain(error: httpx.TransportError, scheme: str, *, answered: bool) -> None
     if advice := _advice(said):
         error.args = (f"{said}: {advice}",)
     elif isinstance(error, _CLOSED) and not (answered or isinstance(error, httpx.ConnectError)):
-        why = "it may speak https: then write https:// in its URL"
+        why = "it has died, or it speaks https. In that case, write https:// in its URL"
         if scheme == "https":
             why = f"it may ask for a certificate, and not have believed ours: see {CERT}"
         error.args = (f"the server closed the connection without an answer: {why}",)

@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import chain, compress
 from operator import attrgetter, ne
-from typing import Any
+from typing import Any, cast
 
 from attrs import evolve, field, frozen
 
@@ -191,7 +191,8 @@ def commit_facts(reports: Reports, outlooks: Sequence[Outlook] = ()) -> dict[str
     return {
         **({"recover": recover} if recover else {}),
         **({"displaced": displaced} if displaced else {}),
-        **({"_runs": _runs(reports)} if losses else {}),
+        "_losses": losses,
+        "_runs": _runs(reports),
         "continuations": _standing(out, (report.continuations for report in reports.values())),
         "finished": _standing(out, (report.finished for report in reports.values())),
         "sessions": sum(len(report.revisions) for report in reports.values()),
@@ -201,10 +202,14 @@ def commit_facts(reports: Reports, outlooks: Sequence[Outlook] = ()) -> dict[str
     }
 
 
-def _runs(reports: Reports) -> list[str]:
-    """The rollouts that are saved, or left out for a reason."""
-    lists = ((*it.continuations, *it.finished, *it.restarts) for it in reports.values())
-    return list(map(_NAME, chain.from_iterable(lists)))
+def _runs(reports: Reports) -> dict[str, tuple[str, int] | None]:
+    """Return the server and run of each saved rollout, and None for each that is left out."""
+    saved = {
+        line.rollout_id: (name, line.attempt_index)
+        for name, report in reports.items()
+        for line in cast("Iterable[wire.Finished]", chain(report.continuations, report.finished))
+    }
+    return {**saved, **dict.fromkeys(restarts(reports))}
 
 
 def _recoverable(reports: Reports, out: Mapping[str, str]) -> list[str]:

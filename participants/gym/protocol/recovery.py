@@ -8,6 +8,9 @@ from quiesce.fsm.ports.store import FileEntry
 from quiesce.participants.gym.protocol.wire import PREFIX
 
 RECALL = f"{PREFIX}/recall"  # optional: without it, rollouts start over
+LINKS = f"{PREFIX}/links"  # optional: without it, a broken link looks like a slow call
+INVENTORY = f"{PREFIX}/inventory"  # optional: without it, a missed `retire` is not made up for
+DATA_PLANE = "the data plane"  # in `Links`; no server can have this name
 
 # Headers.
 REPEAT = "x-quiesce-repeat"  # of /run: an earlier try of this run may have arrived
@@ -37,7 +40,7 @@ class Outlook:
     """What the actor knows of its servers. lost: given up. silent: not answering, and not given up.
     held: in a save, a pause or a restore. losses: was any lost or started anew since the restore?
     reading: is any still busy with a recall? displaced: services that have had to go on without a
-    replica."""
+    replica. loss_count: grows whenever a server is lost or restarted."""
 
     lost: frozenset[str] = frozenset()
     silent: frozenset[str] = frozenset()
@@ -45,3 +48,32 @@ class Outlook:
     losses: bool = False
     reading: bool = False
     displaced: frozenset[str] = frozenset()
+    loss_count: int = 0
+
+
+@frozen(kw_only=True)
+class CheckLinks:
+    """Probe the servers that this one has calls in flight to, or has failed to reach (L15)."""
+
+    timeout_s: float
+
+
+@frozen
+class Links:
+    """The answer to `CheckLinks`: the servers that did not respond in time, or `DATA_PLANE`."""
+
+    unreachable: tuple[str, ...] = ()
+
+
+@frozen(kw_only=True)
+class TakeInventory:
+    """List the rollouts up to this incarnation that the server has state for (L16)."""
+
+    incarnation: int
+
+
+@frozen
+class Inventory:
+    """The answer to `TakeInventory`."""
+
+    rollouts: tuple[str, ...] = ()

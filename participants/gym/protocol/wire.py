@@ -89,7 +89,7 @@ RESUMPTIONS = ("restored", "recovered", "went_back", "handed_off", "forked")
 START_OVER = {
     NOT_PARKED: "one of its calls outlasted the save; the trainer's log names the server",
     RESTART_ONLY: "its agent or a server that it used cannot be saved; see that server's log",
-    TWO_OWNERS: "two agent servers both claim it",
+    TWO_OWNERS: "two replicas both have state for it",
     "row_missing": "some of its token-capture rows are missing",  # from the data plane
     UNCERTAIN: "a tool call was interrupted, so the tool's state is unknown",
     LINEAGE_LOST: "its policy server restarted and lost its earlier model calls",

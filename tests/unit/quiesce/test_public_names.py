@@ -16,7 +16,8 @@ PUBLIC = {
         "Engine Fault FolderStore InvariantError MemoryParticipant MemoryStore NotReleased "
         "Participant QuiesceError Refused Restore RestoreFailed RestoreToken Restored SaveOutcome "
         "Saved SavedPart Skip SkipReason Skipped SnapshotRejected TooManyFailures "
-        "Unavailable Unresolved ActivePause BlockingPause NotPaused Pause PauseFailed Paused "
+        "Unavailable Unresolved Unresponsive "
+        "ActivePause BlockingPause NotPaused Pause PauseFailed Paused "
         "Estimate Preemption Signal ray_drain "
         "BlockingJob CommandAgent Job JobError Preempted Rollout Tool"
     ),

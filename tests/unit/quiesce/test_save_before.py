@@ -184,9 +184,7 @@ def test_a_release_that_makes_way_still_reaches_everybody() -> None:
         engine = Engine(Config(), MemoryStore(), [servers, caller])
         servers.fault("resume", Fault.hang(), Fault.hang(), Fault.late(10))
         stuck = await under_way(engine.save())
-        outcome = await in_time(engine)
-        assert isinstance(outcome, Skipped)
-        assert outcome.reason is SkipReason.RELEASE_PENDING
+        assert isinstance(await in_time(engine), Saved), "it repeats the release"
         assert stuck.result().unreleased == {"servers": {"servers"}}
         assert not caller.is_held
         assert isinstance(await engine.save(), Saved), "the next save is patient again"

@@ -38,6 +38,15 @@ def last_before(root: Path, rollout_id: str, run: RunId, lineage: int) -> list[b
     return []
 
 
+def rollouts_up_to(root: Path, incarnation: int) -> list[str]:
+    found = list[str]()
+    with contextlib.suppress(OSError):  # Other replicas remove folders meanwhile.
+        for name in durable.names_in(root / FOLDER):
+            if name.isdecimal() and int(name) <= incarnation:
+                found += (it.removesuffix(".d") for it in durable.names_in(root / FOLDER / name))
+    return found
+
+
 def remove(root: Path, rollouts: Iterable[tuple[str, int]]) -> None:
     """rollouts: each with its incarnation."""
     for rollout in rollouts:

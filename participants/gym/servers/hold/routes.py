@@ -7,7 +7,7 @@ answered here; everything else goes to the app.
 from __future__ import annotations
 
 import math
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from typing import Any
 
 from attrs import frozen
@@ -16,7 +16,7 @@ from starlette.responses import Response
 
 from quiesce.fsm.ports import strict
 from quiesce.fsm.ports.outcome import Refused
-from quiesce.participants.gym.protocol import wire
+from quiesce.participants.gym.protocol import recovery, wire
 from quiesce.participants.gym.protocol.offload import offload_if_long
 from quiesce.participants.gym.servers.hold.gate import Gate
 from quiesce.participants.gym.servers.hold.part import own_line
@@ -49,6 +49,13 @@ class Route:
     work: Callable[[Any], Awaitable[Any]]
     limit_bytes: int = limits.MESSAGE_BYTES
     answer: type = wire.Report
+
+
+def inventory_route(rollouts_up_to: Callable[[int], Awaitable[Iterable[str]]]) -> Route:
+    async def work(message: recovery.TakeInventory) -> recovery.Inventory:
+        return recovery.Inventory(tuple(sorted(set(await rollouts_up_to(message.incarnation)))))
+
+    return Route(recovery.TakeInventory, work, answer=recovery.Inventory)
 
 
 class ControlPlane:

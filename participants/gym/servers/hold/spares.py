@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from typing import Generic, TypeVar
 
 from quiesce.fsm.ports.outcome import Refused
@@ -29,12 +30,23 @@ class Spares(Generic[T]):
     ) -> None:
         self._gate, self._heed, self._useful = gate, heed, useful
         self.by_rollout: dict[str, T] = {}
-        self.told = False
+        self.told, self._times_emptied = False, 0
         self._reads, self._read_in = 0, dict[str, int]()
         self.route = Route(Recall, self._recall, limits.LISTS_BYTES)
 
     def clear(self) -> None:
         self.by_rollout = {}
+
+    @contextmanager
+    def serving_call(self) -> Iterator[None]:
+        """A call that ends because this server was emptied (L7) leaves its run recoverable."""
+        before = self._times_emptied
+        try:
+            yield
+        except Refused as refusal:
+            if refusal.code == wire.STALE_ATTEMPT and self._times_emptied != before:
+                raise Refused(wire.SERVER_LOST, "this server was declared lost") from refusal
+            raise
 
     async def _recall(self, message: Recall) -> wire.Report:
         self._check(message)
@@ -42,6 +54,7 @@ class Spares(Generic[T]):
             await self._read(message)
         finally:  # a snapshot that cannot be read costs turns, and no rollout
             self._check(message)
+            self._times_emptied += message.forget
             self._heed(message)
             self.told = True
         return self._gate.status()

@@ -7,6 +7,7 @@ takes: lists of whole or finite numbers, numbers, texts.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import json
 import math
 from array import array
@@ -39,6 +40,7 @@ log = logger("quiesce.gym.policy")
 ROWS, WITHOUT_TOKENS = "rows", "rows_without_tokens"  # counts in status and commit, since the start
 WITHOUT_VERSION = "rows_without_version"
 ROW_PAUSES_S = (0.05, 0.5, None)  # tries to write a row, and the pause after each
+SILENT_TRIES = 20  # more in each of those, if they time out
 NO_IDS, NO_LOGPROBS, NO_PROMPT = "token_ids", "logprobs", "prompt_token_ids"
 POLICY_VERSION = "x-policy-version"  # reply header of an upstream that knows which weights it has
 
@@ -59,6 +61,8 @@ class Capture:
         self._paths = model_inputs.checked_paths(keep_fields)
         self._warned: set[tuple[str, str]] = set()
         self._writing = Trouble(log)
+        self._puts_in_flight = 0
+        self._next_put_ends: asyncio.Event | None = None  # None until the sink has taken a row
 
     async def row(
         self, request: LoopRequest, answer: ModelReply, versions: CallVersions
@@ -96,9 +100,37 @@ class Capture:
 
     async def put(self, key: str, row: PackedRow, base: SharedPrefix | None) -> None:
         """The row is in the sink when this returns. Raises Refused(io_error)."""
+        self._puts_in_flight += 1
+        try:
+            await self._put(key, row, base)
+        finally:
+            self._puts_in_flight -= 1
+        if self._next_put_ends is not None:
+            self._next_put_ends.set()
+        self._next_put_ends = asyncio.Event()
+
+    async def is_stuck(self, timeout_s: float) -> bool:
+        """Return whether rows are waiting, and a sink that once worked takes none in this time."""
+        if self._puts_in_flight and self._next_put_ends is not None:
+            try:
+                await asyncio.wait_for(self._next_put_ends.wait(), timeout_s)
+            except TimeoutError:
+                return bool(self._puts_in_flight)
+        return False
+
+    async def _put_through_silence(
+        self, key: str, row: PackedRow, base: SharedPrefix | None
+    ) -> None:
+        """A sink that has worked and is now silent is probably cut off, so its rollouts wait."""
+        for _ in range(SILENT_TRIES if self._next_put_ends is not None else 0):
+            with contextlib.suppress(TimeoutError):
+                return await put_capture(self._sink, key, row, base)
+        return await put_capture(self._sink, key, row, base)
+
+    async def _put(self, key: str, row: PackedRow, base: SharedPrefix | None) -> None:
         for pause_s in ROW_PAUSES_S:
             try:
-                await put_capture(self._sink, key, row, base)
+                await self._put_through_silence(key, row, base)
             except (OSError, TimeoutError) as error:
                 if pause_s is None:
                     self._writing.met(

@@ -27,7 +27,7 @@ from quiesce.participants.gym.protocol.reply import Reply, body_digest, call_id,
 from quiesce.participants.gym.protocol.tracked import TrackedDict
 from quiesce.participants.gym.servers.hold.gate import Gate
 from quiesce.participants.gym.servers.hold.part import Export, Part, Read
-from quiesce.participants.gym.servers.hold.routes import ControlPlane, Route
+from quiesce.participants.gym.servers.hold.routes import ControlPlane, Route, inventory_route
 from quiesce.participants.gym.servers.hold.spares import Spares
 from quiesce.participants.gym.servers.hold.state import GateView
 from quiesce.participants.gym.servers.http import correction, limits
@@ -127,8 +127,11 @@ class PolicyServer(Part[Ledger]):
             self.gate, servers, policy_version, versioned_fields or {}, reset_cache=reset_cache
         )
         self.gate.on_weights = self._follow_weights
+        self._spares = Spares[Ledger](self.gate, self._heed)
         extra = {
-            recovery.RECALL: Spares[Ledger](self.gate, self._heed).route,
+            recovery.RECALL: self._spares.route,
+            recovery.LINKS: Route(recovery.CheckLinks, self._check_links, answer=recovery.Links),
+            recovery.INVENTORY: inventory_route(self._inventory),
             f"{wire.CHECKPOINT}/resume": Route(wire.Release, self._freezer.resume),
             weights.FREEZE: Route(wire.Control, self._freezer.freeze),
             weights.BEFORE_UPDATE: Route(weights.BeforeUpdate, self._before_update),
@@ -211,10 +214,10 @@ class PolicyServer(Part[Ledger]):
             raise Refused(
                 wire.CONFLICT, f"{call_id(number)} was answered before; its reply is gone"
             )
-        await call.stream.opened()
-        head = call.stream.head
-        if head is None:  # not streamed
-            return _answer(await _of(call.task))
+        with self._spares.serving_call():
+            await call.stream.opened()
+            if (head := call.stream.head) is None:  # not streamed
+                return _answer(await _of(call.task))
         return _StreamedResponse(call.stream, _with_row(head, call), _pieces(call.stream, gate))
 
     def _ended(self, call: Call, task: asyncio.Task[Reply]) -> None:
@@ -409,6 +412,14 @@ class PolicyServer(Part[Ledger]):
             if ledger is not None and ledger.run.incarnation <= message.incarnation:
                 self._forget(rollout_id)
         return self.gate.status()
+
+    async def _inventory(self, incarnation: int) -> list[str]:
+        ledgers = self._ledgers.entries.items()
+        return [name for name, ledger in ledgers if ledger.run.incarnation <= incarnation]
+
+    async def _check_links(self, message: recovery.CheckLinks) -> recovery.Links:
+        is_stuck = await self._capture.is_stuck(message.timeout_s)
+        return recovery.Links((recovery.DATA_PLANE,) if is_stuck else ())
 
     def _heed(self, message: recovery.Recall) -> None:
         for rollout_id in list(self._ledgers.entries) if message.forget else ():

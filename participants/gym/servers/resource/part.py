@@ -11,17 +11,21 @@ from typing import Any
 
 from attrs import evolve
 
+from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import Refused
 from quiesce.participants.gym.protocol import branching, recovery, wire
 from quiesce.participants.gym.protocol.tracked import TrackedDict
 from quiesce.participants.gym.servers.hold.gate import Gate
 from quiesce.participants.gym.servers.hold.part import Export, Part, Read
 from quiesce.participants.gym.servers.hold.spares import Spares
+from quiesce.participants.gym.servers.http.asgi import log_raised
 from quiesce.participants.gym.servers.http.kept import KeptReplies
 from quiesce.participants.gym.servers.resource import sessions as saved
 from quiesce.participants.gym.servers.resource.calls import Calls
 from quiesce.participants.gym.servers.resource.sessions import Mode, Session
 from quiesce.participants.gym.servers.resource.states import States
+
+log = logger("quiesce.gym.resource")
 
 LOOKUP_PATIENCE_S = 5.0
 
@@ -44,6 +48,7 @@ class HeldSessions(Part[Session]):
         self._staged = {}
         self._calls, self._kept = Calls(), KeptReplies()
         self._unmarked = 0  # calls under way of callers without a rollout
+        self._retiring: dict[str, asyncio.Task[None]] = {}
         self._frozen = False
         self._oldest_incarnation = 0
         self._used, self._life = False, next(self._lives)
@@ -57,11 +62,37 @@ class HeldSessions(Part[Session]):
 
     async def _retire(self, message: wire.Retire) -> wire.Report:
         await self.gate.until_open()
+        busy = self._calls.running()
         for rollout_id in message.rollouts:
-            session = self._sessions.entries.get(rollout_id)
-            if session is not None and session.run.incarnation <= message.incarnation:
-                self._forget(rollout_id)
+            if rollout_id not in busy:
+                self._forget_if_over(rollout_id, message.incarnation)
+            elif rollout_id not in self._retiring:
+                waiting = self._retire_after_calls(rollout_id, message.incarnation)
+                self._retiring[rollout_id] = asyncio.create_task(waiting)
         return self.gate.status()
+
+    async def _retire_after_calls(self, rollout_id: str, incarnation: int) -> None:
+        """A call in flight would write to the session again after the codec has dropped it."""
+        try:
+            while True:
+                await self.gate.until_open()
+                async with self._calls.turn_of(rollout_id):
+                    if not self.gate.closed:
+                        self._forget_if_over(rollout_id, incarnation)
+                        return
+        except Exception as error:  # noqa: BLE001  a codec is somebody's code
+            log_raised(log, f"drop_session({rollout_id!r})", error)
+        finally:
+            del self._retiring[rollout_id]
+
+    def _forget_if_over(self, rollout_id: str, incarnation: int) -> None:
+        session = self._sessions.entries.get(rollout_id)
+        if session is not None and session.run.incarnation <= incarnation:
+            self._forget(rollout_id)
+
+    async def _inventory(self, incarnation: int) -> list[str]:
+        sessions = self._sessions.entries.items()
+        return [name for name, session in sessions if session.run.incarnation <= incarnation]
 
     def _check_forkable(self) -> None:
         """B4: a fork sends what its parent sent. An app that finds sessions by anything in those

@@ -20,7 +20,7 @@ from quiesce.fsm.ports.outcome import Refused
 from quiesce.fsm.ports.spelling import check_choice
 from quiesce.participants.gym.protocol import branching, recovery, wire
 from quiesce.participants.gym.protocol.reply import Reply
-from quiesce.participants.gym.servers.hold.routes import ControlPlane, Route
+from quiesce.participants.gym.servers.hold.routes import ControlPlane, Route, inventory_route
 from quiesce.participants.gym.servers.hold.state import GateView
 from quiesce.participants.gym.servers.http import limits
 from quiesce.participants.gym.servers.http.asgi import (
@@ -106,6 +106,7 @@ class ResourceServer(HeldSessions):
         extra = {
             wire.RETIRE: Route(wire.Retire, self._retire, limits.LISTS_BYTES),
             recovery.RECALL: self._spares.route,
+            recovery.INVENTORY: inventory_route(self._inventory),
             branching.LOOKUP: Route(branching.Lookup, self._lookup, answer=branching.Copy),
             branching.OFFER: Route(branching.Offer, self._offer, limits.LISTS_BYTES),
         }
@@ -182,15 +183,17 @@ class ResourceServer(HeldSessions):
 
     async def _alone(self, caller: Caller, request: ToolRequest) -> Response:
         rollout_id, session = caller.rollout_id, self._session_of(caller)
-        try:
-            self._sessions.stir(rollout_id)
-            return await self._calls.run(rollout_id, self._locked(caller, session, request))
-        except Outlived:
-            self._undo(rollout_id)
-            raise Refused(wire.STALE_ATTEMPT, f"{rollout_id}: run {caller.run} is over") from None
-        finally:
-            self._sessions.stir(rollout_id)
-            self.gate.stir()
+        with self._spares.serving_call():
+            try:
+                self._sessions.stir(rollout_id)
+                return await self._calls.run(rollout_id, self._locked(caller, session, request))
+            except Outlived:
+                self._undo(rollout_id)
+                detail = f"{rollout_id}: run {caller.run} is over"
+                raise Refused(wire.STALE_ATTEMPT, detail) from None
+            finally:
+                self._sessions.stir(rollout_id)
+                self.gate.stir()
 
     def _session_of(self, caller: Caller) -> Session:
         known = self._sessions.entries.get(caller.rollout_id)

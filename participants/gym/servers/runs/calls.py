@@ -121,6 +121,8 @@ class Calls:
             failure = Failure(type(error).__name__, _QUOTED_HEADER.sub("", str(error)))
             if isinstance(error, httpx.ReadError | httpx.RemoteProtocolError):
                 neighbours.reached.add(entry.server)
+            if isinstance(error, httpx.NetworkError | httpx.ConnectTimeout):
+                neighbours.failing.add(server)
             return failure, {}, isinstance(error, NEVER_SENT)
         neighbours.reached.add(entry.server)
         reply = Reply(response.status_code, headers_of(response.headers.raw), content)
@@ -182,7 +184,7 @@ class Calls:
     async def _check_refusal(self, outcome: Outcome) -> None:
         """Raise if one of our servers refused the call so that this run cannot continue."""
         code = code_of(outcome)
-        if code == wire.REVISION_MISMATCH:
+        if code in (wire.REVISION_MISMATCH, wire.SERVER_LOST):
             raise await self._run.suspend(code, "a server does not have its session")
         if code == branching.NOT_FORKABLE and self._run.journal.forks:
             raise self._run.cancel(code, detail_of(outcome))

@@ -10,10 +10,10 @@ from contextvars import Context
 
 import httpx
 
+from quiesce.participants.cutoff import Cutoff
 from quiesce.participants.gym.client.connections import Connections
-from quiesce.participants.gym.client.cutoff import Cutoff
 from quiesce.participants.gym.client.urls import base_url
-from quiesce.participants.gym.protocol import placement
+from quiesce.participants.gym.protocol import placement, recovery, wire
 from quiesce.participants.gym.servers.http.asgi import App
 from quiesce.participants.gym.servers.http.paths import below
 
@@ -48,6 +48,7 @@ class Neighbours:
             known = ", ".join(self.services)
             raise ValueError(f"policy {policy!r} is not one of the servers: {known}")
         self.reached, self.cutoff = set[str](), Cutoff()
+        self.failing = set[str]()  # servers that have not responded since a call or probe failed
         self._lost = frozenset[str]()
         self._displaced: dict[str, dict[str, str]] = {}  # by rollout, then by service
         self._notifying = set[asyncio.Task[None]]()
@@ -104,6 +105,22 @@ class Neighbours:
 
         # Every call is cancelled when the process ends, and no task should be started then.
         Context().run(asyncio.get_running_loop().call_later, NOTIFY_DELAY_S, start)
+
+    async def check_links(self, message: recovery.CheckLinks) -> recovery.Links:
+        async def probe(server: str) -> None:
+            # Any response will do, so the refusal that it gets without a token is enough.
+            request = httpx.Request("GET", below(self.urls[server], wire.CAPABILITIES.encode()))
+            try:
+                async with asyncio.timeout(message.timeout_s):
+                    await (await self.transports[server].handle_async_request(request)).aread()
+            except (httpx.RequestError, TimeoutError):
+                self.failing.add(server)
+            else:
+                self.failing.discard(server)
+
+        suspects = sorted((self.cutoff.called() | self.failing) & self.urls.keys())
+        await asyncio.gather(*map(probe, suspects))
+        return recovery.Links(tuple(name for name in suspects if name in self.failing))
 
     def go_without(self, lost: Iterable[str]) -> None:
         self._lost = frozenset(lost)

@@ -19,7 +19,7 @@ from quiesce.participants.gym.protocol import branching, recovery, wire
 from quiesce.participants.gym.protocol.tracked import TrackedDict
 from quiesce.participants.gym.servers.hold.gate import Gate
 from quiesce.participants.gym.servers.hold.part import Export, Part
-from quiesce.participants.gym.servers.hold.routes import ControlPlane, Route
+from quiesce.participants.gym.servers.hold.routes import ControlPlane, Route, inventory_route
 from quiesce.participants.gym.servers.hold.spares import Spares
 from quiesce.participants.gym.servers.http import limits
 from quiesce.participants.gym.servers.http.admission import Admission
@@ -87,6 +87,10 @@ class RunServer(Part[SavedRun | KeptResult], Generic[R]):
         self._spares = Spares[SavedRun | KeptResult](self.gate, self._heed)
         extra = {
             recovery.RECALL: self._spares.route,
+            recovery.LINKS: Route(
+                recovery.CheckLinks, neighbours.check_links, answer=recovery.Links
+            ),
+            recovery.INVENTORY: inventory_route(self._inventory),
             branching.LOOKUP: Route(branching.Lookup, self._lookup, answer=branching.Copy),
             wire.ACKNOWLEDGE: Route(wire.Acknowledge, self._acknowledge, limits.LISTS_BYTES),
             wire.RETIRE: Route(wire.Retire, self._retire, limits.LISTS_BYTES),
@@ -302,7 +306,17 @@ class RunServer(Part[SavedRun | KeptResult], Generic[R]):
             if isinstance(rollout, Run):
                 rollout.cancel(wire.STALE_ATTEMPT, "its group was dropped")
         self._forget(list(known))
+        if self._ahead is not None and message.incarnation >= self._oldest_incarnation:
+            # A server that is gone may have written their journals.
+            unknown = (name for name in message.rollouts if name not in entries)
+            self._ahead.forget([(name, message.incarnation) for name in unknown])
+            self._ahead.begin_anew(message.incarnation)
         return self.gate.status()
+
+    async def _inventory(self, incarnation: int) -> list[str]:
+        written = await self._ahead.rollouts(incarnation) if self._ahead else []
+        known = self._known.entries.items()
+        return [*written, *(name for name, it in known if it.run.incarnation <= incarnation)]
 
     def _forget(self, rollouts: Sequence[str], *, over: bool = True) -> None:
         if over and rollouts and self._ahead is not None:

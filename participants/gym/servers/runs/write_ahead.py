@@ -82,13 +82,18 @@ class WriteAhead:
         lines = journal_files.last_before(self._root, name, request.run, request.lineage)
         return runs_in(lambda _: map(json.loads, lines)).get(name)
 
+    async def rollouts(self, incarnation: int) -> list[str]:
+        """Return the rollouts that have files of this incarnation or an earlier one."""
+        return await to_daemon(journal_files.rollouts_up_to, self._root, incarnation)
+
     def forget(self, rollouts: Sequence[tuple[str, int]]) -> None:
         """These are over. rollouts: each with its incarnation."""
         self._over += rollouts
         self._begin()
 
     def begin_anew(self, incarnation: int) -> None:
-        self._incarnation = incarnation
+        """Remove the files of earlier incarnations."""
+        self._incarnation = max(incarnation, self._incarnation)
         self._begin()
 
     def _begin(self) -> None:

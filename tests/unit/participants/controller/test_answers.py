@@ -156,7 +156,9 @@ async def test_one_that_never_gets_a_result_costs_its_own_group(odd: str) -> Non
         await play(rl, send_attempts=2)
         assert rl.ledger.totals.dropped == {GAVE_UP: 1}
         assert rl.conservation()["buffered"] == 2
-    assert server.asked.count("p1_g0") == 4
+    # What looks like a failed connection gets another round, because the server may just be back.
+    is_broken = odd in ("nothing", "a login page", "too large", "no zip", "no HTTP")
+    assert server.asked.count("p1_g0") == (8 if is_broken else 4)
 
 
 @pytest.mark.parametrize("unfit", UNFIT)

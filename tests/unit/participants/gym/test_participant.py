@@ -102,6 +102,8 @@ async def test_a_save_notes_files_and_says_what_is_in_it() -> None:
         "restarts": {"p1_g1": "straggler"},
         "servers": ["a0", "a1", "p0", "p1", "tools"],
         "_rows": {"p7_g2": ("p7_g2/call-1", "p7_g2/call-2")},
+        "_runs": {"p1_g1": None, **dict.fromkeys(["p7_g2", "p8_g0", "p9_g1"], ("a0", 0))},
+        "_losses": False,
     }
     assert gym["a0"].received[-1].folder == FOLDER
     await participant.renew(attempt)

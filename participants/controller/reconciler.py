@@ -1,0 +1,86 @@
+"""Deletes what the servers and the data plane still hold of rollouts that are over (L16).
+
+Any single message can be lost, and a server that was declared lost can wake up and write. So this
+compares what exists with the ledger, and does not depend on how it got there.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from typing import TYPE_CHECKING, cast
+
+from quiesce.fsm.ports.logs import logger
+from quiesce.fsm.ports.outcome import Refused
+from quiesce.participants.controller.gym_calls import Reconciles, answer_of
+from quiesce.participants.controller.training_rows import owner_of
+from quiesce.participants.data_plane.plane import CAPTURE
+from quiesce.participants.trouble import Trouble
+
+if TYPE_CHECKING:
+    from quiesce.participants.controller.keeper import BookKeeper
+
+_log = logger("quiesce.controller")
+
+EVERY_S = 60.0
+TIMEOUT_S = 3.0
+_ROLLOUT_ID = re.compile(r"p(?P<number>[0-9]{1,18})(f(?P<fork>[0-9]{1,18}))?_g[0-9]+")
+
+
+class Reconciler:
+    """Runs once a minute, and whenever the last unfinished rollout has ended."""
+
+    def __init__(self, rl: BookKeeper) -> None:
+        self._rl, self._trouble = rl, Trouble(_log)
+        self._gym = cast("Reconciles", rl.gym) if hasattr(rl.gym, "inventory") else None
+        self._due_at_s: float | None = None
+        self._has_played = False  # since the last time that nothing was in flight
+
+    def due_in_s(self) -> float | None:
+        """Return when to call `run_if_due` at the latest, or None if there is no need."""
+        if self._gym is None or self._rl.gate.closed:
+            return None
+        now_s = asyncio.get_running_loop().time()
+        self._due_at_s = self._due_at_s or now_s + EVERY_S
+        return max(0.0, self._due_at_s - now_s)
+
+    async def run_if_due(self) -> None:
+        rl = self._rl
+        is_idle = not rl.ledger.sent() and next(rl.ledger.unsent(), None) is None
+        self._has_played |= not is_idle
+        has_ended = self._has_played and is_idle and not rl.owes
+        if (due_in_s := self.due_in_s()) is not None and (has_ended or not due_in_s):
+            await rl.gate.while_open(self._run())
+
+    async def _run(self) -> None:
+        assert self._gym is not None
+        rl, incarnation = self._rl, self._rl.incarnation
+        try:
+            held = await answer_of(self._gym.inventory(TIMEOUT_S, incarnation))
+            over = {server: list(filter(self._is_over, names)) for server, names in held.items()}
+            if over := {server: names for server, names in over.items() if names}:
+                await answer_of(self._gym.retire_on(over, TIMEOUT_S, incarnation))
+            # The ledger clears the rows of those that it still has.
+            rows = [key for key in await rl.plane.keys(CAPTURE) if self._has_left(owner_of(key))]
+            if rows:
+                async with rl.change("clear", incarnation) as slot:
+                    if slot is not None and not rl.gate.closed:
+                        await rl.plane.clear(CAPTURE, rows)
+        except (Refused, OSError, TimeoutError) as error:
+            self._trouble.met("Could not delete what finished rollouts have left", error)
+        else:
+            self._trouble.over()
+        self._due_at_s, self._has_played = None, bool(rl.ledger.sent())
+
+    def _is_over(self, rollout_id: str) -> bool:
+        if (entry := self._rl.ledger.get(rollout_id)) is not None:
+            return not (entry.unfinished or entry.ack_owed)
+        return self._has_left(rollout_id)
+
+    def _has_left(self, rollout_id: str) -> bool:
+        """Other rollouts, such as an evaluation's, use the same servers and have other names."""
+        if self._rl.ledger.get(rollout_id) or not (name := _ROLLOUT_ID.fullmatch(rollout_id)):
+            return False
+        if name["fork"] is not None:
+            return int(name["fork"]) < self._rl.forks.made
+        return int(name["number"]) < self._rl.loader.drawn

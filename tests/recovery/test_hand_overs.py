@@ -1,0 +1,39 @@
+"""A hand-over meets other operations (L11)."""
+
+from __future__ import annotations
+
+import asyncio
+
+from quiesce import Saved
+from tests.recovery.job import REPLICAS, Job, simulated
+
+
+@simulated
+async def test_two_replicas_cannot_hand_over_to_each_other(root):
+    await (job := Job(root, REPLICAS)).begin()
+    engine, start = job.trainer.engine, job.trainer.process.start
+    both = [start(engine.hand_over(name)) for name in ("tools/0", "tools/1")]
+    outcomes = await asyncio.gather(*both, return_exceptions=True)
+    assert {type(outcome) for outcome in outcomes} == {Saved, ValueError}
+    await job.save()
+    await job.crash()
+    await job.finish()
+
+
+@simulated
+async def test_a_pause_waits_for_a_hand_over(root):
+    await (job := Job(root, REPLICAS)).begin()
+    engine, pausing = job.trainer.engine, []
+
+    async def update():
+        async with engine.paused("weights") as held:
+            return held.lost
+
+    def pause_at_commit(_, request):
+        if request.url.path.endswith("commit") and not pausing:
+            pausing.append(job.trainer.process.start(update()))
+
+    job.intercept(pause_at_commit)
+    assert isinstance(await job.trainer.does(engine.hand_over("tools/0")), Saved)
+    assert await pausing[0] is None
+    await job.finish()

@@ -1,0 +1,18 @@
+"""The names by which an app without a codec knows its sessions."""
+
+from __future__ import annotations
+
+from quiesce.participants.gym.protocol.wire import RunId
+from quiesce.participants.gym.servers.resource.asking import ToolRequest, named_apart
+from quiesce.participants.gym.servers.resource.request_log import RequestLog
+from quiesce.participants.gym.servers.resource.sessions import Session
+
+
+def test_a_rewound_session_never_has_the_name_of_one_that_was_dropped():
+    def name_after_a_rewind():
+        session = Session(RunId(1, 0), 0)
+        session.log = RequestLog(seed="the same seed")
+        session.note_rewind()
+        return named_apart(ToolRequest({"headers": []}, {}, b""), "p0_g0", session, 0)["headers"]
+
+    assert name_after_a_rewind() != name_after_a_rewind()
