@@ -139,6 +139,7 @@ nav:
   - Contributing:
       - contributing/architecture.md
       - contributing/testing.md
+      - contributing/simulation.md
       - contributing/benchmarks.md
       - Specifications: repository/specs/README.md
       - Changelog: repository/CHANGELOG.md

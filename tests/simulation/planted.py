@@ -1,0 +1,45 @@
+"""Bugs to plant in the product, by the failure that the oracle must report for each."""
+
+from __future__ import annotations
+
+import inspect
+import textwrap
+
+from quiesce.participants.controller import join, training_rows
+from quiesce.participants.controller.controller import RlController
+from quiesce.participants.controller.reconciler import Reconciler
+from quiesce.participants.controller.recovering import Recovering
+from quiesce.participants.gym.client.health import Health
+from quiesce.participants.gym.client.retiring import Retiring
+from quiesce.participants.gym.client.rollouts import RolloutCalls
+from quiesce.participants.gym.servers.policy.updates import Updates
+from quiesce.participants.gym.servers.resource.states import States
+
+# Each edit has a function, a text in its source, and the text that replaces it.
+BUGS = {
+    "wrong row: token_ids": [
+        (training_rows.assemble, "name] for call in calls", "name] for call in calls[1:]")
+    ],
+    "wrong row: states": [(States.puts, "rollout_id, state)\n", "rollout_id, state[:-1])\n")],
+    "wrong row: policy_version": [(Updates.current, "else self.version", "else 0")],
+    "start-over": [(Recovering.recall, "outlook = self._outlook", "return FAILED")],
+    "a snapshot silently lacks a rollout": [(join.join, "part is None", "True")],
+    "left out of a snapshot": [
+        (RlController.until_recovered, 'not hasattr(self.gym, "recover")', "True"),
+        (RlController.check_recovered, "self._missed - before", "()"),
+    ],
+    "a healthy server was held": [(Health.check, "await together(", "return dict(")],
+    "no last snapshot": [(RolloutCalls.look, "await self._presence.look(timeout_s, 0.0)", "()")],
+    "left behind": [
+        (Retiring.tell, "in at_home.items()", "in ()"),
+        (Reconciler.run_if_due, "has_ended or not due_in_s", "False"),
+    ],
+}
+
+
+def plant(failure: str) -> None:
+    for function, old, new in BUGS[failure]:
+        source, scope = textwrap.dedent(inspect.getsource(function)), {**function.__globals__}
+        assert source.count(old) == 1, f"{function.__qualname__} must contain {old!r} once."
+        exec(compile(source.replace(old, new), "<planted>", "exec"), scope)
+        function.__code__ = scope[function.__name__].__code__

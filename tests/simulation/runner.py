@@ -1,0 +1,109 @@
+"""Runs a case in a process of its own, and shrinks one that fails."""
+
+from __future__ import annotations
+
+import gc
+import logging
+import os
+import pickle
+import signal
+import traceback
+from collections.abc import Callable, Iterator
+
+from msgspec import structs
+
+from quiesce.participants.gym.servers.program import server as program_server
+from tests.http_faults.processes import OWN, Process, ProcessLoop, disk
+from tests.simulation.agents import serving_in_memory
+from tests.simulation.cases import Case, Event, Setup
+from tests.simulation.job import Job
+from tests.simulation.local_job import LocalTrainer
+from tests.simulation.story import Story
+
+MAX_CPU_S = 60
+
+
+def play(case: Case, *, is_verbose: bool = False, plant: Callable[[], None] | None = None) -> Story:
+    """Play a case in a child process, which takes the simulated processes with it when it exits.
+
+    Args:
+        plant: Changes the product in that process first.
+    """
+    reading, writing = os.pipe()
+    if not (pid := os.fork()):
+        story = Story(case.seed)
+        try:
+            gc.disable()  # Collections would make the order of finalizers depend on the allocator.
+            signal.signal(signal.SIGPROF, signal.default_int_handler)
+            signal.setitimer(signal.ITIMER_PROF, MAX_CPU_S)
+            if plant is not None:
+                plant()
+            _play_here(case, story, is_verbose=is_verbose)
+        except BaseException as error:  # noqa: BLE001  It is part of the verdict.
+            story.failures[f"the simulation raised {type(error).__name__}"] = traceback.format_exc()
+        finally:
+            with os.fdopen(writing, "wb") as pipe:
+                pickle.dump(story, pipe)
+            os._exit(0)
+    os.close(writing)
+    with os.fdopen(reading, "rb") as pipe:
+        story = pickle.load(pipe)
+    os.waitpid(pid, 0)
+    return story
+
+
+def warm_up() -> None:
+    """Import and generate code once, so that no child process has to."""
+    events = Event(1, "save"), Event(2, "fork"), Event(6, "crash"), Event(7, "restart")
+    logging.disable()
+    for style in ("stream", "program"):
+        _play_here(Case(Setup(style, prompts=1, turns=2), events), Story(0), is_verbose=False)
+    logging.disable(logging.NOTSET)
+
+
+def _play_here(case: Case, story: Story, *, is_verbose: bool) -> None:
+    class ToStory(logging.Handler):
+        def emit(self, record: logging.LogRecord) -> None:
+            story.tell(f"  {record.name}: {record.getMessage()}")
+            if record.exc_info and record.levelno >= logging.ERROR:
+                story.fail("an error in the log", f"{record.getMessage()} {record.exc_info[1]!r}")
+
+    async def main(root) -> None:
+        if case.setup.style == "local":
+            await LocalTrainer(root, case, story).play()
+        else:
+            await Job(root, case, story, is_verbose=is_verbose).play()
+        story.is_over = True
+
+    logger = logging.getLogger("quiesce")
+    logger.handlers, logger.propagate = [ToStory()], False
+    logger.setLevel(logging.INFO)
+    logging.getLogger("asyncio").setLevel(logging.CRITICAL)
+    program_server.serving = serving_in_memory
+    loop, context = ProcessLoop(case.seed), Process("simulation").context()
+    _LOOPS.append(loop)
+    with disk() as folder:
+        assert context[OWN].state == "runs"
+        loop.run_until_complete(loop.create_task(main(folder / "root"), context=context))
+
+
+_LOOPS = []  # They are never closed, because the tasks of killed processes must not clean up.
+
+
+def shrink(case: Case, kind: str, **options) -> Case:
+    """Return a simpler case that still has a failure of this kind."""
+    while True:
+        smaller = (it for it in _simpler(case) if kind in play(it, **options).failures)
+        if (found := next(smaller, None)) is None:
+            return case
+        case = found
+
+
+def _simpler(case: Case) -> Iterator[Case]:
+    events = case.events
+    for index in reversed(range(len(events))):
+        yield structs.replace(case, events=events[:index] + events[index + 1 :])
+    for field in structs.fields(Setup):
+        if getattr(case.setup, field.name) != field.default:
+            setup = structs.replace(case.setup, **{field.name: field.default})
+            yield structs.replace(case, setup=setup)
