@@ -50,7 +50,7 @@ look: .venv/test
 # long, each commit tries some: SAMPLE=all, here and in every other suite, tries all of them.
 test: $(TEST_ENV)/test
 	$(TEST_ENV)/bin/pytest -n auto --maxprocesses 4 --dist loadgroup \
-		-m "not slow and not frameworks and not crashes and not install and not programs" $(ARGS)
+		-m "not slow and not frameworks and not crashes and not install and not programs and not hosts" $(ARGS)
 
 .PHONY: test-lowest test-newest
 test-lowest test-newest: test-%:
@@ -61,7 +61,7 @@ test-all: export SAMPLE = all
 test-all:
 	$(MAKE) --no-print-directory test test-faults test-http-faults test-agents mutants check docs types \
 		test-install test-stores test-nemo-gym slow test-trl test-trainers test-model-servers \
-		test-weight-updates soak
+		test-weight-updates test-hosts soak
 	$(MAKE) --no-print-directory test-programs HARNESSES=all
 	$(MAKE) --no-print-directory test-nemo-gym GYM=0.7
 
@@ -156,6 +156,16 @@ test-http-faults: .venv/test
 test-faults: .venv/test
 	$(BIN)/pytest -n 2 --dist loadgroup tests/crashes -m "not slow" --counts $(ARGS)
 
+# Whole jobs in simulated processes and time, with random operations and faults in combination.
+.PHONY: test-simulation test-hosts
+SIMULATE_S ?= 180
+test-simulation: .venv/test
+	$(BIN)/python -m tests.simulation $(or $(ARGS),--seconds $(SIMULATE_S))
+
+# A job on network namespaces: hosts that vanish, broken links, caches and users. Needs root.
+test-hosts: .venv/test
+	$(BIN)/pytest -n 2 tests/hosts $(ARGS)
+
 # A job on Azurite, moto's S3 and a GCS emulator, killed at each request and restored. Needs npm.
 test-stores: .venv-stores/ready
 	.venv-stores/bin/pytest tests/stores --counts $(ARGS)
@@ -188,8 +198,10 @@ slow: .venv/demo
 	$(BIN)/pytest tests/unit/quiesce/finding -k transfer_queues $(ARGS)
 	$(BIN)/pytest -n 2 --dist loadgroup -m slow $(ARGS)
 
-# New examples each time; the seed is printed (ARGS=--hypothesis-seed=N repeats it).
+# New seeds and examples each time. Both are printed (ARGS=--hypothesis-seed=N repeats the latter).
+SOAK_S ?= 7200
 soak: .venv/test
+	SAMPLE=$$(date +%s) $(BIN)/python -m tests.simulation --seconds $(SOAK_S)
 	HYPOTHESIS_PROFILE=soak $(BIN)/pytest tests/model --timeout 1800 $(ARGS)
 
 # The reference job on both data planes, and DBOS and LangGraph beside quiesce, in a network namespace

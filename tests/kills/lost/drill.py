@@ -17,6 +17,7 @@ from attrs import frozen
 from quiesce import cli
 from quiesce.demo.frozenlake_env import gym_servers
 from quiesce.demo.processes import Group, free_ports
+from quiesce.demo.spec import write_whole
 from quiesce.storage.folder.catalog import read_catalog
 from tests.kills.lost import audit, processes
 from tests.kills.lost.processes import FIRST, GROUP, LOOK_EVERY_S, TURNS, Folder
@@ -88,78 +89,42 @@ class Cost:
 
 
 @contextlib.contextmanager
-def forkserver(logs: Path) -> Iterator[ForkServer]:
+def forkserver(logs: Path, module: str = processes.__name__) -> Iterator[ForkServer]:
     """For any number of drills."""
     group = Group(logs)
     try:
-        yield group.start_forkserver(processes.__name__, IMPORTED, env={}, python=sys.executable)
+        yield group.start_forkserver(module, IMPORTED, env={}, python=sys.executable)
     finally:
         group.kill()
 
 
-class Drill:
-    def __init__(self, loss: Loss, path: Path, forks: ForkServer) -> None:
-        self._loss, self._forks, self._processes = loss, forks, Group(path / "logs")
-        servers = gym_servers("2x2x2" if loss.replica else "1x1x1")
-        if loss.kind == "program":
-            servers = {name: kind for name, kind in servers.items() if kind != "resource"}
-        names = ["model", "sink", *servers]
-        ports = dict(zip(names, free_ports(len(names)), strict=True))
-        said = {"ports": ports, "engine": {"keep_latest": 1, "drain": "calls"}}
-        (path / "job.json").write_text(json.dumps(said), encoding="utf-8")
-        self._job = Folder.read(path)
-        self._victim = self._first_of(SERVICES[loss.kind])
+class PacedJob:
+    """The processes of one job. Its rollouts take a turn only when that is allowed."""
 
-    def run(self) -> Cost:
-        """Raises AssertionError if a process fails, or the job is stuck."""
-        try:
-            self._begin()
-            self._lose()
-            return self._finish()
-        finally:
-            self._processes.kill()
+    def __init__(self, path: Path, **settings: object) -> None:
+        (path / "job.json").write_text(json.dumps(settings), encoding="utf-8")
+        self.folder, self.processes = Folder.read(path), Group(path / "logs")
 
-    def _begin(self) -> None:
-        job = self._job
-        if self._loss.kind == "program":
-            job.programs.touch()
+    def start(self, *names: str) -> None:
+        raise NotImplementedError
+
+    def begin(self, *, servers_first: bool = False) -> None:
+        """Play, save, and play on until every rollout waits for the model."""
+        job = self.folder
         job.allow(SAVED_AT)
-        self._start("model", *job.servers, "trainer")
-        self._all_ask_for(SAVED_AT)
-        self._save()
+        self.start("model", *job.servers)
+        if servers_first:
+            self.until(lambda: len(job.noted("listening")) > len(job.servers), "the servers")
+        self.start("trainer")
+        self.all_ask_for(SAVED_AT)
+        self.save()
         job.allow(LOST_AT - job.allowed)
-        self._all_ask_for(LOST_AT)
+        self.all_ask_for(LOST_AT)
 
-    def _lose(self) -> None:
-        """After a kill in a save the next attempt follows at once, beside the recovery. After any
-        other, the rollouts first play on."""
-        job, loss = self._job, self._loss
-        if witness := PLACES.get(loss.place, SERVICES[loss.kind]):
-            places = Places(job.path, self._first_of(witness))
-            places.wait_for(loss.place, whom=self._processes.processes[self._victim].pid)
-            if loss.phase == PLAYING:
-                job.allow(TURNS - LOST_AT if loss.place == "run.answered" else 1)
-            else:
-                job.save.touch()
-            self._until(lambda: self._victim in self._processes.exited(), loss.place)
-            assert places.reached, f"{self._victim} has ended by itself"
-        self._processes.kill_one(self._victim)
-        if not loss.replica:
-            self._start(self._victim)
-        if loss.phase == PLAYING:
-            job.allow(1)
-            self._all_ask_for(job.allowed if job.allowed < TURNS else TURNS - 1)
-        elif loss.phase == "resume":  # that snapshot is of before the loss
-            self._until(lambda: not job.save.exists(), "the end of the save")
-            job.allow(1)
-        if loss.phase in (PLAYING, "resume"):
-            job.save.touch()
-        self._until(lambda: not job.save.exists(), "a snapshot after the loss")
-
-    def _finish(self) -> Cost:
-        job = self._job
+    def finish(self) -> Cost:
+        job = self.folder
         job.allow(2 * TURNS)
-        self._until(job.ended.exists, "the end")
+        self.until(job.ended.exists, "the end")
         problems = [*audit.results(job), *audit.run_numbers(job)]
         turns, tool_calls = audit.redone(job, "generation"), audit.redone(job, "effect")
         start_overs = audit.start_overs(job)
@@ -169,42 +134,93 @@ class Drill:
 
     def _restore(self) -> Iterator[str]:
         """Onto new servers: nothing may come from their memory."""
-        job, newest = self._job, read_catalog(self._job.root).newest
-        self._processes.kill()
+        job, newest = self.folder, read_catalog(self.folder.root).newest
+        self.processes.kill()
         if said := _verify(job.root):
             yield said
         job.ended.unlink()
-        self._start("model", *job.servers, "trainer")
-        self._until(job.ended.exists, "the end after the restore")
+        self.start("model", *job.servers, "trainer")
+        self.until(job.ended.exists, "the end after the restore")
         if json.loads(job.ended.read_text())["from"] != newest:
             yield f"the job did not go on from {newest}"
         yield from audit.results(job)
 
+    def save(self, deadline_s: str = "") -> None:
+        """Have the trainer try until it has published a snapshot that began after this call."""
+        self.until(lambda: not self.folder.save.exists(), "the snapshot before")
+        write_whole(self.folder.save, deadline_s)
+        self.until(lambda: not self.folder.save.exists(), "a snapshot")
+
+    def all_ask_for(self, turn: int) -> None:
+        def all_do() -> bool:
+            asked = self.folder.noted("generation")
+            return len({one["rollout"] for one in asked if one["turn"] == turn}) >= FIRST * GROUP
+
+        self.until(all_do, f"turn {turn}")
+
+    def until(self, reached: Callable[[], bool], what: str) -> None:
+        stuck_at_s = time.monotonic() + STUCK_S
+        while not reached():
+            for name in self.processes.exited():
+                assert reached(), f"{name} ended before {what}:\n{self.processes.tail(name)}"
+            assert time.monotonic() < stuck_at_s, f"the job is stuck before {what}"
+            time.sleep(2 * LOOK_EVERY_S)
+
+
+class Drill(PacedJob):
+    def __init__(self, loss: Loss, path: Path, forks: ForkServer) -> None:
+        servers = gym_servers("2x2x2" if loss.replica else "1x1x1")
+        if loss.kind == "program":
+            servers = {name: kind for name, kind in servers.items() if kind != "resource"}
+        names = ["model", "sink", *servers]
+        ports = dict(zip(names, free_ports(len(names)), strict=True))
+        super().__init__(path, ports=ports, engine={"keep_latest": 1, "drain": "calls"})
+        self._loss, self._forks = loss, forks
+        self._victim = self._first_of(SERVICES[loss.kind])
+
+    def run(self) -> Cost:
+        """Raises AssertionError if a process fails, or the job is stuck."""
+        try:
+            if self._loss.kind == "program":
+                self.folder.programs.touch()
+            self.begin()
+            self._lose()
+            return self.finish()
+        finally:
+            self.processes.kill()
+
+    def _lose(self) -> None:
+        """After a kill in a save the next attempt follows at once, beside the recovery. After any
+        other, the rollouts first play on."""
+        job, loss = self.folder, self._loss
+        if witness := PLACES.get(loss.place, SERVICES[loss.kind]):
+            places = Places(job.path, self._first_of(witness))
+            places.wait_for(loss.place, whom=self.processes.processes[self._victim].pid)
+            if loss.phase == PLAYING:
+                job.allow(TURNS - LOST_AT if loss.place == "run.answered" else 1)
+            else:
+                job.save.touch()
+            self.until(lambda: self._victim in self.processes.exited(), loss.place)
+            assert places.reached, f"{self._victim} has ended by itself"
+        self.processes.kill_one(self._victim)
+        if not loss.replica:
+            self.start(self._victim)
+        if loss.phase == PLAYING:
+            job.allow(1)
+            self.all_ask_for(job.allowed if job.allowed < TURNS else TURNS - 1)
+        elif loss.phase == "resume":  # that snapshot is of before the loss
+            self.until(lambda: not job.save.exists(), "the end of the save")
+            job.allow(1)
+        if loss.phase in (PLAYING, "resume"):
+            job.save.touch()
+        self.until(lambda: not job.save.exists(), "a snapshot after the loss")
+
     def _first_of(self, service: str) -> str:
         return f"{service}/0" if self._loss.replica else service
 
-    def _start(self, *names: str) -> None:
+    def start(self, *names: str) -> None:
         for name in names:
-            self._processes.fork(name, self._forks, name, str(self._job.path), env={})
-
-    def _save(self) -> None:
-        self._job.save.touch()
-        self._until(lambda: not self._job.save.exists(), "a snapshot")
-
-    def _all_ask_for(self, turn: int) -> None:
-        def all_do() -> bool:
-            asked = self._job.noted("generation")
-            return len({one["rollout"] for one in asked if one["turn"] == turn}) >= FIRST * GROUP
-
-        self._until(all_do, f"turn {turn}")
-
-    def _until(self, reached: Callable[[], bool], what: str) -> None:
-        stuck_at_s = time.monotonic() + STUCK_S
-        while not reached():
-            for name in self._processes.exited():
-                assert reached(), f"{name} ended before {what}:\n{self._processes.tail(name)}"
-            assert time.monotonic() < stuck_at_s, f"the job is stuck before {what}"
-            time.sleep(2 * LOOK_EVERY_S)
+            self.processes.fork(name, self._forks, name, str(self.folder.path), env={})
 
 
 def _verify(root: Path) -> str:

@@ -8,12 +8,15 @@ from __future__ import annotations
 
 import asyncio
 import json
+import os
 import secrets
+import sys
 from functools import partial
 from pathlib import Path
 from typing import Any
 
 import httpx
+from attrs import field, frozen
 from starlette.applications import Starlette
 from starlette.requests import Request
 from starlette.responses import JSONResponse
@@ -58,11 +61,27 @@ from tests.program_world import Box, DictSandbox
 TURNS, GROUP = 8, 2
 FIRST, PROMPTS = 4, 5  # those that play at once, and all: one is drawn after the loss
 LOOK_EVERY_S = 0.01
-LOST_AFTER_S, RETRY_DELAY_S = 2.0, 0.01
+RETRY_DELAY_S = 0.01
+ROOT_VARIABLE = "ROOT_ON_THIS_HOST"
 
 
+@frozen
 class Folder(JobFolder):
     """What a drill and its processes tell each other."""
+
+    addresses: dict[str, str] = field(factory=dict)
+    lost_after_s: float = 2.0
+    access: str = "private"
+
+    def address(self, name: str) -> str:
+        return self.addresses.get(name, "127.0.0.1")
+
+    def url(self, name: str) -> str:
+        return f"http://{self.address(name)}:{self.ports[name]}"
+
+    @property
+    def root(self) -> Path:
+        return Path(os.environ.get(ROOT_VARIABLE, self.path / "snapshots"))
 
     @property
     def servers(self) -> dict[str, wire.Kind]:
@@ -75,7 +94,8 @@ class Folder(JobFolder):
 
     @property
     def save(self) -> Path:
-        """The trainer tries to save for as long as it is there, and then removes it."""
+        """The trainer tries to save for as long as it is there, and then removes it. A number in
+        it is a deadline in seconds."""
         return self.path / "save"
 
     def allow(self, turns: int) -> None:
@@ -199,7 +219,8 @@ class Pacing(Participant):
         self._job = job
 
     async def drain(self, _: object) -> None:
-        self._job.allow(1)
+        if self._job.engine["drain"] == "calls":
+            self._job.allow(1)
 
 
 class Books(RlController):
@@ -223,13 +244,18 @@ class Books(RlController):
         return rows
 
     def _note(self, event: str, run: wire.RunRequest) -> None:
-        self.job.note(event, rollout=run.rollout_id, run=run.attempt_index, lineage=run.lineage)
+        entry = self.ledger.get(run.rollout_id)
+        about = {"run": run.attempt_index, "lineage": run.lineage, "server": entry and entry.server}
+        self.job.note(event, rollout=run.rollout_id, **about)
 
 
 async def save_when_told(job: Folder, engine: Engine) -> None:
     while True:
-        if job.save.exists() and isinstance(await engine.save(), Saved):
-            job.save.unlink()
+        if job.save.exists():
+            deadline_s = job.save.read_text()
+            saving = engine.save_before(float(deadline_s)) if deadline_s else engine.save()
+            if isinstance(await saving, Saved):
+                job.save.unlink()
         await asyncio.sleep(5 * LOOK_EVERY_S)
 
 
@@ -237,7 +263,7 @@ async def train(job: Folder) -> None:
     """One life. It leaves the ledger's totals, and whatever is left that should not be."""
     plane, barrier = MemoryDataPlane(), AsyncBarrier()
     servers = [GymServer(kind, name, job.url(name)) for name, kind in job.servers.items()]
-    actor = NemoGymActor(servers, TOKEN, run_token=TOKEN, lost_after_s=LOST_AFTER_S)
+    actor = NemoGymActor(servers, TOKEN, run_token=TOKEN, lost_after_s=job.lost_after_s)
     prompts = ListLoader([{"prompt": number} for number in range(PROMPTS)])
     rl = Books(plane, barrier, actor, prompts, group_size=GROUP)
     rl.job, learning = job, TrainPump(rl, Anchors(job.anchors), groups_per_step=1)
@@ -246,12 +272,13 @@ async def train(job: Folder) -> None:
     )
     engine = Engine(
         Config.from_mapping(job.engine),
-        FolderStore(job.root),
+        FolderStore(job.root, access=job.access),
         [Gym([actor]), DataPlanePart(plane), Controller(rl), Pacing(job)],
         barrier=barrier,
         anchor=lambda: None if rl.committing else learning.anchor,
     )
-    async with receiving(plane, TOKEN, job.ports["sink"]), asyncio.TaskGroup() as group:
+    sink = receiving(plane, TOKEN, job.ports["sink"], host=job.address("sink"))
+    async with sink, asyncio.TaskGroup() as group:
         await actor.until_up(600)
         restored = await engine.restore(if_none="start")
         learning.load(restored.anchor or BOOTSTRAP)
@@ -274,4 +301,9 @@ def main(arguments: list[str]) -> None:
         app = (
             model(job) if name == "model" else Places(job.path, name).around(server(job, name).app)
         )
-        serve(app, "127.0.0.1", job.ports[name])
+        job.note("listening")
+        serve(app, job.address(name), job.ports[name])
+
+
+if __name__ == "__main__":
+    main(sys.argv[1:])
