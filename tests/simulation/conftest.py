@@ -1,17 +1,30 @@
 from __future__ import annotations
 
-import multiprocessing
+import os
+import pickle
+import subprocess
+import sys
+from functools import partial
 
 import pytest
 
-from tests.simulation.runner import warm_up
+from tests.fresh import REPOSITORY
 
 
-@pytest.fixture(scope="package")
+@pytest.fixture(scope="module")
 def simulator():
     """Call a function in a process that is set up as `python -m tests.simulation` is."""
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setenv("PYTHONHASHSEED", "0")
-        pool = multiprocessing.get_context("spawn").Pool(1, warm_up)
-    with pool:
-        yield lambda function, *arguments, **options: pool.apply(function, arguments, options)
+    with subprocess.Popen(
+        [sys.executable, "-m", "tests.simulation.worker"],
+        cwd=REPOSITORY,
+        env={**os.environ, "PYTHONHASHSEED": "0"},
+        stdin=subprocess.PIPE,
+        stdout=subprocess.PIPE,
+    ) as worker:
+
+        def call(function, *arguments, **options):
+            pickle.dump(partial(function, *arguments, **options), worker.stdin)
+            worker.stdin.flush()
+            return pickle.load(worker.stdout)
+
+        yield call
