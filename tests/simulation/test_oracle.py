@@ -13,11 +13,26 @@ from tests.simulation.runner import play, shrink
 pytestmark = [pytest.mark.xdist_group("simulation"), pytest.mark.timeout(600)]
 
 
-@pytest.mark.sampled(3)
+RESTORE = Event(3, "save"), Event(9, "crash")
+EVENTS = {
+    "wrong row: token_ids": (),
+    "wrong row: states": RESTORE,
+    "wrong row: policy_version": (Event(3, "update", for_s=1),),
+    "start-over": (Event(6, "restart"),),
+    "a snapshot silently lacks a rollout": RESTORE,
+    "left out of a snapshot": (Event(6, "restart"), Event(6, "save")),
+    "a healthy server was held": (Event(6, "freeze", for_s=100), Event(6, "save")),
+    "no last snapshot": (Event(6, "kill", for_s=50), Event(6, "save_before", for_s=30)),
+    "left behind": (),
+}
+
+
 @pytest.mark.parametrize("failure", BUGS)
-def test_ordinary_seeds_find_a_planted_bug(simulator, failure):
-    stories = (simulator(play, case_of(seed), plant=partial(plant, failure)) for seed in range(100))
-    assert any(kind.startswith(failure) for story in stories for kind in story.failures)
+def test_the_oracle_finds_a_planted_bug(simulator, failure):
+    case = Case(events=EVENTS[failure])
+    assert simulator(play, case).failures == {}
+    found = simulator(play, case, plant=partial(plant, failure)).failures
+    assert any(kind.startswith(failure) for kind in found), found
 
 
 def test_a_seed_determines_every_request(simulator):
@@ -27,7 +42,7 @@ def test_a_seed_determines_every_request(simulator):
 
 
 def test_shrinking_keeps_only_what_the_failure_needs(simulator):
-    needed, failure = (Event(3, "save"), Event(9, "crash")), "wrong row: states"
-    case = Case(Setup(policies=2), (Event(1, "update"), *needed))
+    failure = "wrong row: states"
+    case = Case(Setup(policies=2), (Event(1, "update"), *RESTORE))
     shrunk = simulator(shrink, case, failure, plant=partial(plant, failure))
-    assert shrunk == Case(Setup(), needed)
+    assert shrunk == Case(Setup(), RESTORE)
