@@ -108,7 +108,7 @@ class HurryingEngine(SnapshotEngine):
     async def _try_in_turn(
         self, budget: Budget, then: Then, finish: Finish | None, silent: list[str], *, wait: bool
     ) -> SaveOutcome:
-        """wait: servers were just declared lost, and their rollouts need a moment to move."""
+        """Try once. With `wait`, first let the rollouts of newly lost servers move."""
 
         async def attempt() -> SaveOutcome:
             self._hurrying = budget

@@ -367,7 +367,11 @@ class RlController(Forking):
             if incarnation == self.incarnation:
                 await answer_of(self.gym.retire(unfinished, RETIRE_TIMEOUT_S, incarnation))
         except Refused as error:  # The next reconciliation tells that server.
-            _log.warning("%s: retire did not reach everybody: %s", group, error)
+            _log.warning(
+                "Could not tell every server that %s was dropped (%s). Retrying later.",
+                group,
+                error,
+            )
         async with self.mutation("clear") as slot:
             await self._clear(slot)
 

@@ -391,8 +391,10 @@ class NemoGymActor(RolloutCalls, WeightUpdates):
         server: GymServer,
         message: wire.Release,
     ) -> None:
-        """Release a server, but wait only while it responds. The message is still delivered later,
-        so that its rollouts need not wait for their lease to end (L15)."""
+        """Release a server, and wait for it only while it responds (L15).
+
+        The request continues in the background, so its rollouts need not wait for their lease.
+        """
         name, presence, left_s = server.name, self._presence, countdown(message.timeout_s)
         fence, task = self._releasing.get(name, (None, None))
         poll_s = 0.0

@@ -101,8 +101,11 @@ class Presence:
         return [name for name in probes if self.is_silent(name) and name not in self.lost]
 
     async def look(self, timeout_s: float, patience_s: float) -> list[str]:
-        """Ask everybody. Gives up, and names, those that had been silent or cut off for
-        `patience_s` before, still are after `timeout_s`, and have a stand-in."""
+        """Ping all servers, and return the names of those that are now declared lost.
+
+        A server is declared lost if it was silent or cut off for `patience_s` before this call,
+        still is after `timeout_s`, and has a healthy replica.
+        """
         due_s, given_up = now_s() - patience_s, []
         await self.ping(list(self.instances), timeout_s)
         for name, since_s in list(self._silent_since_s.items()):
@@ -119,7 +122,7 @@ class Presence:
         return given_up
 
     def _replace(self, name: str, why: str) -> bool:
-        """Give the server up if another replica can take its rollouts."""
+        """Declare the server lost if another replica can take its rollouts."""
         if name in self.lost or not (others := self.stand_ins(name)):
             return False
         log.warning("%s %s and is given up: its rollouts go to %s", name, why, ", ".join(others))
@@ -134,7 +137,10 @@ class Presence:
                 self.leaving.add(name)
 
     def _give_up(self, name: str) -> bool:
-        """L2: every service keeps a replica, because a snapshot without one cannot be restored."""
+        """Declare the server lost, unless it is the last replica of its service.
+
+        A snapshot that lacks a whole service cannot be restored (L2).
+        """
         service = placement.service_of(name)
         if not {*self.services[service]} - self.lost - {name}:
             return False

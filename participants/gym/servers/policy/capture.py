@@ -40,7 +40,7 @@ log = logger("quiesce.gym.policy")
 ROWS, WITHOUT_TOKENS = "rows", "rows_without_tokens"  # counts in status and commit, since the start
 WITHOUT_VERSION = "rows_without_version"
 ROW_PAUSES_S = (0.05, 0.5, None)  # tries to write a row, and the pause after each
-SILENT_TRIES = 20  # more in each of those, if they time out
+SILENT_TRIES = 20  # Each of those tries is repeated this often while the sink times out.
 NO_IDS, NO_LOGPROBS, NO_PROMPT = "token_ids", "logprobs", "prompt_token_ids"
 POLICY_VERSION = "x-policy-version"  # reply header of an upstream that knows which weights it has
 
