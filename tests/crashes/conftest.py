@@ -10,7 +10,6 @@ from typing import TypeVar
 
 import pytest
 
-from quiesce.storage.parts import part
 from tests import sampling
 
 HERE = Path(__file__).parent
@@ -24,8 +23,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 
 @pytest.fixture
-def quickly(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    monkeypatch.setattr(part, "_LOOK_AGAIN_S", (0.0,))  # a real sleep, in a thread
+def quickly() -> Iterator[None]:
     logging.disable()  # pytest keeps each record, with its error, with all that was open then
     yield
     logging.disable(logging.NOTSET)
