@@ -194,7 +194,7 @@ class DataPlanePart(Participant):
             self._aside = await self._put_aside(restore, held)
             await self._empty(held)
         self._loading, self._references, self._restored = restore.fence, ChunkReferences(), {}
-        locations = await self._load(restore)
+        locations = await self._load(restore) or {}
         held = await self._list()
         self._note_restored(restore, locations, held)
         if restore.snapshot is not None:
@@ -300,8 +300,8 @@ class DataPlanePart(Participant):
             chunks[key] = chunks_of(record.packed)
         return chunks
 
-    async def _load(self, restore: Restore) -> dict[str, dict[str, Location]]:
-        """Fill the plane. Return the locations of the records that the next snapshot may share."""
+    async def _load(self, restore: Restore) -> dict[str, dict[str, Location]] | None:
+        """Fill the plane. Return where the records are that the next snapshot may share, if any."""
         saved = SavedRows(restore.saved(), snapshot_id(restore))
         locations: dict[str, dict[str, Location]] = {partition: {} for partition in PARTITIONS}
         for partition in PARTITIONS:

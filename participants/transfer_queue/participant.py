@@ -273,7 +273,7 @@ class TransferQueueRows(_OnTransferQueue):
             versions[name] = {**(held.versions or {}).get(name, {}), **own}
         return evolve(held, versions=versions)
 
-    async def _load(self, restore: Restore) -> dict[str, dict[str, Location]]:
+    async def _load(self, restore: Restore) -> dict[str, dict[str, Location]] | None:
         # Rows may hold pickles, and it was a while ago that the store verified them.
         await restore.in_thread(partial(_read_to_the_end, restore.saved()))
         self._checksums.clear()

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import json
 import math
 from typing import Any
 
 import pytest
 
-from quiesce import Config, Engine
+from quiesce import Config, Engine, FolderStore, Saved
 from quiesce.fsm.ports.outcome import Refused, SnapshotRejected
 from quiesce.participants.data_plane.memory import MemoryDataPlane
 from quiesce.participants.data_plane.participant import MAX_NAMES, DataPlanePart
@@ -201,6 +202,32 @@ async def test_rows_of_a_trainer_that_died_make_way(
     else:
         await other.resume(restore)
         assert await everything(other.plane) == await everything(plane)
+
+
+class InOneDocument(DataPlanePart):
+    async def _write(self, attempt, part, held):
+        part.document("all", json.dumps(await everything(self.plane)))
+
+    async def _load(self, restore):
+        saved = json.loads(restore.saved().document("all"))
+        for partition, rows in saved["rows"].items():
+            for key, row in rows.items():
+                await self.plane.put_rows(partition, {key: row}, saved["keys"][partition][key])
+
+    async def reconcile(self, restore):
+        """These engines have no controller to reconcile with."""
+
+
+async def test_a_subclass_may_store_rows_in_its_own_way(plane, tmp_path):
+    await fill(plane)
+    expected = await everything(plane)
+    for _ in range(2):
+        engine = Engine(Config(), FolderStore(tmp_path), [InOneDocument(plane)])
+        await engine.restore(if_none="start")
+        assert await everything(plane) == expected
+        assert isinstance(await engine.save(), Saved)
+        await engine.close()
+        plane = MemoryDataPlane()
 
 
 async def test_a_start_from_nothing_says_what_the_plane_holds(
