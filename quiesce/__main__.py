@@ -1,4 +1,4 @@
-"""`python -m quiesce`: the command `quiesce`, where its script is not on the path."""
+"""Runs the `quiesce` command as `python -m quiesce`, for when its script is not on the PATH."""
 
 import sys
 

@@ -1,4 +1,4 @@
-"""Keeps the costs of a run current, and carries them from one trainer process to the next."""
+"""Tracks what failures and pauses cost a job, and carries the totals across trainer restarts."""
 
 from __future__ import annotations
 
@@ -26,22 +26,26 @@ from quiesce.storage.disk import durable
 
 log = logger("quiesce")
 
-NOTE, LOCAL_NOTE = "progress", "local_progress"  # their keys in the status
+NOTE, LOCAL_NOTE = "progress", "local_progress"  # keys in status.json
 STATUS_BYTES = 64 << 20
 MIN_INTERVAL_S, MAX_INTERVAL_S = 2.0, 60.0
-SHARE = 0.01  # of the time, for looking at a large data plane
+SHARE = 0.01  # the share of time that scanning a large data plane for progress may take
 
 
 @frozen
 class LocalNote:
-    """How many recorded calls of local rollouts are not in this snapshot."""
+    """The number of recorded calls of local rollouts that `snapshot` does not contain."""
 
     snapshot: str | None = None
     unsaved_calls: int = field(default=0, validator=[validators.ge(0), validators.lt(2**63)])
 
 
 class Accounts:
-    """Of one engine. write: puts the status, and the note in it, on the disk."""
+    """The cost counters of one engine.
+
+    Args:
+        write: Writes the status file, which includes these counters.
+    """
 
     def __init__(self, participants: Iterable[Participant], write: Callable[[], None]) -> None:
         participants = tuple(participants)
@@ -54,9 +58,11 @@ class Accounts:
             local.accounts.on_start_over = self._started_over_locally
         self._write = write
         self._following: asyncio.Task[None] | None = None
-        self._snapshot: str | None = None  # the last one that was saved or restored
-        self._inherited: LocalNote | None = None  # of the previous process, until the restore
-        self._staying: tuple[Trace, float] | None = None  # with the seconds counted so far
+        self._snapshot: str | None = None  # the last snapshot that was saved or restored
+        # The previous process's note, until this process has restored or saved.
+        self._inherited: LocalNote | None = None
+        # The trace of a save that still holds its rollouts, and the seconds counted for it so far.
+        self._staying: tuple[Trace, float] | None = None
 
     def status(self) -> dict[str, object]:
         self.count_stay()
@@ -68,14 +74,20 @@ class Accounts:
         }
 
     def waiting(self) -> Waiting:
+        """Return the rollouts that a lost or unreachable server is holding up."""
         return Waiting() if self._books is None else self._books.waiting()
 
     def take_over(self, note: Note, local: LocalNote) -> None:
+        """Continue counting from the notes in the previous process's status file."""
         self.costs.take_over(note)
         self._inherited = local
 
     def ended(self, outcome: Outcome, staying: Trace | None) -> None:
-        """staying: the trace of this outcome's operation, if that still holds its participants."""
+        """Count the costs of an outcome, and start tracking progress in the background.
+
+        Args:
+            staying: The trace of the outcome's operation, if it still holds its participants.
+        """
         self.count_stay()
         self.costs.count("held_s", *_held(outcome))
         if isinstance(outcome, Saved) and outcome.pause_s and staying is not None:
@@ -111,14 +123,21 @@ class Accounts:
         self.costs.redone(cause, calls, 0)
 
     def _count_local_loss(self, restored: str | None) -> None:
-        """A note from before a newer snapshot says nothing about what that snapshot lacks."""
+        """Count the calls of local rollouts that the restored snapshot lacks as redone.
+
+        A note that was written for a different snapshot says nothing about this one, and is
+        ignored.
+        """
         note = self._inherited
         if note is not None and note.unsaved_calls and note.snapshot == restored:
             self.costs.redone(RESTORE, note.unsaved_calls, 0)
             log.info("At least %d recorded calls are not in the snapshot.", note.unsaved_calls)
 
     async def _follow(self) -> None:
-        """A crash leaves no word of how far the run had come, so that is noted ahead (W52)."""
+        """Write the job's progress to the status file periodically.
+
+        A crash leaves no record of how far the job had come, so it is recorded in advance (W52).
+        """
         clock, interval_s, books = asyncio.get_running_loop().time, MIN_INTERVAL_S, self._books
         written = self.status()
         while True:
@@ -126,7 +145,8 @@ class Accounts:
             await asyncio.sleep(interval_s)
             begun_s = clock()
             if books is not None:
-                with contextlib.suppress(OSError, TimeoutError):  # the pump reports the data plane
+                # The rollout pump already reports errors of the data plane.
+                with contextlib.suppress(OSError, TimeoutError):
                     await books.see_progress()
             if (status := self.status()) != written:
                 written = status
@@ -137,7 +157,10 @@ class Accounts:
 
 
 def notes_in(status: Path) -> tuple[Note, LocalNote] | None:
-    """A status is written without fsync, so a power cut may leave anything in it."""
+    """Return the cost notes in a status file, or None if they cannot be read.
+
+    The file is written without fsync, so a power cut may leave anything in it.
+    """
     try:
         noted = json.loads(durable.read_file(status, STATUS_BYTES))
         note = strict.read(Note, noted[NOTE], NOTE)
@@ -148,7 +171,7 @@ def notes_in(status: Path) -> tuple[Note, LocalNote] | None:
 
 
 def _held(outcome: Outcome) -> tuple[str, float]:
-    """For what rollouts were held, and how long."""
+    """Return the cause under which an outcome's hold is counted, and its length in seconds."""
     if isinstance(outcome, Paused | NotPaused):
         return "pause", outcome.pause_s
     if isinstance(outcome, Saved):

@@ -1,8 +1,8 @@
-"""Whether the trainer that wrote a status is still running.
+"""Checks whether the trainer that wrote a status file is still running.
 
-This reads /proc and never tries the root's lock: a trainer that started at that moment would be
-refused. Pids are reused, and every container has its own, so a status also records where its pid
-is valid and when the process started.
+The check reads /proc and never tries the root's lock, because a trainer that started at that moment
+would be refused. Pids are reused, and every container has its own, so a status also records the pid
+namespace and the start time of the process.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ PROC = Path("/proc")
 
 
 def this_process() -> dict[str, object]:
-    """The keys of a status that identify its writer."""
+    """Return the status keys that identify this process as the writer."""
     who = {"pid": os.getpid(), "host": socket.gethostname()}
     try:
         return who | {"pid_namespace": _namespace(), "started_ticks": _stat(os.getpid())[1]}
@@ -27,7 +27,7 @@ def this_process() -> dict[str, object]:
 
 
 def liveness(status: Mapping[str, Any]) -> Liveness:
-    """Unknown wherever the pid may belong to another process."""
+    """Return the state of the status's writer, or "unknown" if its pid may be another process's."""
     if status.get("closed"):
         return "closed"
     if status["host"] != socket.gethostname():
@@ -55,6 +55,9 @@ def _namespace() -> str:
 
 
 def _stat(pid: int) -> tuple[str, int]:
-    """Fields 3 and 22 of proc_pid_stat(5). The name before them may contain any byte."""
+    """Return the state and start time of a process: fields 3 and 22 of proc_pid_stat(5).
+
+    They are counted from the last ")", because the name before them may contain any byte.
+    """
     fields = (PROC / f"{pid}/stat").read_bytes().rpartition(b")")[2].split()
     return fields[0].decode(), int(fields[19])

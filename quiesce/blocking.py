@@ -1,4 +1,4 @@
-"""The engine for trainers without an event loop: the same words, from one thread."""
+"""`BlockingEngine`: the methods of `Engine` for trainers without an event loop."""
 
 from __future__ import annotations
 
@@ -30,13 +30,13 @@ from quiesce.participants.data_plane.plane import Barrier
 from quiesce.preemption import Notice, Preemption, Watcher
 
 T = TypeVar("T")
-# Python looks at signals between waits: one that comes just before a wait is seen after it.
+# Keep waits short, because Python handles a signal that arrives just before a wait only after it.
 SIGNALS_EVERY_S = 1.0
 
 
 @frozen
 class _Running:
-    """The timer, in a task of its own. leave: it is to end."""
+    """The task that runs periodic saves, and the event that tells it to stop."""
 
     task: asyncio.Task[None]
     leave: asyncio.Event
@@ -90,14 +90,15 @@ class BlockingEngine:
             config, store, participants, barrier=barrier, anchor=anchor, kept_anchors=kept_anchors
         )
         self._running: _Running | None = None
-        self._blocks: list[str] = []  # that the trainer is inside of
+        self._blocks: list[str] = []  # the `with` blocks that the trainer is inside
         self._calls: set[asyncio.Task[Any]] = set()
         self._loop = asyncio.new_event_loop()
-        # A daemon: a trainer that dies without `close` must not hang; leases end its holds.
+        # A daemon thread, so that a trainer that dies without `close` does not hang. Its holds then
+        # end when their leases expire.
         self._thread = threading.Thread(target=self._own, name="quiesce", daemon=True)
         self._thread.start()
 
-    # -- the same words ------------------------------------------------------------------------
+    # -- the methods of Engine -------------------------------------------------------------------
 
     def save(self, then: Then = "resume") -> SaveOutcome:
         """Try to take a snapshot now. See `Engine.save`."""
@@ -171,7 +172,7 @@ class BlockingEngine:
     ) -> Restored | RestoreToken:
         """Restore the newest snapshot, or go back to a chosen one. See `Engine.restore`."""
         self._outside("restore")
-        # Which of its overloads this is, it says itself.
+        # The type is widened because `Engine.restore` tells its overloads apart at run time.
         restore: Callable[..., Coroutine[Any, Any, Restored | RestoreToken]] = self._engine.restore
         return self.call(
             restore(
@@ -268,13 +269,16 @@ class BlockingEngine:
             self._loop.call_soon_threadsafe(self._loop.stop)
             self._thread.join()
 
-    # -- the trainer's own parts in that thread ------------------------------------------------
+    # -- running the trainer's own async code in the engine's thread -----------------------------
 
     def call(self, coroutine: Coroutine[Any, Any, T]) -> T:
         """Run a coroutine in the engine's thread, and return its result.
 
         Use it to call a controller, a pump or an actor that the trainer shares with participants. A
         KeyboardInterrupt cancels the coroutine.
+
+        Raises:
+            ValueError: The engine is closed.
         """
         if self._loop.is_closed():
             coroutine.close()
@@ -301,13 +305,15 @@ class BlockingEngine:
         else:
             self.call(manager.__aexit__(None, None, None))
 
-    # -- the owner's thread --------------------------------------------------------------------
+    # -- internals -------------------------------------------------------------------------------
 
     def _own(self) -> None:
+        """Run the event loop. This is the body of the engine's thread."""
         with asyncio.Runner(loop_factory=lambda: self._loop) as runner:
             runner.get_loop().run_forever()
 
     async def _counted(self, coroutine: Coroutine[Any, Any, T]) -> T:
+        """Await the coroutine, and track its task so that `_end` can cancel it."""
         task = asyncio.current_task()
         assert task is not None, "a coroutine always runs in a task"
         self._calls.add(task)
@@ -317,8 +323,11 @@ class BlockingEngine:
             self._calls.discard(task)
 
     async def _end(self) -> None:
-        """The trainer waits for nothing else now: a call that goes on was interrupted (Ctrl-C),
-        at an instant at which `call` could not cancel it."""
+        """Cancel leftover calls, then close the engine.
+
+        The trainer is waiting only for this call. Any other one was interrupted by Ctrl-C at a
+        moment when `call` could not cancel it.
+        """
         interrupted = [task for task in self._calls if task is not asyncio.current_task()]
         for task in interrupted:
             task.cancel()
@@ -350,16 +359,18 @@ class BlockingEngine:
             self._blocks.remove(block)
 
     def _outside(self, what: str) -> None:
+        """Raise if the trainer is inside `exclusive` or `paused`, where `what` would deadlock."""
         if self._blocks:
             raise waits_for_itself(what, self._blocks[0])
 
 
 async def _soon(function: Callable[..., T], *arguments: Any) -> T:
+    """Wrap a plain function call in a coroutine, so that it can run in the engine's thread."""
     return function(*arguments)
 
 
 def _raise_from(task: asyncio.Task[None]) -> None:
-    """Its error: alone where the group holds one."""
+    """Raise the task's error, if any, unwrapping exception groups that have a single member."""
     error = None if task.cancelled() else task.exception()
     while isinstance(error, BaseExceptionGroup) and len(error.exceptions) == 1:
         error = error.exceptions[0]

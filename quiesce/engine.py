@@ -1,4 +1,4 @@
-"""The engine as a trainer embeds it: the timer, the failure limit, and its status."""
+"""`Engine`: the snapshot engine with periodic saves, a failure limit and status reporting."""
 
 from __future__ import annotations
 
@@ -77,8 +77,8 @@ class Engine(HurryingEngine):
         """Save periodically while the block runs.
 
         Each save starts `snapshot_attempt_interval_s` after the previous one ended. If that is
-        "auto", `status()["interval_s"]` has the present choice. Leaving the block aborts a save in
-        progress and releases all participants.
+        "auto", `status()["interval_s"]` has the current interval. Leaving the block aborts a save
+        in progress and releases all participants.
 
         Raises:
             ExceptionGroup: A save hit a bug, or too many saves failed in a row. The block is
@@ -110,6 +110,9 @@ class Engine(HurryingEngine):
             seconds: The time allowed, in seconds or as a duration such as "30s".
             then: Whether rollouts resume afterwards, as in `save`.
 
+        Returns:
+            The outcome of the save, as for `save`.
+
         Raises:
             ValueError: It was called inside `exclusive` or `paused`.
         """
@@ -135,11 +138,15 @@ class Engine(HurryingEngine):
             *servers: The names of the servers to vacate, such as "tools/1".
             seconds: The time allowed for the snapshot.
 
+        Returns:
+            The outcome of the save.
+
         Raises:
             ValueError: The engine has no `Gym`, a name is unknown, or no other replica can take the
                 rollouts. Nothing has changed.
         """
-        from quiesce.participants.gym.participant import Gym  # here: not every job has one
+        # Imported here because not every job has a Gym.
+        from quiesce.participants.gym.participant import Gym
 
         budget = Budget(durations.seconds("seconds", seconds))
         gym = next((each for each in self.participants if isinstance(each, Gym)), None)
@@ -196,7 +203,10 @@ class Engine(HurryingEngine):
         return self._watch.status()
 
     def _warn_if_no_snapshot_will_come(self) -> None:
-        """These are not errors, because the trainer may still call `restore` or `save` itself."""
+        """Warn if the store has an unrestored snapshot, or if periodic saves are off.
+
+        Neither is an error, because the trainer may still call `restore` or `save` itself.
+        """
         if snapshot := getattr(self.store, "unrestored", None):
             log.warning(
                 "%s has not been restored, so the first save will raise ValueError: call "
@@ -210,6 +220,7 @@ class Engine(HurryingEngine):
             )
 
     async def _attempts(self) -> None:
+        """Save at the configured interval until cancelled."""
         given = self.config.snapshot_attempt_interval_s
         if given is None:
             return

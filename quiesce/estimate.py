@@ -1,4 +1,4 @@
-"""What a save would cost now, judged by the phases that were measured last."""
+"""Estimates how long a save would take from the timings of recent saves."""
 
 from __future__ import annotations
 
@@ -23,7 +23,8 @@ Phases = Mapping[str, float]
 
 RECENT = 5
 WAITING = ("pause", "prepare", "drain")
-# A restore reads what the first save after it has to write in full.
+# The restore steps count too, because the first save after a restore has to write in full what the
+# restore read.
 WRITING = ("precopy", "commit", "cut", "seal", "publish", *RESTORE_STEPS)
 HISTORY_TIMEOUT_S = 1.0
 _PHASES = dict[str, Annotated[float, msgspec.Meta(ge=0, lt=1e9)]]
@@ -48,7 +49,12 @@ class Estimate:
 
 
 class Estimator:
-    """Listens to an engine's outcomes. root: where earlier processes left their history."""
+    """Collects the timings of an engine's saves and restores.
+
+    Args:
+        root: The folder with the attempt history of earlier processes, which is used until this
+            process has saved.
+    """
 
     def __init__(self, root: Path | str | None) -> None:
         self._root = root
@@ -63,10 +69,14 @@ class Estimator:
             self._restore = [outcome.phases]
 
     async def estimate(self, timeout_s: float = HISTORY_TIMEOUT_S) -> Estimate | None:
-        """None if nothing was measured yet. timeout_s: for reading the history."""
+        """Return an estimate, or None if nothing was measured yet.
+
+        Args:
+            timeout_s: The time allowed for reading the attempt history.
+        """
         measured = [*self._saves, *self._restore]
         if not self._saves and self._root is not None:
-            with contextlib.suppress(OSError):  # a timeout is one
+            with contextlib.suppress(OSError):  # includes TimeoutError
                 async with asyncio.timeout(timeout_s):
                     measured += await to_daemon(_recorded, Path(self._root))
         return Estimate(_worst(measured, WAITING), _worst(measured, WRITING)) if measured else None
@@ -77,6 +87,7 @@ def _worst(measured: Iterable[Phases], steps: tuple[str, ...]) -> float:
 
 
 def _recorded(root: Path) -> list[Phases]:
+    """Return the timings of the latest saves in the root's attempt history."""
     found: list[Phases] = []
     for line in islice(savings(root), RECENT):
         with contextlib.suppress(msgspec.ValidationError):

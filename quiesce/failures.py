@@ -1,4 +1,4 @@
-"""When failures in a row become an error of the trainer (S9)."""
+"""Logs the outcome of each save, and raises an error after too many failures in a row (S9)."""
 
 from __future__ import annotations
 
@@ -27,8 +27,9 @@ from quiesce.timeline import who_waited
 
 log = logger("quiesce")
 
-# Our own disk and data plane, and what is wrong in this process: the trainer must hear of it. What
-# a participant refuses is only warned about: a server that is away, or whose own disk is full.
+# "Our" failures are those of the trainer's own disk, data plane or process. They count towards the
+# limit. Failures of a participant, such as a server that is unreachable or whose disk is full, only
+# cause warnings.
 OUR_REASONS = frozenset(
     {
         AbortReason.IO_ERROR,
@@ -46,7 +47,8 @@ OUR_SKIPS = frozenset(
         SkipReason.PUBLISH_UNRESOLVED,
     }
 )
-# These say that no snapshot is needed, that there is one, or that the timer takes one next.
+# These skips are not failures: no snapshot is needed, one is being taken, or the timer will take
+# one next.
 GOOD_SKIPS = frozenset(
     {
         SkipReason.NOTHING_CHANGED,
@@ -59,7 +61,7 @@ _WITH_CHECKPOINTS = "Save the trainer's checkpoints inside `async with engine.ex
 _CHECK_STORE = "Check the snapshot root's free space and mount, or that its bucket is reachable."
 _CHECK_LOAD = "Check the log and load of what was late, or raise that step's timeout in Config."
 _LOOK_UP = 'See "Saves keep failing" in docs/reference/operations.md.'
-# What to do, by the code of a refusal, else by the reason.
+# Advice for the log message, looked up by the refusal's code and then by the reason.
 WAYS_OUT = {
     wire.IO_ERROR: "Check that server's disk for free space and errors.",
     wire.NOT_PARKED: "Check the server that these rollouts are waiting for.",
@@ -83,7 +85,7 @@ class TooManyFailures(QuiesceError):
 
 
 class Failures:
-    """Counts failures in a row. A snapshot that is saved starts the count anew."""
+    """Counts consecutive failed saves. A successful save resets the count."""
 
     def __init__(self, limit: int) -> None:
         self._limit = limit
@@ -91,10 +93,13 @@ class Failures:
         self._last = ""
 
     def note(self, outcome: Outcome) -> None:
-        """One more attempt, whoever asked for it; restores and pauses do not count. Each failure
-        is a warning that says what to do; attempts that were only skipped are one from the limit
-        on."""
-        if isinstance(outcome, Restored | RestoreToken | NotPaused):  # its caller is told
+        """Log an outcome, and count it if it is a failed save, periodic or not.
+
+        Restores and pauses are not counted. A failure is logged as a warning with advice. A skip
+        that is not in `OUR_SKIPS`, or an abort because the trainer moved on, is a warning only once
+        the count has reached the limit.
+        """
+        if isinstance(outcome, Restored | RestoreToken | NotPaused):  # reported to the caller
             return
         if isinstance(outcome, Paused):
             log.log(logging.WARNING if outcome.lost else logging.INFO, "%s", _paused(outcome))
@@ -113,7 +118,7 @@ class Failures:
             )
         else:
             self._theirs += 1
-            # Most often a trainer that was busy is ready the next time: nobody has to do anything.
+            # A trainer that was busy is usually ready the next time, so the user need not act.
             busy = AbortReason.TRAINER_MOVED
             failed = isinstance(outcome, Aborted) and outcome.reason is not busy
             if failed or self._theirs >= self._limit:
@@ -122,7 +127,7 @@ class Failures:
                 log.info("no snapshot: %s", _why(outcome))
 
     def check(self) -> None:
-        """Raises TooManyFailures at the limit of our own."""
+        """Raise TooManyFailures if the failures on the trainer's side have reached the limit."""
         if self._ours >= self._limit:
             raise TooManyFailures(f"{self._ours} saves failed in a row: {self._last}")
 
@@ -132,16 +137,17 @@ class Failures:
 
 
 def note_last_save(outcome: SaveOutcome, total_s: float) -> None:
-    """No later save makes up for this one, so even a skip is a warning."""
+    """Warn if a save with a deadline was skipped, because no later save makes up for it."""
     needless = (SkipReason.NOTHING_CHANGED, SkipReason.STAYING_PAUSED)
     if isinstance(outcome, Skipped) and outcome.reason not in needless:
         log.warning("no snapshot within %.0f s: %s", total_s, _why(outcome))
 
 
 def _is_ours(outcome: SaveOutcome) -> bool:
+    """Return whether the failure is on the trainer's side, and so counts towards the limit."""
     if isinstance(outcome, Aborted):
         late = outcome.reason is AbortReason.TIMEOUT and outcome.cause.step in OUR_STEPS
-        refused = bool(outcome.cause.code)  # by somebody whose trouble it is
+        refused = bool(outcome.cause.code)  # a participant's refusal is its own failure
         return late or (outcome.reason in OUR_REASONS and not refused)
     if isinstance(outcome, Skipped):
         return outcome.reason in OUR_SKIPS
@@ -177,9 +183,10 @@ def _of_reason(reason: str, rollouts: Sequence[str]) -> str:
 
 
 def _way_out(outcome: SaveOutcome) -> str:
+    """Return advice for a failed save, with a leading space, or "" if none is needed."""
     if not isinstance(outcome, Aborted | Skipped):
         return f" {_CHECK_STORE}"
-    if outcome.reason is AbortReason.CANCELLED:  # the trainer did that itself
+    if outcome.reason is AbortReason.CANCELLED:  # the trainer cancelled it on purpose
         return ""
     code = outcome.cause.code if isinstance(outcome, Aborted) else ""
     return f" {WAYS_OUT.get(code) or WAYS_OUT.get(outcome.reason, _LOOK_UP)}"

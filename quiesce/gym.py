@@ -65,7 +65,7 @@ _SERVERS = {
 
 
 def __getattr__(name: str) -> Any:
-    """Server parts need starlette and uvicorn; the trainer's side does not."""
+    """Import server classes on first use, because only they need starlette and uvicorn."""
     if name not in _SERVERS:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     from importlib import import_module

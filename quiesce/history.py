@@ -1,8 +1,10 @@
-"""What `attempts.jsonl` tells of each snapshot. It is for people: a line that cannot be read, or
-the whole file missing, costs what it would have told and nothing else.
+"""Reads and rotates `attempts.jsonl`, the log of save, pause and restore outcomes in a root.
 
-At LIMIT_BYTES it gets the name `attempts.jsonl.1`, in the place of the one before, and a new one
-begins. It is read from its end: most who ask want the last thing that happened.
+The log is only informational: an unreadable line or a missing file loses that information and
+nothing else.
+
+At LIMIT_BYTES the file is renamed to `attempts.jsonl.1`, replacing the previous one, and a new file
+begins. It is read backwards, because most callers want the latest entry.
 """
 
 from __future__ import annotations
@@ -28,20 +30,25 @@ _BLOCK_BYTES = 1 << 16
 
 @frozen
 class Told:
-    """durable: its publish said so. restored_s: when it was last restored, which verified it
-    whole; in seconds since the epoch."""
+    """What the log records about one snapshot.
+
+    Attributes:
+        durable: Whether its save reported it as durable.
+        restored_s: When it was last restored, in seconds since the epoch. A restore verifies the
+            entire snapshot.
+    """
 
     durable: bool = False
     restored_s: float | None = None
 
 
-# No clock says the year 5000.
+# The upper bound rejects timestamps after about the year 5000.
 _Seconds = Annotated[float, msgspec.Meta(ge=0, lt=1e11)]
 
 
 @frozen
 class _Line:
-    """What is asked for; a trace, which is nearly all of a line, is not even made."""
+    """The fields that queries need. The trace, which is nearly all of a line, is not decoded."""
 
     outcome: str | None = None
     snapshot: str | None = None
@@ -54,7 +61,11 @@ _DECODE = msgspec.json.Decoder(_Line).decode
 
 
 def told_of_snapshots(root: Path) -> dict[str, Told]:
-    """By snapshot id. Raises OSError if there is a history that cannot be read."""
+    """Return what the log records about each snapshot, by snapshot id.
+
+    Raises:
+        OSError: The log exists but cannot be read.
+    """
     is_durable, restored_s = dict[str, bool](), dict[str, float]()
     for line, _ in _newest_first(root):
         if line.outcome == "saved":
@@ -68,13 +79,13 @@ def told_of_snapshots(root: Path) -> dict[str, Told]:
 
 
 def saving_of(root: Path, snapshot: str | None) -> dict[str, Any] | None:
-    """The line of the attempt that saved this snapshot; None: the last one that saved any."""
+    """Return the log entry of the save of `snapshot`, or of the latest save if that is None."""
     saves = (line for line in savings(root) if snapshot in (None, line.get("snapshot")))
     return next(saves, None)
 
 
 def savings(root: Path) -> Iterator[dict[str, Any]]:
-    """The lines of the attempts that saved a snapshot, newest first."""
+    """Yield the log entries of successful saves, newest first."""
     for line, text in _newest_first(root):
         if line.outcome == "saved":
             with contextlib.suppress(ValueError, RecursionError):
@@ -82,8 +93,14 @@ def savings(root: Path) -> Iterator[dict[str, Any]]:
 
 
 def taken_away(root: Path) -> str | None:
-    """The newest snapshot, if somebody deleted it: a restore then goes further back than to what
-    was saved last. Retention never takes that one. Raises OSError."""
+    """Return the id of the last saved or restored snapshot if it was deleted, or else None.
+
+    A restore then goes back further than the last save. Retention never deletes that snapshot, so
+    it was removed from outside.
+
+    Raises:
+        OSError: The log or the root cannot be read.
+    """
     lines = (line for line, _ in _newest_first(root) if line.outcome in ("saved", "restored"))
     last = next((str(line.snapshot) for line in lines), None)
     if last is None or not names.is_snapshot(last) or not durable.exists(root / "root.json"):
@@ -94,17 +111,18 @@ def taken_away(root: Path) -> str | None:
 
 
 def make_room(root: Path) -> None:
-    """Begin a new file where this one is long. Raises OSError."""
+    """Rotate the log if it has reached LIMIT_BYTES. Raises OSError."""
     history = root / HISTORY
     if history.is_file() and history.stat().st_size >= LIMIT_BYTES:
         history.replace(root / OLDER)
 
 
 def _newest_first(root: Path) -> Iterator[tuple[_Line, bytes]]:
-    """Those that tell of a snapshot, with their texts."""
+    """Yield each line that mentions a snapshot, both decoded and as raw bytes."""
     for path in (root / HISTORY, root / OLDER):
         for text in _lines_backwards(path):
-            if b'"snapshot"' in text:  # skipped and aborted attempts, most of a long history
+            # Ignore skipped and aborted attempts, which are most of a long log.
+            if b'"snapshot"' in text:
                 with contextlib.suppress(ValueError, RecursionError):
                     yield _read(text), text
 
@@ -112,7 +130,8 @@ def _newest_first(root: Path) -> Iterator[tuple[_Line, bytes]]:
 def _read(text: bytes) -> _Line:
     try:
         return _DECODE(text)
-    except msgspec.DecodeError:  # half a surrogate pair, as in a file's name that is no UTF-8
+    # msgspec rejects a lone surrogate, as in a file name that is not UTF-8.
+    except msgspec.DecodeError:
         return msgspec.convert(json.loads(text), _Line)
 
 
@@ -120,8 +139,9 @@ def _lines_backwards(path: Path) -> Iterator[bytes]:
     if not path.is_file():
         return
     with path.open("rb") as file:
-        end, rest = file.seek(0, os.SEEK_END), list[bytes]()  # of a line, its end first
-        first_byte = max(0, end - 2 * LIMIT_BYTES)  # else something else wrote it
+        # `rest` holds the pieces of an incomplete line, last piece first.
+        end, rest = file.seek(0, os.SEEK_END), list[bytes]()
+        first_byte = max(0, end - 2 * LIMIT_BYTES)  # quiesce never writes a longer file
         while end > first_byte:
             begin = max(first_byte, end - _BLOCK_BYTES)
             file.seek(begin)

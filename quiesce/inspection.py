@@ -1,9 +1,11 @@
-"""Looking into a snapshot without running anything: what `quiesce show` and `verify` say.
+"""Inspects a snapshot without restoring it, for `quiesce show` and `quiesce verify`.
 
-Each participant's `inspect` understands its own files. Three of its keys tie the parts together:
-`_has` {kind: names} says what is there, `_needs` {kind: {name: owner}} what must be. Every needed
-name must be among what the parts have. Where a part says which owners are `_live`, the names of
-others do not matter any more: a restore drops them.
+Each participant's `inspect` describes its own files. Three keys of its result link the parts:
+
+- `_has`, {kind: names}, lists what the part contains.
+- `_needs`, {kind: {name: owner}}, lists what some part must contain.
+- `_live` lists the owners that are still live. If any part has this key, the needs of all other
+  owners are ignored, because a restore drops them.
 """
 
 from __future__ import annotations
@@ -35,15 +37,16 @@ from quiesce.storage.format.fit import check_formats, check_root
 from quiesce.storage.format.manifest import Manifest
 from quiesce.storage.format.names import MANIFEST
 
-GROUP = "quiesce.participants"  # entry points by which plugins announce themselves
-# By the name of their part; the data plane's says in its files whether TransferQueue wrote it.
+GROUP = "quiesce.participants"  # the entry point group in which plugins register
+# The built-in participants, by part name. The data plane's files show whether TransferQueue wrote
+# them.
 OURS: dict[str, type[Participant]] = {
     "gym": Gym,
     "controller": Controller,
     "data_plane": DataPlanePart,
     "local_rollouts": LocalRollouts,
 }
-# What only ours write: a participant of somebody else may have one of these names, too.
+# Paths that only the built-in participants write. A third-party participant may use the same name.
 OUR_FILES = {
     "gym": re.compile(r"gym/(agent|policy|resource)/"),
     "controller": re.compile(r"controller/index\.json"),
@@ -57,12 +60,17 @@ NOT_INSPECTED = "not inspected: its plugin could load the stray files in its fol
 
 
 def show(snapshot: Path, key: bytes | None = None) -> dict[str, Any]:
-    """The manifest without its file list, and what each participant says of its part.
+    """Return the manifest without its file list, and each participant's summary of its part.
 
-    starts_over: rollouts that a restore cannot continue, and why, as the restore itself would say.
-    not_started: those that had not begun. refused: why a restore would refuse parts that are whole
-    and do not belong together. Raises `SnapshotRejected` for damage, but for that in bytes which
-    nobody looks at here.
+    Returns:
+        A dict that also has these keys. `starts_over` gives the rollouts that a restore cannot
+        continue, with the reasons that the restore would report. `not_started` lists those that had
+        not begun. `refused` is why a restore would refuse parts that are intact but inconsistent
+        with each other, or None.
+
+    Raises:
+        SnapshotRejected: The snapshot is damaged. Damage to bytes that are not read here goes
+            unnoticed.
     """
     snapshot = given_path(snapshot)
     manifest = read_manifest(snapshot, key)
@@ -91,11 +99,14 @@ def show(snapshot: Path, key: bytes | None = None) -> dict[str, Any]:
 
 
 def verify(snapshot: Path, key: bytes | None = None) -> dict[str, Any]:
-    """Digests first, then references, then whatever else a restore would refuse. Raises
-    `SnapshotRejected` naming the file or the name."""
+    """Check a snapshot's digests, then its references, then anything else a restore would refuse.
+
+    Raises:
+        SnapshotRejected: A check failed. The error names the file or the missing name.
+    """
     snapshot = given_path(snapshot)
     manifest = verify_snapshot(snapshot, key)
-    if durable.exists(snapshot.parent / "root.json"):  # a copy of one snapshot may lie anywhere
+    if durable.exists(snapshot.parent / "root.json"):  # A copied snapshot may be outside any root.
         check_root(manifest, read_identity(snapshot.parent))
     strays = strays_in(snapshot, manifest)
     parts = dict(_inspected(snapshot, manifest, strays, verified=True))
@@ -113,8 +124,14 @@ def verify(snapshot: Path, key: bytes | None = None) -> dict[str, Any]:
 def references(
     snapshot: str, parts: Mapping[str, Mapping[str, Any]], *, without: Collection[str] = ()
 ) -> dict[str, int]:
-    """How many names of each kind are needed. without: owners that start over, so that theirs are
-    not. Raises `SnapshotRejected` for one that is missing."""
+    """Check that every needed name is in some part, and return how many of each kind are needed.
+
+    Args:
+        without: Owners that start over, whose names are therefore not needed.
+
+    Raises:
+        SnapshotRejected: A needed name is missing.
+    """
     has: dict[str, set[str]] = {}
     for part in parts.values():
         for kind, names in part.get("_has", {}).items():
@@ -140,11 +157,14 @@ def references(
 def _inspected(
     snapshot: Path, manifest: Manifest, strays: list[str], *, verified: bool = False
 ) -> Iterator[tuple[str, Mapping[str, Any]]]:
-    """What a part holds may be a pickle, and a plugin may load it: its bytes are checked first."""
+    """Yield the name of each part with the result of its `inspect`.
+
+    A part may contain a pickle that a plugin loads, so its checksums are verified first.
+    """
     saved = opened(manifest, snapshot.parent)
     try:
         parts = {name: saved.part(name) for name in manifest.formats}
-    except ValueError as error:  # a name that no participant can have
+    except ValueError as error:  # not a valid participant name
         raise SnapshotRejected(manifest.id, MANIFEST, str(error)) from error
     files = {name: {entry.path for entry in part.files()} for name, part in parts.items()}
     kinds = {name: kind for name in files if (kind := kind_of(name, files[name]))}
@@ -157,30 +177,32 @@ def _inspected(
         elif in_part(strays, name) and kinds.get(name) not in OURS.values():
             yield name, {"files": len(part.files()), "note": NOT_INSPECTED}
         else:
-            if not (verified or inspect is transfer_queue_part):  # it reads its own document only
+            # `transfer_queue_part` reads only its own document.
+            if not (verified or inspect is transfer_queue_part):
                 check_files(snapshot, manifest, read=part.files())
             yield name, _told_of(manifest.id, name, inspect, part)
 
 
 def _rehearsed(manifest: Manifest, parts: Mapping[str, Mapping[str, Any]]) -> Loaded:
+    """Predict the restore from the parts that could be inspected."""
     skipped = (NOT_UNDERSTOOD, NOT_INSPECTED)
     understood = {k: v for k, v in parts.items() if v.get("note") not in skipped}
     return predict_restore(manifest, understood)
 
 
 def _told_of(snapshot: str, name: str, inspect: Inspect, part: SavedPart) -> Mapping[str, Any]:
-    """A part does not know which snapshot it belongs to; the person who asked wants to."""
+    """Call `inspect`, and add the snapshot's id to any error, because a part does not know it."""
     try:
         return inspect(part)
     except SnapshotRejected as error:
         raise error.of(snapshot) from error
-    except Exception as error:  # foreign code: its bug must not look like ours
+    except Exception as error:  # a plugin's bug must not look like a bug in quiesce
         why = f"its plugin's inspect ended with {error!r}; it is that plugin's bug"
         raise SnapshotRejected(snapshot, f"participant {name!r}", why) from error
 
 
 def inspector(name: str, files: set[str]) -> Inspect | None:
-    """What understands a part: ours, or that of a plugin which announces itself by the name."""
+    """Return the built-in or plugin function that inspects a part, or None if there is none."""
     if name == "data_plane" and any(path.endswith("/transfer_queue.json") for path in files):
         return transfer_queue_part
     kind = kind_of(name, files)
@@ -188,6 +210,7 @@ def inspector(name: str, files: set[str]) -> Inspect | None:
 
 
 def kind_of(name: str, files: set[str]) -> type[Participant] | None:
+    """Return the built-in or plugin participant class that wrote a part, or None if unknown."""
     if name in OURS and (not files or any(map(OUR_FILES[name].match, files))):
         return OURS[name]
     for entry in metadata.entry_points(group=GROUP, name=name):
@@ -201,7 +224,7 @@ def _public(part: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def __getattr__(name: str) -> Any:
-    """What prints is the command's, which imports this module: it is looked up when asked for."""
+    """Import the text formatters on first use, because the CLI modules import this one."""
     if name == "lines":
         from quiesce.cli.showing import lines
 

@@ -87,7 +87,7 @@ class LocalJob(LocalRollouts):
             async with self.engine.running():
                 yield step
             # Without this save, the last snapshot lists finished rollouts as running.
-            with suppress(ValueError):  # the block may have closed the engine itself
+            with suppress(ValueError):  # the block may already have closed the engine
                 await self.engine.save()
         finally:
             await self.engine.close()

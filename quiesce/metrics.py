@@ -1,7 +1,9 @@
 """Prometheus metrics of an engine (extra `metrics`).
 
-    Metrics(engine)                      # then serve them as the trainer serves its own,
-    prometheus_client.start_http_server(9400)  # or like this
+Serve them with the trainer's own metrics, or start a server for them:
+
+    Metrics(engine)
+    prometheus_client.start_http_server(9400)
 
 docs/reference/grafana.json is a dashboard for them.
 """
@@ -37,14 +39,19 @@ try:
 except ModuleNotFoundError as error:
     raise missing_extra("Metrics", "metrics", error) from error
 
-# From a pause of a few rollouts to one that waits for a straggler.
+# The buckets range from a pause of a few rollouts to one that waits for a straggler.
 BUCKETS_S = (0.01, 0.03, 0.1, 0.3, 1, 3, 10, 30, 100, 300)
 # Work that is done during these steps of a save may be missing from its snapshot.
 WRITING_STEPS = ("commit", "cut", "seal", "publish", "resume")
 
 
 class Metrics:
-    """Counts what an engine does, from now on. registry: Prometheus' own, or another one."""
+    """Prometheus metrics of an engine's saves, pauses and restores, counted from now on.
+
+    Args:
+        engine: The engine to observe.
+        registry: Where to register the metrics. The default is the global registry.
+    """
 
     def __init__(
         self, engine: Engine | BlockingEngine, registry: CollectorRegistry = REGISTRY
@@ -97,7 +104,7 @@ class Metrics:
             "quiesce_interval_seconds", "The time between periodic saves, or 0 if there are none.",
             registry=registry,
         )  # fmt: skip
-        # Not through status(), for which a scrape would wait on the engine's thread.
+        # Bypass status(), which would make a scrape wait for the engine's thread.
         inner = engine._engine if isinstance(engine, BlockingEngine) else engine
         if (watch := getattr(inner, "_watch", None)) is not None:
             registry.register(_RunCosts(watch.accounts.costs))
@@ -113,7 +120,7 @@ class Metrics:
                 self._steps.labels(step).observe(seconds)
         if isinstance(outcome, Paused | NotPaused):
             self._held.observe(outcome.pause_s)
-            for step, seconds in outcome.phases.items():  # apart from the steps of saves
+            for step, seconds in outcome.phases.items():  # labelled separately from save steps
                 self._steps.labels(f"paused_{step}").observe(seconds)
         if isinstance(outcome, Saved | Aborted | Unresolved | Paused | NotPaused):
             self._unreleased.set(sum(map(len, outcome.unreleased.values())))
@@ -137,7 +144,7 @@ class Metrics:
 
 
 class _RunCosts(Collector):
-    """Over the life of the run: unlike the others, these go on in the next process."""
+    """Exports the job's total costs. Unlike the other metrics, they survive a trainer restart."""
 
     def __init__(self, costs: Costs) -> None:
         self._costs = costs
@@ -154,7 +161,7 @@ class _RunCosts(Collector):
 
 
 def _is_unchanged(outcome: Outcome) -> bool:
-    """The last snapshot has everything that there is."""
+    """Return whether the save was skipped because the last snapshot is still current."""
     return isinstance(outcome, Skipped) and outcome.reason is SkipReason.NOTHING_CHANGED
 
 

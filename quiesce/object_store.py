@@ -1,4 +1,4 @@
-"""Snapshots in S3, GCS, Azure and what speaks like them (extra `object-store`).
+"""Snapshots in S3, GCS, Azure and compatible object stores (extra `object-store`).
 
 >>> from quiesce.object_store import BucketStore
 """

@@ -1,4 +1,4 @@
-"""The timeline of an attempt as one HTML page: no script, no network, readable on a phone."""
+"""Renders an attempt's timeline as a self-contained, script-free HTML page that fits a phone."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ h1 { font-size: 1.15rem } h2 { font-size: 1rem; margin: 1.6rem 0 .4rem }
 
 
 def page(attempt: Mapping[str, Any], spans: list[Span]) -> str:
-    """attempt: its line in `attempts.jsonl`."""
+    """Return the HTML page for `attempt`, which is an entry of `attempts.jsonl`."""
     title = escape(headline(attempt))
     whole_s = max((span.end_s for span in spans), default=0.0) or 1.0
     rows = "\n".join(_row(span, whole_s) for span in spans)

@@ -1,4 +1,4 @@
-"""Who called whom in an attempt: a sequence diagram as SVG, from its trace."""
+"""Draws the trace of an attempt as an SVG sequence diagram."""
 
 from __future__ import annotations
 
@@ -11,9 +11,10 @@ COLUMN, LINE, HEAD, MARGIN = 124, 26, 34, 62  # in px
 
 
 def picture(spans: Sequence[Span]) -> str:
-    """From left to right who took part, from top to bottom what was called and how long it took.
+    """Return an SVG with a column for each caller or callee, and a row for each span.
 
-    A step of the engine is a band across all of it. Calls are in the order in which they began.
+    Rows are in order of start time, and show what was called and how long it took. An engine step
+    is a band across all columns.
     """
     taking_part = (name for span in sorted(spans, key=depth) for name in (span.caller, span.who))
     columns = list(dict.fromkeys((ENGINE, *taking_part)))

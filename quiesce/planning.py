@@ -1,7 +1,7 @@
-"""How often to save, and what a crash costs: arithmetic on a fleet of made-up rollouts.
+"""Estimates how often to save and what a crash costs, by simulating synthetic rollouts.
 
-Rollouts run all the time, siblings of a group begin together, turns and their number scatter as
-they do in agentic tasks (log-normal). Nothing here looks at a real job.
+The model assumes that rollouts run continuously and that the siblings of a group start together.
+The length and number of turns are log-normal, as in agentic tasks. No real job is measured.
 """
 
 from __future__ import annotations
@@ -15,21 +15,29 @@ from statistics import mean
 
 from attrs import frozen
 
-GROUPS, TURNS = 400, 10_000  # more of them change the third digit
-_FLEET_TURNS = 1_000_000  # the most that one estimate simulates
-_DRAIN_TURNS = 50_000  # that `drain_s` simulates
-WRITE_S = 0.5  # a pause without its drain
-SPREAD = 0.5  # of a turn's length, and of the number of turns: sigma of the logarithm
+GROUPS, TURNS = 400, 10_000  # sample sizes; larger ones change only the third digit
+_FLEET_TURNS = 1_000_000  # the most turns that one estimate simulates
+_DRAIN_TURNS = 50_000  # the number of turns that `drain_s` simulates
+WRITE_S = 0.5  # the length of a pause, not counting its drain
+SPREAD = 0.5  # the log-normal sigma of both the length and the number of turns
 
 Rollout = Sequence[float]  # when each of its turns ended, in seconds since its group began
-Redone = Callable[[Rollout, float], float]  # seconds lost by a crash so long after that
+# The seconds of work that a rollout loses in a crash at a given time since its group began.
+Redone = Callable[[Rollout, float], float]
 
 
 @frozen
 class Job:
-    """turn_s: model call and tools. mtbf_s: between crashes of the whole job. pause_s: from the
-    first rollout that is held to the last that goes on. Its default fits `drain="none"`; with
-    `drain="calls"`, add `drain_s`. siblings: rollouts of one prompt."""
+    """The parameters of a simulated job.
+
+    Attributes:
+        turn_s: The mean length of a turn, including the model call and the tools.
+        turns: The mean number of turns in a rollout.
+        mtbf_s: The mean time between crashes of the entire job.
+        pause_s: The time from holding the first rollout to resuming the last. The default fits
+            `drain="none"`. For `drain="calls"`, add `drain_s`.
+        siblings: The number of rollouts per prompt.
+    """
 
     turn_s: float
     turns: int
@@ -40,16 +48,23 @@ class Job:
 
 @frozen
 class Cost:
-    """redone_s: of a rollout after one crash. lost: share of all time, pauses included; 1 when
-    crashes come faster than the work can be redone."""
+    """The cost of crashes under one recovery strategy.
+
+    Attributes:
+        redone_s: The seconds of work that a rollout repeats after one crash.
+        lost: The share of all time that is lost, including pauses. It is 1 if crashes come faster
+            than the work can be redone.
+    """
 
     redone_s: float
     lost: float
 
 
 def drain_s(turn_s: float, rollouts: int) -> float:
-    """Return how long a save with `drain="calls"` waits, on average, for the last of so many turns
-    in flight. It is several turns long, because a save is more likely to meet a long turn."""
+    """Return the mean time that `drain="calls"` waits for the slowest of `rollouts` turns.
+
+    This is several turns long, because a save is more likely to begin during a long turn.
+    """
     draw = random.Random(4)
 
     def remaining() -> float:
@@ -61,39 +76,46 @@ def drain_s(turn_s: float, rollouts: int) -> float:
 
 
 def waited_s(job: Job) -> float:
-    """What a pause costs a rollout on average. The model goes on with calls that are under way, so
-    that only who gets an answer before the pause is over waits, for the rest of it."""
+    """Return the mean time for which one pause delays a rollout.
+
+    Model calls in flight continue during a pause. A rollout waits only if its response arrives
+    before the pause ends, and only for the rest of the pause.
+    """
     draw, waited_s, lived_s = random.Random(3), 0.0, 0.0
     for _ in range(TURNS):
         turn_s = job.turn_s * scattered(draw)
-        meets_s = min(turn_s, job.pause_s)  # before its end: a pause that begins then is felt
+        # Only a pause that begins this close to the end of the turn delays it.
+        meets_s = min(turn_s, job.pause_s)
         waited_s += meets_s * (job.pause_s - meets_s / 2)
         lived_s += turn_s
     return waited_s / lived_s
 
 
 def best_interval_s(job: Job) -> float:
-    """Where pauses and redone turns cost the same (Young, 1974: sqrt(2 x cost x MTBF))."""
+    """Return the save interval at which pauses and redone turns cost the same.
+
+    This is Young's formula (1974): sqrt(2 x cost x MTBF).
+    """
     return math.sqrt(2 * waited_s(job) * job.mtbf_s)
 
 
 def prompts_start_over(job: Job) -> Cost:
-    """A group of which one sibling is unfinished is done again as a whole."""
+    """Return the cost if a crash restarts every group that has an unfinished rollout."""
     return _cost(job, lambda ends, at_s: min(at_s, ends[-1]))
 
 
 def siblings_are_kept(job: Job) -> Cost:
-    """What has finished is kept, and the others begin again."""
+    """Return the cost if finished rollouts survive a crash and the others start over."""
     return _cost(job, lambda ends, at_s: at_s if ends[-1] > at_s else 0.0)
 
 
 def turns_are_kept(job: Job, interval_s: float) -> Cost:
-    """A rollout goes on after the last turn that had ended when the last snapshot was taken."""
+    """Return the cost if each rollout continues after its last turn in the latest snapshot."""
     draw = random.Random(2)
 
     def redone_s(ends: Rollout, at_s: float) -> float:
         if ends[-1] <= at_s:
-            return 0.0  # the rollout that took its place accounts for it
+            return 0.0  # the loss is counted for the rollout that replaced it
         saved_at_s = at_s - draw.uniform(0, interval_s)
         saved = bisect_right(ends, saved_at_s)
         # If it began after the snapshot, the rollouts that ran in its place before are lost too.
@@ -105,8 +127,11 @@ def turns_are_kept(job: Job, interval_s: float) -> Cost:
 
 
 def _cost(job: Job, redone_s: Redone) -> Cost:
-    """A crash is more likely to hit a long group, so each is weighted by its duration. Large
-    groups are slow to simulate: fewer are drawn, and each is hit several times."""
+    """Simulate crashes, and return their mean cost given each rollout's loss, `redone_s`.
+
+    A crash is more likely to hit a long group, so each is weighted by its duration. Large groups
+    are slow to simulate, so fewer are drawn and each is hit several times.
+    """
     draw = random.Random(1)
     crashes = math.ceil(GROUPS * job.siblings * job.turns / _FLEET_TURNS) or 1
     lost_s = live = 0.0
@@ -126,5 +151,5 @@ def _rollout(job: Job, draw: random.Random) -> Rollout:
 
 
 def scattered(draw: random.Random) -> float:
-    """How much longer than the average something is: around 1."""
+    """Return a random log-normal factor whose mean is 1."""
     return draw.lognormvariate(-SPREAD * SPREAD / 2, SPREAD)

@@ -1,7 +1,8 @@
-"""Notices that a machine will be taken away, and the last save that answers them.
+"""Preemption notices, and the final save that they trigger.
 
-A notice is a function without arguments that returns the seconds that are left, or None while all
-is well. `Signal` and `ray_drain` make the usual ones; `Engine.until_preempted` watches them.
+A notice is a function without arguments. It returns the seconds left before the machine is taken
+away, or None if no preemption is announced. `Signal` and `ray_drain` create the usual notices, and
+`Engine.until_preempted` polls them.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ Notice = Callable[[], float | Awaitable[float | None] | None]
 
 ASK_EVERY_S = 1.0
 SIGNAL_EVERY_S = 0.05
-LEAST_S = 1.0  # a notice that comes too late is still worth a try
+LEAST_S = 1.0  # a save is worth trying even if the notice comes too late
 MOST_S = 3600.0
 
 
@@ -38,7 +39,10 @@ _replaced: list[tuple[int, Any]] = []  # the handlers that `Signal.caught` has r
 
 
 def _restore_handlers() -> None:
-    """A forked child, such as a worker of a pool, must still end when it is terminated."""
+    """Reinstall the original signal handlers in a forked child.
+
+    The child, such as a pool worker, must still exit when it is terminated.
+    """
     while _replaced:
         signal.signal(*_replaced.pop())
 
@@ -52,6 +56,9 @@ class Signal:
     Args:
         number: The signal to catch.
         grace_s: How long the process has left after the signal arrives.
+
+    Raises:
+        ValueError: `number` is not a signal that can be caught.
     """
 
     def __init__(self, number: int = signal.SIGTERM, *, grace_s: Duration = 30.0) -> None:
@@ -68,9 +75,12 @@ class Signal:
 
     @contextlib.contextmanager
     def caught(self) -> Iterator[None]:
-        """Handle the signal while the block runs. Only the main thread may enter it.
+        """Handle the signal while the block runs.
 
         The grace period starts when the signal arrives, even if the event loop is busy then.
+
+        Raises:
+            ValueError: The caller is not in the main thread.
         """
         if threading.current_thread() is not threading.main_thread():
             raise ValueError(
@@ -97,6 +107,9 @@ def ray_drain(nodes: Collection[str] | None = None, *, grace_s: Duration = 30.0)
     Args:
         nodes: The hex ids of the nodes to watch. The default is this process's node.
         grace_s: The time to assume for a drain that has no deadline.
+
+    Raises:
+        ValueError: Ray is not initialized, or `nodes` is a single string.
     """
     usual_s = seconds("grace_s", grace_s)
     if isinstance(nodes, str):
@@ -134,7 +147,7 @@ class Preemption:
 
 
 class Watcher:
-    """Asks notices, and answers each with a save: a later one may leave less time."""
+    """Polls notices, and starts a save for each that fires, as a later one may leave less time."""
 
     def __init__(
         self, notices: Sequence[Notice], save: Callable[[float, Then], Awaitable[SaveOutcome]]
@@ -157,7 +170,7 @@ class Watcher:
 
     @contextlib.contextmanager
     def catching(self) -> Iterator[None]:
-        """Around `watching`, in the main thread."""
+        """Install the signal handlers. Enter this in the main thread, around `watching`."""
         with contextlib.ExitStack() as stack:
             for each in self._signals:
                 stack.enter_context(each.caught())
@@ -165,8 +178,14 @@ class Watcher:
 
     @contextlib.asynccontextmanager
     async def watching(self, over: Callable[[], object] = lambda: None) -> AsyncIterator[None]:
-        """over: called when the last save is over while the block still runs. A block that ends
-        after a notice waits for that save: the process would exit without it."""
+        """Poll the notices while the block runs.
+
+        A block that ends after a notice waits for the final save, because the process would
+        otherwise exit without it.
+
+        Args:
+            over: Called if the final save ends while the block is still running.
+        """
         first = asyncio.Future[SaveOutcome]()
         inside = True
 
@@ -196,12 +215,12 @@ class Watcher:
                 await asyncio.wait(tasks)
 
     async def _wait_for(self, notice: Notice) -> float:
-        """The seconds that are left, once it has come."""
+        """Wait until the notice fires, and return the seconds left, within LEAST_S and MOST_S."""
         name, failing = getattr(notice, "__name__", notice), False
         while True:
             try:
                 left_s, failing = await _ask(notice), False
-            except Exception as error:  # noqa: BLE001  a service that is away must not end the job
+            except Exception as error:  # noqa: BLE001  an unreachable service must not end the job
                 if not failing:
                     log.warning("cannot ask %s for a notice, and will keep trying: %r", name, error)
                 left_s, failing = None, True
@@ -216,6 +235,6 @@ class Watcher:
 
 
 async def _ask(notice: Notice) -> Any:
-    """In a thread, because most ask over the network."""
+    """Poll a notice once. All but a `Signal` run in a thread, because most use the network."""
     said = notice() if isinstance(notice, Signal) else await to_daemon(notice)
     return await said if inspect.isawaitable(said) else said

@@ -1,6 +1,6 @@
-"""What only a restore would find: parts that are whole, and do not belong together.
+"""Predicts a restore, to find parts of a snapshot that are intact but inconsistent.
 
-It runs the functions of the restore itself, over what the files say of each server.
+It runs the restore's own functions on what the snapshot's files record about each server.
 """
 
 from __future__ import annotations
@@ -23,15 +23,19 @@ Parts = Mapping[str, Mapping[str, Any]]
 
 
 def rehearse(manifest: Manifest, parts: Parts) -> Mapping[str, str]:
-    """The rollouts that start over after a restore, and why. See `predict_restore`."""
+    """Return the rollouts that a restore would start over, with reasons. See `predict_restore`."""
     return predict_restore(manifest, parts).started_over
 
 
 def predict_restore(manifest: Manifest, parts: Parts) -> Loaded:
     """Return what a restore does with each rollout, as far as the snapshot alone can tell.
 
-    parts: what each participant's `inspect` says; it may be somebody else's, under one of our
-    names. Raises SnapshotRejected naming the participant whose `restore` would refuse, and why.
+    Args:
+        parts: The result of each participant's `inspect`. A part with a built-in name may belong to
+            a third-party participant.
+
+    Raises:
+        SnapshotRejected: A participant's `restore` would refuse. The error says which, and why.
     """
     rows = parts.get("data_plane", {})
     if "_has" in rows:
@@ -59,7 +63,12 @@ def _gym(manifest: Manifest, parts: Parts) -> dict[str, Any]:
 def _controller(
     manifest: Manifest, books: Books, gym: dict[str, Any], has: Mapping[str, Any] | None
 ) -> Loaded:
-    """has: the rows that were saved, by kind; None: they are kept elsewhere, and will be there."""
+    """Simulate the controller's restore, and return its result.
+
+    Args:
+        has: The keys of the saved rows, by kind. None means that the rows are stored elsewhere, and
+            are assumed to exist.
+    """
     anchor, entries = manifest.anchor, books.ledger.entries()
     kept = {
         CAPTURE_ROW: [key for keys in gym.get("_rows", {}).values() for key in keys],
@@ -79,7 +88,7 @@ def _controller(
         max_start_overs=sys.maxsize,
         rows_saved=has is not None,
     )
-    # What a loader of the trainer's own has saved only that one can judge.
+    # Only a custom loader can validate its own state, so this checks just a `ListLoader`'s.
     if after.loader is not None and Place.is_one(after.loader):
         drawn = Place.read(after.loader).drawn
         restoring.balance(after.ledger, after.replay, drawn, after.forks.made)

@@ -1,5 +1,7 @@
-"""Sandboxes for `quiesce.gym.ProgramServer`, and the interface for your own
-(docs/reference/sandboxes.md)."""
+"""Sandboxes for `quiesce.gym.ProgramServer`, and the interface for writing your own.
+
+See docs/reference/sandboxes.md.
+"""
 
 from quiesce.participants.sandbox.by_exec import ExecSandbox, Provider
 from quiesce.participants.sandbox.contents import Contents

@@ -1,10 +1,10 @@
 """OpenTelemetry spans of an engine (extra `otel`).
 
-    Spans(engine)        # sent where the trainer's tracer provider sends its own
+    Spans(engine)  # exports through the trainer's tracer provider
 
-One span for each save or restore; below it the engine's steps, below these the participants' hooks,
-and below these the slowest servers of each operation. They are made once the attempt has ended,
-with the times that it had: nobody waits for them.
+Each save, pause or restore gets one span. Its children are the engine's steps, theirs are the
+participants' hooks, and theirs are the slowest servers of each operation. The spans are created
+from recorded times after the attempt has ended, so they do not delay it.
 """
 
 from __future__ import annotations
@@ -28,8 +28,12 @@ except ModuleNotFoundError as error:
 
 
 class Spans:
-    """Tells a tracer what an engine does, from now on. tracer: of the global provider, or one of
-    your own."""
+    """Reports an engine's saves, pauses and restores to an OpenTelemetry tracer, from now on.
+
+    Args:
+        engine: The engine to observe.
+        tracer: The tracer to use. The default comes from the global tracer provider.
+    """
 
     def __init__(self, engine: Engine | BlockingEngine, tracer: Tracer | None = None) -> None:
         self._engine, self._tracer = engine, tracer or trace.get_tracer("quiesce")
@@ -49,7 +53,7 @@ class Spans:
         whole.end(now_ns)
 
     def _below(self, whole: Context, begun_ns: int, spans: list[Span]) -> None:
-        """Each below what its caller was doing when it began."""
+        """Emit each span as a child of the span that its caller was in when it began."""
         doing: dict[str, tuple[float, Context]] = {}
         for span in spans:
             until_s, above = doing.get(span.caller, (0.0, whole))

@@ -1,16 +1,21 @@
-"""The suites that tell authors whether their part is right (extra `testing`).
+"""Conformance suites and checks for your own components (extra `testing`).
 
 >>> from quiesce.testing import Conformance, check_loop
 
-`Conformance` is for a participant (docs/reference/write-a-participant.md). `check_loop` is for an
-agent's loop (docs/guide/agents.md), `check_local_loop` for a local rollout
-(docs/guide/local-rollouts.md),
-`check_program` for an agent that is a program (docs/guide/programs.md) and `check_sessions` for an
-environment (docs/guide/environments.md); `replay` runs a saved history through a changed loop
-(docs/reference/replay.md): they need the extra `server` too.
-`ServerConformance` is for a Gym server in another language (specs/wire.md). The others are for what
-a trainer may bring itself: `RlState`, `DataPlane`, `CaptureSink`, `Barrier`
-(docs/reference/embed.md).
+The suites:
+
+- `Conformance` tests a participant (docs/reference/write-a-participant.md).
+- `ServerConformance` tests a Gym server in another language (specs/wire.md).
+- The others test a trainer's own `RlState`, `DataPlane`, `CaptureSink` or `Barrier`
+  (docs/reference/embed.md).
+
+The checks, which also need the extra `server`:
+
+- `check_loop` tests an agent loop (docs/guide/agents.md).
+- `check_local_loop` tests a local rollout (docs/guide/local-rollouts.md).
+- `check_program` tests an agent that is a program (docs/guide/programs.md).
+- `check_sessions` tests an environment (docs/guide/environments.md).
+- `replay` runs a saved history through a changed loop (docs/reference/replay.md).
 """
 
 import importlib
@@ -70,7 +75,7 @@ _OF_SERVERS = {
 
 
 def __getattr__(name: str) -> Any:
-    """What runs servers needs their extra; the conformance suites do not."""
+    """Import the checks on first use, because only they need the extra `server`."""
     if name not in _OF_SERVERS:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     try:

@@ -1,5 +1,7 @@
-"""What one attempt did when, as `attempts.jsonl` keeps it, beside what others took, and as text for
-a terminal."""
+"""The timeline of one attempt: its form in `attempts.jsonl`, and its display in a terminal.
+
+The display can compare the attempt with the medians of other saves.
+"""
 
 from __future__ import annotations
 
@@ -16,14 +18,21 @@ from quiesce.fsm.running.trace import Event, Trace
 
 ENGINE = "engine"
 WHERE = "a trace in attempts.jsonl"
-BAR = 40  # letters
-LONGER = 1.5  # times as usual: then it is said what made it so long
+BAR = 40  # the width of the bar chart, in characters
+LONGER = 1.5  # the headline explains a pause that exceeds this multiple of the median
 
 
 @frozen
 class Span:
-    """who did what: the engine a step, a participant one of its hooks, or a server what a
-    participant (`by`) asked it for. at_s: since the first. problem: how it ended, if not well."""
+    """One timed part of an attempt: an engine step, a participant's hook or a server request.
+
+    Attributes:
+        who: The engine, participant or server that did the work.
+        what: The name of the step, hook or operation.
+        at_s: The start time, in seconds since the first span began.
+        problem: How it failed, or "" if it succeeded.
+        by: For a server request, the participant that sent it.
+    """
 
     who: str
     what: str
@@ -46,7 +55,7 @@ class Span:
 
     @property
     def name(self) -> str:
-        """Further to the right the further from the engine."""
+        """The label to display, indented by the span's depth."""
         if self.is_step:
             return self.what
         return f"    {self.what} {self.who}" if self.by else f"  {self.who}.{self.what}"
@@ -54,14 +63,19 @@ class Span:
 
 @frozen
 class Usual:
-    """Medians of other saves. pause_s: how long everybody waited. took_s: by who did what."""
+    """The median timings of other saves.
+
+    Attributes:
+        pause_s: How long rollouts were held.
+        took_s: The duration of each span, keyed by its `by`, `who` and `what`.
+    """
 
     pause_s: float
     took_s: Mapping[tuple[str, str, str], float]
 
     @classmethod
     def of(cls, saves: Iterable[tuple[float, Iterable[Span]]]) -> Usual | None:
-        """saves: of each its pause and its spans. None: there are none."""
+        """Return the medians of (pause, spans) pairs, or None if there are no saves."""
         pauses, times = list[float](), defaultdict[tuple[str, str, str], list[float]](list)
         for pause_s, spans in saves:
             pauses.append(pause_s)
@@ -75,8 +89,11 @@ class Usual:
         return self.took_s.get((span.by, span.who, span.what))
 
     def slower(self, spans: Sequence[Span]) -> tuple[Span, float] | None:
-        """What in the pause made it longer than usual, and by how many seconds: of those that took
-        longer the one that others only waited for."""
+        """Return the span that made the pause longer than usual, and its extra seconds.
+
+        Of the spans with more than half of the largest delay, it picks the deepest, because the
+        others were only waiting for it.
+        """
         pause = next((span.at_s for span in spans if span.is_step and span.what == "pause"), 0.0)
         more_s = {
             span: span.took_s - (self.span_s(span) or 0.0) for span in spans if span.at_s >= pause
@@ -88,12 +105,12 @@ class Usual:
 
 
 def depth(span: Span) -> int:
-    """How far from the engine."""
+    """Return 0 for an engine step, 1 for a participant's hook and 2 for a server request."""
     return 0 if span.is_step else 1 if not span.by else 2
 
 
 def recorded(trace: Trace | None) -> list[dict[str, Any]]:
-    """The spans of a trace as JSON-able data, in the order in which they began."""
+    """Return the spans of a trace as JSON-serializable data, in order of start time."""
     found = [span for event in (trace.events if trace else ()) if (span := _span(event))]
     first_s = min((span.at_s for span in found), default=0.0)
     found.sort(key=lambda span: (span.at_s, depth(span), -span.took_s))
@@ -104,7 +121,7 @@ def recorded(trace: Trace | None) -> list[dict[str, Any]]:
 
 
 def _span(event: Event) -> Span | None:
-    """Events are noted when something ends."""
+    """Return the span of a trace event, if it has one. Events are recorded when the work ends."""
     took_s = float(event.data.get("took_s", 0.0))
     begun_s = event.data.get("begun_s", event.at_s - took_s)
     if event.kind == "row" and event.data["step"]:
@@ -122,7 +139,7 @@ def _span(event: Event) -> Span | None:
 
 
 def read(records: Iterable[Any]) -> list[Span]:
-    """The reverse of `recorded`. Raises BadInput."""
+    """Parse the output of `recorded` into spans. Raises BadInput."""
     spans = [strict.read(Span, record, WHERE) for record in records]
     for span in spans:
         if not (0 <= span.at_s < math.inf and 0 <= span.took_s < math.inf):
@@ -131,7 +148,7 @@ def read(records: Iterable[Any]) -> list[Span]:
 
 
 def lines(spans: list[Span], usual: Usual | None = None) -> Iterator[str]:
-    """One line for each, with a bar at its place in time."""
+    """Yield a line for each span, with a bar that shows when it ran."""
     if usual is not None:
         yield f"{'':<28} {'began':>9} {'took':>9} {'usually':>12}"
     whole_s = max((span.end_s for span in spans), default=0.0) or 1.0
@@ -150,7 +167,10 @@ def lines(spans: list[Span], usual: Usual | None = None) -> Iterator[str]:
 def headline(
     attempt: Mapping[str, Any], spans: Sequence[Span] = (), usual: Usual | None = None
 ) -> str:
-    """usual: then it is said, too, whether that was long, and what made it so."""
+    """Return a one-line summary of an attempt.
+
+    With `usual`, it also gives the usual pause and, if this one was much longer, the cause.
+    """
     pause, not_held = attempt.get("pause_s"), attempt.get("not_held")
     not_held = list(map(str, not_held)) if isinstance(not_held, list) else []
     waited = "" if pause is None else f": {who_waited(pause, not_held, f'{pause * 1e3:.0f} ms')}"
@@ -163,7 +183,7 @@ def headline(
 
 
 def who_waited(pause_s: float, not_held: Sequence[str], duration: str) -> str:
-    """Describe a save's pause. duration: `pause_s` as text."""
+    """Describe which rollouts a save held. `duration` is `pause_s` formatted as text."""
     if not not_held:
         return f"rollouts were held for {duration}"
     if not pause_s:

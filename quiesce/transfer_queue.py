@@ -1,4 +1,4 @@
-"""TransferQueue as data plane (extra `tq`)."""
+"""TransferQueue as the data plane (extra `tq`)."""
 
 from quiesce.fsm.ports.extras import missing_extra
 

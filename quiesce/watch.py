@@ -1,5 +1,8 @@
-"""What the person on call sees: `status()`, a live `status.json`, a log line while waiting, and
-`attempts.jsonl`, the history of outcomes."""
+"""Reports an engine's activity to its operator.
+
+It provides `status()`, a live `status.json`, log lines during long steps, and `attempts.jsonl`, the
+history of outcomes.
+"""
 
 from __future__ import annotations
 
@@ -44,7 +47,7 @@ LOOK_EVERY_S = 1.0
 SAY_EVERY_S = 10.0
 BLOCKED_S = 5.0  # a timer this late means that the event loop was blocked
 STATUS = "status.json"
-# Steps that nobody but the trainer ends.
+# Steps that only the trainer can end, with the text that the log adds for each.
 WAITS_FOR_YOU = {
     "stay": ", everyone is paused until Engine.let_go()",
     "hold": ", everyone is paused until the block of Engine.paused() ends",
@@ -59,8 +62,11 @@ BLOCKED = (
 
 
 class Watch(observer.Observer):
-    """Watches one engine. If the store has a folder (`root`), writes the status and the history
-    there, with the store's permissions (`access`, F7)."""
+    """Observes one engine, and reports its status and outcomes.
+
+    If the store has a folder (`root`), it writes the status and the history there, with the
+    permissions that the store's `access` gives (F7).
+    """
 
     def __init__(self, engine: SnapshotEngine) -> None:
         self._engine = engine
@@ -75,8 +81,8 @@ class Watch(observer.Observer):
         self._blocked_s = 0.0
         self._disk = _Disk()
         self.accounts = Accounts(engine.participants, self._write)
-        self.interval_s: float | None = None  # between periodic saves, while there are any
-        self.listeners: list[Callable[[Outcome], None]] = []  # told of each outcome
+        self.interval_s: float | None = None  # between periodic saves; None if they are off
+        self.listeners: list[Callable[[Outcome], None]] = []  # called with each outcome
 
     def status(self) -> dict[str, object]:
         activity = self._engine.activity()
@@ -91,7 +97,7 @@ class Watch(observer.Observer):
             self._write()
 
     def closing(self) -> None:
-        """Record a clean end, which a reader on another host could not otherwise see."""
+        """Record a clean shutdown, which a reader on another host could not otherwise detect."""
         self.accounts.close()
         self._write(now=None, closed=True)
         self._has_root = False
@@ -118,16 +124,19 @@ class Watch(observer.Observer):
         self._write()
 
     def _enter(self, root: Path, said: dict[str, Any], trace: dict[str, Any]) -> None:
+        """Append an outcome and its trace to the history file."""
         if not root.is_dir():
             return
         try:
             make_room(root)
             _append(root / HISTORY, json.dumps(said | trace).encode() + b"\n", self._mode)
-        except OSError as error:  # an attempt that failed for a full disk is still data (S9)
+        # Log the outcome instead, so that an attempt that failed on a full disk is still recorded
+        # (S9).
+        except OSError as error:
             log.warning("cannot write %s: %s; the outcome was %s", HISTORY, error, json.dumps(said))
 
     def _trace_of(self, outcome: Outcome) -> dict[str, Any]:
-        """A skipped save has no trace."""
+        """Return the `trace` key of a history entry. A skipped save has none."""
         return {} if isinstance(outcome, Skipped) else {"trace": recorded(self._engine.last_trace)}
 
     @asynccontextmanager
@@ -153,12 +162,13 @@ class Watch(observer.Observer):
                 self._looking = None
 
     def _take_over_costs(self, root: Path) -> None:
-        """Before this process writes its first status over that of the last one (W52)."""
+        """Load the previous process's costs before this one overwrites its status file (W52)."""
         notes = list[tuple[Note, LocalNote] | None]()
         if self._disk.does(lambda: notes.append(notes_in(root / STATUS))) and notes[0] is not None:
             self.accounts.take_over(*notes[0])
 
     async def _look(self) -> None:
+        """Until the engine is idle, rewrite the status and log slow steps and event loop stalls."""
         said_s = 0.0
         while True:
             self._write()
@@ -173,7 +183,8 @@ class Watch(observer.Observer):
                 said_s = 0.0
             elif activity.since_s - said_s >= SAY_EVERY_S:
                 said_s = activity.since_s
-                # Loading weights takes a while; a block that outlasts any drain may hang.
+                # A long hold is normal while weights load. One that outlasts the drain's timeout
+                # may be stuck.
                 usual = activity.step == "hold" and said_s < self._engine.config.prepare_timeout_s
                 log.log(logging.INFO if usual else logging.WARNING, "%s", sentence(activity))
         self.accounts.count_stay()
@@ -181,10 +192,11 @@ class Watch(observer.Observer):
         self._looking = None
 
     def _write(self, **changes: object) -> None:
-        """Best effort and never fsynced: a status that cannot be written must not stop a save.
+        """Write the status file if this engine owns the root (F6.1).
 
-        The status belongs to the root's one writer (F6.1). An engine that has not begun an attempt
-        may yet be refused the root, and one that handed it over no longer has it.
+        An engine that has not begun an attempt may yet be refused the root, and one that has passed
+        its restore to another process no longer owns it. The write is best effort and never
+        fsynced, because a status that cannot be written must not stop a save.
         """
         begun = self._has_root or self._engine.activity() is not None
         self._has_root = begun and not self._engine.handed_over
@@ -204,7 +216,7 @@ class Watch(observer.Observer):
 
 
 async def _overslept(pause_s: float) -> float:
-    """Sleep; how much longer that took."""
+    """Sleep for `pause_s`, and return by how many seconds the wake-up was late."""
     clock = asyncio.get_running_loop().time
     until_s = clock() + pause_s
     await asyncio.sleep(pause_s)
@@ -212,14 +224,17 @@ async def _overslept(pause_s: float) -> float:
 
 
 class _Disk:
-    """Work on a disk that may hang. The event loop waits for it at most HANGS_S, and then not at
-    all until it is back: deadlines and leases are kept there."""
+    """Runs disk I/O in a thread, so that a hung disk cannot stall deadlines and leases.
+
+    The event loop waits at most HANGS_S for a piece of work. While that work hangs, further work is
+    skipped.
+    """
 
     def __init__(self) -> None:
         self._last: threading.Thread | None = None
 
     def does(self, work: Callable[[], None]) -> bool:
-        """False: it hangs, or the system gives no thread."""
+        """Run `work`. Return False if the disk hangs or no thread can be started."""
         if self._last is not None and self._last.is_alive():
             return False
         self._last = threading.Thread(target=work, name="quiesce status", daemon=True)
@@ -232,7 +247,11 @@ class _Disk:
 
 
 def _say_if_taken_away(root: Path, restored: str | None) -> None:
-    """Before the history says what was restored: that is the newest one from then on."""
+    """Warn if the last saved snapshot was deleted.
+
+    Call it before the restore is added to the history, which makes the restored snapshot the
+    latest.
+    """
     try:
         if missing := taken_away(root):
             log.warning(
@@ -244,7 +263,7 @@ def _say_if_taken_away(root: Path, restored: str | None) -> None:
 
 
 def _opened(path: Path, flags: int, mode: int) -> FileIO:
-    """A file in a root: never through a link, and with this mode, whatever the umask is."""
+    """Open or create a file without following a symlink, and set `mode` whatever the umask is."""
     fd = os.open(path, flags | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC, mode)
     with or_closed(fd):
         set_mode_of(fd, mode)
@@ -252,8 +271,10 @@ def _opened(path: Path, flags: int, mode: int) -> FileIO:
 
 
 def _append(path: Path, line: bytes, mode: int) -> None:
-    """The whole line or nothing of it, so that those that follow can be read; after one that a
-    power cut tore, too."""
+    """Append the entire line or none of it, so that later lines stay readable.
+
+    If a power cut left the last line incomplete, a newline is written first.
+    """
     with _opened(path, os.O_RDWR | os.O_APPEND, mode) as file:
         before = file.seek(0, os.SEEK_END)
         torn = before > 0 and os.pread(file.fileno(), 1, before - 1) != b"\n"
@@ -271,12 +292,12 @@ def _write_whole(file: FileIO, data: bytes) -> None:
 
 
 def is_stale(status: Mapping[str, Any]) -> bool:
-    """Whether the updates have stopped during an attempt. An idle engine writes none."""
+    """Return whether status updates stopped during an attempt. An idle engine writes none."""
     return status["now"] is not None and time.time() - status["written_at"] > SAY_EVERY_S
 
 
 def writer(status: Mapping[str, Any]) -> str:
-    """Who wrote a status, when, and what has become of that process."""
+    """Describe which process wrote a status, when, and whether it is still running."""
     ago_s = max(0.0, time.time() - status["written_at"])
     ago = f"{ago_s:.0f} s" if ago_s < 600 else str(timedelta(seconds=round(ago_s)))
     return f"written {ago} ago by process {status['pid']} on {status['host']}, {_fate(status)}"
@@ -330,7 +351,7 @@ def _at_deadline(activity: Activity) -> str:
 
 
 def described(outcome: Outcome) -> dict[str, Any]:
-    """An outcome as JSON-able data, for files and for `--json`."""
+    """Return an outcome as JSON-serializable data, for files and for `--json`."""
     said: dict[str, Any] = {"outcome": type(outcome).__name__.lower()}
     if isinstance(outcome, RestoreToken):
         return {"outcome": "handed_over", "snapshot": outcome.snapshot, "label": outcome.label}
