@@ -25,7 +25,7 @@ from quiesce.cli.tracing import TRACE
 from quiesce.cli.verifying import VERIFY
 from quiesce.fsm.ports.outcome import SnapshotRejected
 
-# One line for each subcommand, in the order of `quiesce --help`.
+# The subcommands, in the order in which `quiesce --help` lists them.
 COMMANDS: tuple[Command, ...] = (
     RUN,
     FORK,
@@ -48,9 +48,12 @@ COMMANDS: tuple[Command, ...] = (
 
 
 def main(arguments: list[str] | None = None) -> int:
-    """Run a command and return its exit code (docs/reference/cli.md). Every error is one line.
+    """Run a subcommand and return its exit code (docs/reference/cli.md).
 
-    Raises SystemExit, as argparse does, for --help, --version and arguments it cannot parse.
+    Every error is printed as one line.
+
+    Raises:
+        SystemExit: For --help, --version and arguments that cannot be parsed, as in argparse.
     """
     given = parse(COMMANDS, sys.argv[1:] if arguments is None else arguments)
     command: Command = given.command
@@ -62,7 +65,7 @@ def main(arguments: list[str] | None = None) -> int:
     except SnapshotRejected as error:
         say(command.name, str(error))
         return REFUSED
-    except BrokenPipeError:  # the reader has seen enough, as in `| head -1`
+    except BrokenPipeError:  # the reader closed the pipe, as in `| head -1`
         _let_stdout_go()
         return OK
     except KeyboardInterrupt:
@@ -81,7 +84,7 @@ def main(arguments: list[str] | None = None) -> int:
 
 
 def _let_stdout_go() -> None:
-    """If nothing can be written there, do not try again when the interpreter ends."""
+    """Redirect stdout to /dev/null if it is broken, so that the flush at exit does not fail."""
     try:
         print(end="", flush=True)
     except OSError:

@@ -1,4 +1,4 @@
-"""`python -m quiesce.cli`: as `python -m quiesce`."""
+"""Runs the `quiesce` command as `python -m quiesce.cli`."""
 
 import sys
 

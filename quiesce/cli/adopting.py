@@ -1,4 +1,4 @@
-"""`quiesce adopt ROOT FOLDER`: a snapshot folder under a wrong name gets its own back."""
+"""`quiesce adopt ROOT FOLDER`: give a copied or renamed snapshot folder its original name."""
 
 from __future__ import annotations
 

@@ -23,9 +23,9 @@ Files = Literal["none", "newest", "all"]
 
 @contextlib.contextmanager
 def opened_root(given: str, snapshot: str | None = None) -> Iterator[tuple[Root, str | None]]:
-    """The root, not locked, and the id of the snapshot if either argument names one.
+    """Yield the root, without locking it, and the snapshot id if either argument names one.
 
-    Raises `Failed`, OSError.
+    Raises `Failed` or OSError.
     """
     if "://" not in given:
         where = place(given, snapshot)
@@ -53,7 +53,12 @@ def opened_root(given: str, snapshot: str | None = None) -> Iterator[tuple[Root,
 def looked_into(
     given: str, key: bytes | None, files: Files, snapshot: str | None = None
 ) -> Iterator[Place]:
-    """As `opened_root`. files: what to download from a bucket, unless one snapshot is named."""
+    """Open a root as `opened_root` does, download snapshots if it is a bucket, and yield a `Place`.
+
+    Args:
+        files: Which snapshots to download. If one is named, "newest" and "all" download only that
+            one.
+    """
     with opened_root(given, snapshot) as (root, named):
         if "://" in given and files != "none":
             for wanted in [named] if named else _wanted(root, key, files):

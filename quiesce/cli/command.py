@@ -1,4 +1,4 @@
-"""What every subcommand is made of."""
+"""What all subcommands share: the `Command` record, output functions and argument types."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from quiesce.fsm.ports.plain import plain
 
 OK, REFUSED, USAGE, INTERRUPTED = 0, 1, 2, 130
 
-MAX_LETTERS, MAX_LINES = 10_000, 100_000  # of a line for people, and of them
+MAX_LETTERS, MAX_LINES = 10_000, 100_000  # limits on a line's length and on the lines per `tell`
 MIN_DURATION_S, MAX_DURATION_S = 1e-6, 100 * 365 * 86_400
 
 
@@ -46,7 +46,7 @@ class Command:
 
 
 class Failed(Exception):
-    """The end of a subcommand: one line that says what is wrong and what to do about it."""
+    """Ends a subcommand with an exit code and a line that says what is wrong and what to do."""
 
     def __init__(self, message: str, code: int = REFUSED) -> None:
         super().__init__(message)
@@ -54,20 +54,20 @@ class Failed(Exception):
 
 
 def say(command: str, problem: str) -> None:
-    """A problem, in one line, on the error output."""
+    """Print a problem as one line on stderr."""
     with contextlib.suppress(BrokenPipeError):
         tell([f"quiesce {command}: {' '.join(problem.split())}"], wrong=True)
 
 
 def tell(lines: Iterable[object], *, wrong: bool = False) -> None:
-    """Print lines for people: the one way out for everything that a subcommand says to them. wrong:
-    on the error output.
+    """Print lines of text to stdout, or to stderr if `wrong` is set.
 
-    Snapshots, histories and servers have names and messages of others in them: one stays in its
-    line, and neither moves a cursor nor fills the screen.
+    All human-readable output of subcommands goes through here. Snapshots, histories and servers
+    supply untrusted names and messages, so lines are escaped and shortened. They cannot add line
+    breaks, move the cursor or flood the screen.
     """
     out = sys.stderr if wrong else sys.stdout
-    if out is None:  # closed
+    if out is None:  # the stream is closed
         return
     encoding = out.encoding or "utf-8"
     told = iter(lines)
@@ -80,7 +80,7 @@ def tell(lines: Iterable[object], *, wrong: bool = False) -> None:
 
 
 def _shortened(line: str) -> str:
-    """Its end has facts, too."""
+    """Shorten a long line by removing its middle, because its end carries information too."""
     if len(line) <= MAX_LETTERS:
         return line
     kept = MAX_LETTERS // 2
@@ -88,12 +88,12 @@ def _shortened(line: str) -> str:
 
 
 def tell_data(facts: Any, indent: int | None = 2) -> None:
-    """Print facts for programs: JSON in ASCII, which is harmless in a terminal, too."""
+    """Print `facts` as ASCII-only JSON, which is also safe in a terminal."""
     print(json.dumps(facts, indent=indent, default=str), flush=True)
 
 
 def answer(given: argparse.Namespace, facts: Any, lines: Iterable[str]) -> None:
-    """Print facts: as JSON if that was asked for, else as lines for people."""
+    """Print `facts` as JSON if --json was given, and otherwise print `lines`."""
     if given.json:
         tell_data(facts)
     else:
@@ -101,7 +101,7 @@ def answer(given: argparse.Namespace, facts: Any, lines: Iterable[str]) -> None:
 
 
 def at_least(least: int, most: float = math.inf) -> Callable[[str], int]:
-    """An argument type: a whole number in this range."""
+    """Return an argparse type that parses an integer from `least` to `most`."""
 
     def number(text: str) -> int:
         if not re.fullmatch("-?[0-9]+", text.strip()) or int(text) < least:
@@ -114,7 +114,7 @@ def at_least(least: int, most: float = math.inf) -> Callable[[str], int]:
 
 
 def age_s(text: str) -> float:
-    """An argument type: an age such as 7d. It decides what is deleted, so it needs a unit."""
+    """Parse an age such as 7d. A unit is required, because the age decides what is deleted."""
     if (found_s := spelling.duration_s(text)) is not None:
         return found_s
     if spelling.duration_s(f"{text}d") is not None and spelling.number(text) is not None:
@@ -123,7 +123,7 @@ def age_s(text: str) -> float:
 
 
 def duration_s(text: str) -> float:
-    """An argument type: a positive duration such as 8h. A bare number is seconds."""
+    """Parse a positive duration such as 8h. A bare number means seconds."""
     found_s = spelling.number(text) or spelling.duration_s(text)
     if found_s is None or found_s <= 0:
         examples = "500ms, 30s, 10min or 8h"
@@ -138,8 +138,8 @@ def files(count: int) -> str:
 
 
 def size(size_bytes: float) -> str:
-    """Decimal, as disks are sold and `df -H` counts."""
-    size_bytes = min(size_bytes, 10**18)  # a manifest may say anything
+    """Format a size in decimal units, as `df -H` does."""
+    size_bytes = min(size_bytes, 10**18)  # a manifest may claim any size
     for unit in ("B", "kB", "MB", "GB"):
         if size_bytes < 999.5:
             return f"{size_bytes:.3g} {unit}"

@@ -1,4 +1,4 @@
-"""`quiesce diagram` and `quiesce check`: the tables, drawn and walked."""
+"""`quiesce diagram` and `quiesce check`: draw and model-check the state machine tables."""
 
 from __future__ import annotations
 
@@ -59,13 +59,13 @@ def _data(table: Table) -> dict[str, Any]:
 
 
 def _check_arguments(parser: argparse.ArgumentParser) -> None:
-    # Fewer would leave rows that no world can fire: a caller, a callee, and one fault.
+    # Some transitions can only fire with at least a caller, a callee and one fault.
     parser.add_argument("--servers", type=at_least(2), help="servers in the model; needs --faults")
     parser.add_argument("--faults", type=at_least(1), help="faults to inject; needs --servers")
 
 
 def _check(given: argparse.Namespace) -> int:
-    """Model-check the tables: 0 when every rule holds in every world."""
+    """Model-check the tables. Return 0 if all invariants hold and all expected transitions fire."""
     size = (given.servers, given.faults)
     if (given.servers is None) != (given.faults is None):
         raise Failed("--servers and --faults go together", USAGE)

@@ -1,4 +1,4 @@
-"""The arguments that say where rollouts are, for the commands that read them."""
+"""The arguments and lookups shared by the commands that read rollouts."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ if TYPE_CHECKING:
 
 __all__ = ["Found", "add_source", "found", "one", "search"]
 
-MOST_COMPARED = 10_000  # ids, for a suggestion: more would take seconds
+MOST_COMPARED = 10_000  # the most ids to search for a suggestion; more would take seconds
 
 
 def add_source(parser: argparse.ArgumentParser) -> None:
-    """The command must be `signed`."""
+    """Add the `root` and `--snapshot` arguments. The `Command` must have `signed=True`."""
     parser.add_argument(
         "root", help="a root (or its URL), a snapshot, or a folder or file of kept rollouts"
     )
@@ -34,19 +34,23 @@ def add_source(parser: argparse.ArgumentParser) -> None:
 
 
 def search(given: argparse.Namespace) -> Search:
-    """Its `saved` has the snapshot's rollouts as they were, even if they have ended since."""
-    from quiesce.finding.search import Search  # with every participant: other commands need none
+    """Return a `Search` of the rollouts that the arguments point to.
+
+    Its `saved` has the rollouts as they were in the snapshot, even if they have ended since.
+    """
+    # Imported here because it loads every participant, which other commands do not need.
+    from quiesce.finding.search import Search
 
     return Search(given.root, given.snapshot, given.key, partial(say, given.command.name))
 
 
 def found(given: argparse.Namespace) -> Iterator[Found]:
-    """The newest run of each rollout."""
+    """Yield the newest run of each rollout."""
     return search(given).newest()
 
 
 def one(given: argparse.Namespace, rollout_id: str) -> Found:
-    """rollout_id: `p7_g2` for its newest run, or `p7_g2@1`. Raises `Failed`."""
+    """Return one run: the newest for `p7_g2`, or run 1 for `p7_g2@1`. Raises `Failed`."""
     there = search(given)
     if (its := there.one(rollout_id)) is not None:
         return its

@@ -1,4 +1,4 @@
-"""The options that name a key."""
+"""The `--key-file` option, which names the signing key."""
 
 from __future__ import annotations
 
@@ -9,7 +9,8 @@ from functools import partial
 from quiesce.fsm.ports.secrets import KEY
 from quiesce.storage.folder.key import KEY_FILE, key_of
 
-# No argument can hold this. argparse converts a text default only for the subcommand that runs.
+# A default that means "read the key from the environment". No real argument can contain NUL, and
+# argparse converts a string default only for the subcommand that runs.
 _ENVIRONMENT = "\0"
 
 

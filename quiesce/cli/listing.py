@@ -1,4 +1,4 @@
-"""`quiesce list ROOT`: every snapshot, and the current line."""
+"""`quiesce list ROOT`: list all snapshots, and mark those that `restore()` chooses from."""
 
 from __future__ import annotations
 
@@ -24,7 +24,8 @@ from quiesce.storage.format.manifest import SIGN_COMMAND
 from quiesce.storage.format.names import MANIFEST
 
 TAKEN = "<- restore() takes this one"
-# Beside a bucket there may be only its manifest, and what is large takes minutes to read.
+# For a snapshot whose files are not checked: the local copy of a bucket may have only the manifest,
+# and a large snapshot takes minutes to read.
 TAKEN_IF_WHOLE = f"{TAKEN}, if it is whole (quiesce verify)"
 CHECKED_BYTES = 4 << 30
 REFUSED = "<- restore() refuses this one"
@@ -47,7 +48,10 @@ def _run(given: argparse.Namespace) -> int:
 
 
 def _check_newest(found: Catalog, listed: list[dict[str, Any]], key: bytes | None) -> str:
-    """What a restore does with it. Reads its files, and enters what is wrong with them."""
+    """Check the newest snapshot's files, and return the mark that says what a restore would do.
+
+    If the snapshot is rejected, the problem is recorded in its entry in `listed`.
+    """
     facts = next((facts for facts in listed if facts["newest_on_line"]), None)
     if facts is None:
         return ""
@@ -71,6 +75,7 @@ def _check_newest(found: Catalog, listed: list[dict[str, Any]], key: bytes | Non
 
 
 def _way_out(error: SnapshotRejected, listed: list[dict[str, Any]]) -> str:
+    """Return advice on what to do about the rejected snapshot."""
     if error.way_out != DAMAGED:
         return error.way_out
     if any(facts["on_line"] and facts["problem"] is None for facts in listed):
@@ -79,7 +84,7 @@ def _way_out(error: SnapshotRejected, listed: list[dict[str, Any]]) -> str:
 
 
 def entry(found: Catalog, snapshot: CatalogEntry, told: dict[str, Told]) -> dict[str, Any]:
-    """One snapshot as data. durable: null where it is not known without a new fsync."""
+    """Return one snapshot's JSON entry. `durable` is None if only a new fsync could tell."""
     said = told.get(snapshot.id, Told())
     return asdict(snapshot.summary) | {
         "on_line": snapshot.left is None,
@@ -91,7 +96,7 @@ def entry(found: Catalog, snapshot: CatalogEntry, told: dict[str, Told]) -> dict
 
 
 def left(snapshot: CatalogEntry) -> dict[str, Any] | None:
-    """What left it behind, as data."""
+    """Return why and when the snapshot was abandoned, or None if it is on the current line."""
     if snapshot.left is None:
         return None
     since = None if snapshot.left.since_s is None else utc(snapshot.left.since_s)
@@ -113,6 +118,7 @@ def _lines(root: str, listed: list[dict[str, Any]], mark: str) -> Iterator[str]:
 
 
 def _said(facts: dict[str, Any], mark: str) -> Iterator[str]:
+    """Yield the fields of one snapshot's line of output."""
     if facts["problem"] is not None:
         yield f"refused: {facts['problem']}"
     else:

@@ -44,12 +44,12 @@ class Parser(argparse.ArgumentParser):
         self.exit(USAGE)
 
     def options(self) -> list[str]:
-        """The long options, without their dashes."""
+        """Return the long options, without their dashes."""
         return re.findall(r"--([\w-]+)", self.format_usage())
 
 
 def parsers(commands: Sequence[Command]) -> tuple[Parser, Mapping[str, Parser]]:
-    """The main parser, and each subcommand's by name and alias."""
+    """Return the main parser, and the parsers of the subcommands by name and alias."""
     main = Parser(
         prog="quiesce",
         description="Run task files, and inspect and manage snapshots of unfinished rollouts.",
@@ -71,7 +71,7 @@ def parsers(commands: Sequence[Command]) -> tuple[Parser, Mapping[str, Parser]]:
 
 
 def parse(commands: Sequence[Command], words: Sequence[str]) -> argparse.Namespace:
-    """Raises SystemExit after printing help, the version or a usage error."""
+    """Parse the arguments, or print help, the version or a usage error and raise SystemExit."""
     main, by_name = parsers(commands)
     name, *rest = _command_first(words) or [""]
     if name in HELP:
@@ -92,7 +92,7 @@ def parse(commands: Sequence[Command], words: Sequence[str]) -> argparse.Namespa
 
 
 def _command_first(words: Sequence[str]) -> list[str]:
-    """`--json list ROOT` is `list --json ROOT`, and `help list` is `list --help`."""
+    """Rewrite `--json list ROOT` as `list --json ROOT`, and `help list` as `list --help`."""
     match words:
         case ["--json", *rest]:
             rest = _command_first(rest)
@@ -118,7 +118,8 @@ def _no_command(typed: str, commands: Sequence[Command]) -> str:
         return f"unknown command {typed!r}; the trainer calls engine.save() and engine.restore()"
     if typed.startswith("--") and "-" in typed[2:]:  # such as --dry-run, which is not `run`
         return _options_go_after(typed)
-    # Destructive commands take part in the match, so that their near misses get no wrong guess.
+    # Destructive commands are matched but never suggested, so that a typo of one does not suggest
+    # some other command.
     meant = _meant(typed, [*names, "help", "version"])
     if meant and meant not in {command.name for command in commands if command.destructive}:
         return f"unknown command {typed!r}; did you mean 'quiesce {meant}'?"
@@ -142,5 +143,6 @@ def _unexpected(command: str, typed: str, options: Sequence[str]) -> str:
 
 
 def _meant(typed: str, names: Sequence[str]) -> str | None:
+    """Return the name that `typed` is a synonym or a typo of, or None."""
     word = typed.lstrip(DASHES)
     return SYNONYMS[word] if SYNONYMS.get(word) in names else nearest(word, names)

@@ -25,14 +25,19 @@ ROOT_FILE = "root.json"
 
 @frozen
 class Place:
-    """snapshot: its id, if one was named. name: the root's path or URL, for messages."""
+    """A root, and optionally one of its snapshots, as named on the command line.
+
+    Attributes:
+        snapshot: The snapshot's id, if one was named.
+        name: The root's path or URL, for messages.
+    """
 
     root: Path
     snapshot: str | None
     name: str
 
     def whole_root(self) -> Path:
-        """Raises `Failed` if a snapshot was named."""
+        """Return the root, or raise `Failed` if a single snapshot was named."""
         if self.snapshot is not None:
             raise Failed(f"{self.snapshot} is one snapshot: name its root, {self.name}")
         return self.root
@@ -43,7 +48,10 @@ def add_snapshot(parser: argparse.ArgumentParser) -> None:
 
 
 def path_of(given: Path | str) -> Path:
-    """Any path argument. Pass the text as typed: `Path("")` is the current folder."""
+    """Convert a path argument, and raise `Failed` if it is a URL or is invalid.
+
+    Pass the text as typed, because `Path("")` is the current folder.
+    """
     if is_url(str(given)) and not os.path.exists(given):
         raise Failed(
             f"{redacted_url(str(given))}: this command takes no URL. The engine "
@@ -56,7 +64,12 @@ def path_of(given: Path | str) -> Path:
 
 
 def place(given: Path | str, snapshot: str | None = None) -> Place:
-    """snapshot: an id in the root `given`. Raises `Failed` with what to name instead; OSError."""
+    """Resolve the path of a root or a snapshot. `snapshot` is an id in the root `given`.
+
+    Raises:
+        Failed: The path is neither. The message says what to pass instead.
+        OSError: The path cannot be read.
+    """
     if snapshot is not None:
         root = root_of(given)
         return place(root / chosen(root, snapshot, str(root)))
@@ -64,7 +77,8 @@ def place(given: Path | str, snapshot: str | None = None) -> Place:
     if not os.path.lexists(named):
         named = named.parent / names.long_id(named.name)
     path = Path(os.path.realpath(named))
-    if names.is_snapshot(named.name) and named.is_symlink():  # a root may be a link (F5.2)
+    # Only a root may be a symlink, not a snapshot (F5.2).
+    if names.is_snapshot(named.name) and named.is_symlink():
         raise Failed(f"{given}: a link, which no restore follows; what it points at is {path}")
     try:
         is_folder = stat.S_ISDIR(os.stat(path).st_mode)
@@ -78,12 +92,12 @@ def place(given: Path | str, snapshot: str | None = None) -> Place:
 
 
 def root_of(given: Path | str) -> Path:
-    """The root that was named. Raises as `place`."""
+    """Return the root that `given` names. Raises as `place` does, and also for a snapshot."""
     return place(given).whole_root()
 
 
 def chosen(root: Path, snapshot: str, name: str) -> str:
-    """The full id of a snapshot that the root has. name: as in `Place`. Raises `Failed`."""
+    """Return the full id of a snapshot in the root, or raise `Failed`. `name` is as in `Place`."""
     try:
         found = names.id_of(snapshot, root)
     except ValueError as error:
@@ -94,7 +108,7 @@ def chosen(root: Path, snapshot: str, name: str) -> str:
 
 
 def surveyed(root: Path, key: bytes | None) -> Catalog:
-    """Raises `Failed` for damaged records, OSError."""
+    """Read the root's catalog. Raises `Failed` if its lineage records are damaged, or OSError."""
     try:
         return read_catalog(root, key)
     except ValueError as error:
@@ -104,7 +118,7 @@ def surveyed(root: Path, key: bytes | None) -> Catalog:
 
 
 def say_if_taken_away(command: str, root: Path) -> bool:
-    """Is the newest snapshot missing? Says so, and what to do."""
+    """Warn if the last saved snapshot was deleted, and return whether it was."""
     missing = taken_away(root)
     if missing is not None:
         say(
@@ -116,7 +130,7 @@ def say_if_taken_away(command: str, root: Path) -> bool:
 
 
 def explained(error: OSError) -> str:
-    """What happened, where, and what to do about it."""
+    """Return a message that says what happened, to which file, and what to do about it."""
     where = f"{error.filename}: " if error.filename else ""
     return f"{where}{error.strerror or error}{_way_out(error)}"
 
@@ -134,7 +148,7 @@ def _way_out(error: OSError) -> str:
 
 
 def _owner(path: Path) -> str:
-    """Whose it is that may not be touched: the file itself or the first folder that can be seen."""
+    """Describe the owner of an inaccessible path, or of its nearest parent that can be examined."""
     for parent in (path, *path.parents):
         with contextlib.suppress(OSError):
             status = os.stat(parent)
@@ -158,6 +172,7 @@ def _no_such_snapshot(root: Path, name: str) -> str:
 
 
 def _missing(path: Path) -> str:
+    """Return the explanation for a path that does not exist."""
     there = next(parent for parent in path.parents if parent.is_dir())
     if names.is_snapshot(path.name) and there == path.parent:
         if _is_root(there):
@@ -167,6 +182,7 @@ def _missing(path: Path) -> str:
 
 
 def _neither(path: Path, is_folder: bool) -> str:
+    """Return the explanation for a path that exists but is neither a root nor a snapshot."""
     if not is_folder and path.name == ROOT_FILE:
         return f"a file; its root is {path.parent}"
     for parent in path.parents:

@@ -1,4 +1,4 @@
-"""`quiesce plan`: how often to save, and what a crash costs with and without snapshots."""
+"""`quiesce plan`: estimate how often to save, and what a crash costs with and without snapshots."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ DRAIN_TIMEOUT_S = DEFAULTS.prepare_timeout_s
 OTHERS_S = (5, 30, 300)
 MAX_INTERVAL_S = 86_400  # the longest that Config accepts
 MAX_GROUP_TURNS = 100_000  # larger groups take too long to simulate
-MIN_BARE_MTBF_S = 300  # a smaller number without a unit is more likely hours
+MIN_BARE_MTBF_S = 300  # a smaller number without a unit was probably meant as hours
 SIBLINGS_KEPT = "finished siblings are kept"
 
 

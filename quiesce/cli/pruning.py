@@ -1,4 +1,4 @@
-"""`quiesce prune ROOT`: let snapshots go by hand."""
+"""`quiesce prune ROOT`: delete old or abandoned snapshots manually."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ def _arguments(parser: argparse.ArgumentParser) -> None:
 def _run(given: argparse.Namespace) -> int:
     rule = _rule(given)
     root = root_of(given.root)
-    surveyed(root, given.key)  # damaged records are told of in words, and before the lock is taken
+    surveyed(root, given.key)  # Report damaged lineage records clearly, before the lock is taken.
     do = would_prune if given.dry_run else prune
     try:
         pruned = do(root, rule, time.time(), key=given.key)

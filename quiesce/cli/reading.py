@@ -1,4 +1,4 @@
-"""`quiesce rollout ROOT ID`: one rollout as a conversation."""
+"""`quiesce rollout ROOT ID`: show one rollout as a conversation."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ NO_END = 10**9
 
 
 def _turns(text: str) -> list[range]:
-    """An argument type. `10..20` is how `quiesce rollouts` writes a range."""
+    """Parse --turns, such as `1,5-7`. It also accepts `10..20`, as `quiesce rollouts` does."""
     ranges = []
     for part in text.replace("..", "-").split(","):
         found = re.fullmatch(r" *([0-9]{1,9}) *(- *([0-9]{1,9})? *)?", part)
@@ -41,7 +41,8 @@ def _arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def _run(given: argparse.Namespace) -> int:
-    # With the formats of model servers, and httpx: other commands need none of it.
+    # Imported here because they load httpx and the model server formats, which other commands do
+    # not need.
     from quiesce.cli.transcript import counted, missing_calls_note, sections, summary
     from quiesce.cli.transcript_page import page
     from quiesce.cli.transcript_screen import Screen

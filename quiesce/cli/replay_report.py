@@ -29,8 +29,15 @@ SUMMARY = {
 
 @define
 class Finding:
-    """The rollouts of one cause. Only the example keeps its bodies. going_back: how many of them a
-    restore could take back, and the turns that they would keep and lose."""
+    """The rollouts whose replay had the same outcome and cause.
+
+    Attributes:
+        example: The only verdict that is retained in full, with its bodies.
+        turns: The turns at which the cause occurred.
+        going_back: How many of the rollouts `if_diverged="go_back"` could rewind.
+        kept_turns: The total number of turns that those would keep.
+        lost_turns: The total number of turns that those would lose.
+    """
 
     example: Verdict
     rollouts: list[str] = field(factory=list)
@@ -52,6 +59,8 @@ class Finding:
 
 
 class Report:
+    """Collects verdicts, and formats them as JSON or text."""
+
     def __init__(self) -> None:
         self.counts = Counter[str]()
         self._findings: dict[tuple[str, str], Finding] = {}
@@ -73,7 +82,7 @@ class Report:
 
     @property
     def findings(self) -> list[Finding]:
-        """The commonest first."""
+        """The findings other than skips, most common first."""
         return self._sorted(skipped=False)
 
     def _sorted(self, *, skipped: bool) -> list[Finding]:
@@ -93,7 +102,7 @@ class Report:
         }
 
     def lines(self, loop: str, width: int, *, every: bool) -> Iterator[str]:
-        """every: finding, and every rollout of each."""
+        """Yield the text report. With `every`, list all findings and all of their rollouts."""
         yield f"Replayed {_rollouts(self.replayed)} through {loop}."
         for outcome, words in SUMMARY.items():
             if self.counts[outcome]:

@@ -1,4 +1,4 @@
-"""`quiesce replay`: saved histories through today's agent code, with no model and no tools."""
+"""`quiesce replay`: run saved histories through the current agent code, without model or tools."""
 
 from __future__ import annotations
 
@@ -83,7 +83,7 @@ def _loop_of(name: str) -> Any:
     except TypeError as error:
         if inspect.isfunction(found):
             with contextlib.suppress(ValueError):
-                return loop_of(found)  # a function of the task alone, as a `Job` takes it
+                return loop_of(found)  # a function of only the task, as `Job` accepts
         raise Failed(f"{name}: {error}", USAGE) from None
 
 
@@ -107,7 +107,7 @@ async def _replayed(given: argparse.Namespace, loop: Any) -> Report:
 
 
 def _selected(given: argparse.Namespace) -> Iterator[Found]:
-    """Raises `Failed` if the arguments select none of those that are there."""
+    """Yield the selected rollouts. Raises `Failed` if some exist but none match."""
     agents, any_selected = set[str](), False
     for found in _unfinished_then_finished(given):
         agent = found.history.agent or ""
@@ -125,7 +125,11 @@ def _selected(given: argparse.Namespace) -> Iterator[Found]:
 
 
 def _unfinished_then_finished(given: argparse.Namespace) -> Iterator[Found]:
-    """A restore continues a rollout from the snapshot, even if it has finished since."""
+    """Yield the snapshot's unfinished rollouts and then, without --unfinished, the finished ones.
+
+    A rollout may appear twice, because a restore continues it from the snapshot even if it has
+    finished since.
+    """
     there = search(given)
     yield from (found for found in there.saved if not found.history.finished)
     if not given.unfinished:
@@ -133,7 +137,7 @@ def _unfinished_then_finished(given: argparse.Namespace) -> Iterator[Found]:
 
 
 def _why_not(found: Found) -> tuple[str, str] | None:
-    """What only its source knows: why it cannot be replayed, and what to do."""
+    """Return a reason and advice if the rollout's kind or state rules out a replay."""
     from quiesce.participants.testing.replay_check.causes import PROGRAM
 
     if found.kind == "program":
@@ -147,8 +151,10 @@ def _why_not(found: Found) -> tuple[str, str] | None:
 
 @contextlib.contextmanager
 def _loops_output_aside() -> Iterator[None]:
-    """What a loop prints goes to the error output. The agent server's log would only repeat the
-    report, once for each rollout."""
+    """Redirect the loop's stdout to stderr, and silence the agent server's log.
+
+    That log would only repeat the report, once for each rollout.
+    """
     log = logger("quiesce.gym.agent")
     disabled, log.disabled = log.disabled, True
     sys.stdout.flush()

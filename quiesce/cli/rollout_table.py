@@ -1,4 +1,4 @@
-"""Rollouts as a table. Rows are printed as they are read, so no width depends on a later one."""
+"""Formats rollouts as a table. Rows are streamed, so later rows cannot change column widths."""
 
 from __future__ import annotations
 
@@ -13,17 +13,23 @@ from quiesce.finding.search import Run
 from quiesce.fsm.ports.plain import plain
 from quiesce.participants.histories.found import Head, names_of
 
-Facts = Mapping[str, Any]  # as `facts_of` gives them
+Facts = Mapping[str, Any]  # a result of `facts_of`
 COLUMNS = ("id", "turns", "tokens", "reward", "state", "end", "parent", "task")
 RIGHT = ("turns", "tokens", "reward")
-MEASURED_ROWS = 200  # the first ones decide the widths
-WIDEST, NARROWEST_TASK, UNKNOWN_COLUMNS = 60, 24, 160  # the last: where the output is no terminal
+MEASURED_ROWS = 200  # this many rows at the start decide the column widths
+# UNKNOWN_COLUMNS is the screen width to assume when the output is not a terminal.
+WIDEST, NARROWEST_TASK, UNKNOWN_COLUMNS = 60, 24, 160
 MOST_NAMED = 5
 NONE = "-"
 
 
 class Table:
-    """runs: all that could be listed. every: a rollout may be there several times."""
+    """A table of rollouts, with a summary of the rows that were printed.
+
+    Args:
+        runs: All runs that could be listed, before filtering.
+        every: Whether all runs are listed, so that a rollout may appear several times.
+    """
 
     def __init__(self, runs: Sequence[Run], *, every: bool) -> None:
         self._total, self._every = len(runs), every
@@ -64,7 +70,7 @@ class Table:
         return [NONE if cells[key] is None else plain(str(cells[key])) for key in COLUMNS]
 
     def _name(self, facts: Facts) -> str:
-        """The shortest that `quiesce rollout` takes for this very run."""
+        """Return the shortest name by which `quiesce rollout` finds exactly this run."""
         head = Head(facts["id"], facts["incarnation"], facts["run"])
         rollout, with_run, with_both = names_of(head)
         if not self._every:
@@ -72,8 +78,12 @@ class Table:
         return with_run if self._alike[head.rollout_id, head.run] == 1 else with_both
 
     def summary(self, snapshot: str | None, files: int, *, stopped: bool = False) -> Iterator[str]:
-        """Of the rows that were printed. files: how many kept ones were read. stopped: the trainer
-        is known to have ended."""
+        """Yield a summary of the rows that were printed.
+
+        Args:
+            files: How many files of archived rollouts were read.
+            stopped: Whether the trainer is known to have stopped.
+        """
         if stopped and self._states["running"]:
             yield "the trainer has stopped: 'running' means unfinished when the snapshot was taken"
         for (state, reason), names in self._reasons.items():

@@ -1,4 +1,4 @@
-"""`quiesce rollouts ROOT`: which rollouts there are, and how they went."""
+"""`quiesce rollouts ROOT`: list, filter and sort rollouts with their outcomes."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ NUMBERS = ("reward", "turns", "tokens")
 
 def _arguments(parser: argparse.ArgumentParser) -> None:
     add_source(parser)
-    # Or argparse takes a range such as -1..0 for an option.
+    # Otherwise argparse mistakes a range such as -1..0 for an option.
     parser._negative_number_matcher = re.compile(r"-\.?[0-9]")
     add = parser.add_argument
     add("--all", action="store_true", help="list every run of a rollout, not only the newest")
@@ -49,6 +49,8 @@ def _arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def _some_of(choices: tuple[str, ...]) -> Callable[[str], list[str]]:
+    """Return an argparse type that parses a comma-separated list of these choices."""
+
     def words(text: str) -> list[str]:
         given = [word.strip() for word in text.split(",")]
         for word in given:
@@ -60,7 +62,7 @@ def _some_of(choices: tuple[str, ...]) -> Callable[[str], list[str]]:
 
 
 def _range(text: str) -> tuple[float, float]:
-    """Both ends are included, and one may be left out. One number stands for itself."""
+    """Parse an inclusive range MIN..MAX, in which one end may be omitted, or a single number."""
     low, high = text.split("..", 1) if ".." in text else (text, text)
     least = spelling.number(low) if low else -math.inf
     most = spelling.number(high) if high else math.inf
@@ -74,7 +76,7 @@ def _range(text: str) -> tuple[float, float]:
 def _run(given: argparse.Namespace) -> int:
     if given.json and given.jsonl:
         raise Failed("choose --json or --jsonl", USAGE)
-    # With the formats of every model server: other subcommands start without them.
+    # Imported here because they load all model server formats, which would slow other subcommands.
     from quiesce.cli.rollout_table import Table
     from quiesce.finding.selection import Selection, facts_of
     from quiesce.participants.histories.conversation import conversation

@@ -149,7 +149,7 @@ def _run(given: argparse.Namespace) -> int:
 
 
 def _play(run: Run) -> int | None:
-    """Return the exit status if a signal has stopped the run."""
+    """Play the run. Return the exit status if a signal stopped it, and otherwise None."""
     try:
         asyncio.run(run.play())
     except (KeyboardInterrupt, Preempted) as stop:
@@ -159,10 +159,11 @@ def _play(run: Run) -> int | None:
 
 
 def _stamp(path: Path) -> tuple[int, ...]:
+    """Return the file's size and modification time, to detect changes."""
     try:
         status = os.stat(path)
     except OSError:
-        return ()  # the reader says why
+        return ()  # the task reader reports the error
     return status.st_size, status.st_mtime_ns
 
 
@@ -211,7 +212,7 @@ def _fork(given: argparse.Namespace) -> int:
 
 @contextlib.contextmanager
 def _explained(command: str) -> Iterator[None]:
-    """Show the run's own notes, and turn its errors into one line."""
+    """Print warnings and the run's own log messages, and convert errors to `Failed`."""
     notes, handler = logger("quiesce.run"), logging.StreamHandler()
     notes.setLevel(logging.INFO)
     handler.addFilter(lambda record: record.levelno > logging.INFO or record.name == notes.name)

@@ -1,4 +1,4 @@
-"""`quiesce show`: what is in a snapshot; and why it is not the one that `restore()` takes."""
+"""`quiesce show`: describe a snapshot, or explain why `restore()` would not choose it."""
 
 from __future__ import annotations
 
@@ -44,7 +44,8 @@ def _arguments(parser: argparse.ArgumentParser) -> None:
 def _run(given: argparse.Namespace) -> int:
     if given.path is None and not given.why_not:
         raise Failed("name a snapshot, or a root (see quiesce show --help)", USAGE)
-    from quiesce import inspection  # with every participant: other subcommands start without them
+    # Imported here because it loads every participant, which would slow other subcommands.
+    from quiesce import inspection
 
     if given.why_not is not None:
         return _why_not(given, inspection.verify)
@@ -72,7 +73,7 @@ def _why_not(given: argparse.Namespace, verify: Verify) -> int:
         url, snapshot = (given.path, named) if given.path else (named, None)
         with looked_into(url, given.key, "newest", snapshot) as where:
             return _explain(given, where, verify)
-    # An id below a root, a path of its own, or the path with the bare option: one join for all.
+    # This join covers all three forms: `ROOT --why-not ID`, `--why-not PATH` and `PATH --why-not`.
     path = path_of("." if given.path is None else given.path) / os.path.expanduser(named or "")
     if path.name.startswith("quarantine_") and path.is_dir():
         whole = f"all of its bytes are right; quiesce adopt {path.parent} {path.name}"
@@ -98,7 +99,7 @@ def _explain(given: argparse.Namespace, where: Place, verify: Verify) -> int:
 
 
 def _refused(verify: Verify, snapshot: Path, key: bytes | None) -> str | None:
-    """Why no restore would take it, whatever it is asked for."""
+    """Return why every restore would reject the snapshot, or None if it passes verification."""
     try:
         verify(snapshot, key)
     except SnapshotRejected as error:
@@ -118,7 +119,7 @@ def _why(found: Catalog, snapshot: CatalogEntry, refused: str | None) -> str:
 
 
 def lines(shown: Mapping[str, Any], *, whole: bool = False) -> Iterator[str]:
-    """What `inspection.show` found, for people. whole: name every rollout that starts over."""
+    """Format the result of `inspection.show`. With `whole`, name every rollout that starts over."""
     fence, anchor = shown["fence"], shown["anchor"]
     yield f"{shown['id']}  written {shown['created_at']}"
     yield f"  by incarnation {fence['incarnation']} of root {fence['root']}"
@@ -140,7 +141,7 @@ def lines(shown: Mapping[str, Any], *, whole: bool = False) -> Iterator[str]:
 
 
 def _starting_over(reasons: Mapping[str, str], *, whole: bool) -> Iterator[str]:
-    """reasons: by rollout."""
+    """Yield the lines about rollouts that start over. `reasons` is keyed by rollout id."""
     yield f"start over after a restore: {len(reasons)}"
     if whole or len(reasons) <= MOST_NAMED:
         yield from (f"  {rollout}: {wire.explained(reason)}" for rollout, reason in reasons.items())

@@ -1,4 +1,4 @@
-"""`quiesce status ROOT`: what the engine of a root is doing, and what it waits for."""
+"""`quiesce status ROOT`: show what the root's engine is doing and waiting for."""
 
 from __future__ import annotations
 
@@ -79,7 +79,7 @@ def _read(path: Path) -> dict[str, Any]:
 
 
 def trainer_has_stopped(root: Path) -> bool:
-    """Return False also if that cannot be told."""
+    """Return whether the trainer is known to have exited or closed the root."""
     try:
         return liveness(_read(root / watch.STATUS)) in STOPPED
     except (OSError, ValueError, OverflowError, RecursionError):
@@ -87,7 +87,7 @@ def trainer_has_stopped(root: Path) -> bool:
 
 
 def _checked(status: Mapping[str, Any]) -> dict[str, Any]:
-    """The status, with the state of its writer. A process that has exited is doing nothing."""
+    """Return the status with its writer's state added, without activity that has since ended."""
     trainer = liveness(status)
     now, interrupted = (None, status["now"]) if trainer == "exited" else (status["now"], None)
     checked = {**status, "trainer": trainer, "now": now, "interrupted": interrupted}
@@ -97,19 +97,19 @@ def _checked(status: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _no_room(root: Path) -> Iterator[str]:
-    """On a full disk the status cannot be updated."""
+    """Yield a warning if the disk is full, because the status then cannot be updated."""
     if (free_bytes := shutil.disk_usage(root).free) < LITTLE_BYTES:
         left = f"{free_bytes // 1024} kB left"
         yield f"the disk of {root} is full ({left}): this may be an old status"
 
 
 def _root(given: Path) -> Path:
-    """A folder with a status is good enough: an engine may have no snapshot to show yet."""
+    """Resolve the root. Any folder with a status file counts, as it may have no snapshot yet."""
     return given if (given / watch.STATUS).exists() else place(given).root
 
 
 def status_lines(status: Mapping[str, Any]) -> Iterator[str]:
-    """A status as text: the current step, who it waits for, and the last outcome."""
+    """Format a status as text: the current step, what it waits for, and the last outcome."""
     now, last, stale = status["now"], status["last"], status.get("stale")
     if seen := status.get("interrupted"):
         yield f"the trainer has exited; it was last seen in {seen['label']} ({seen['step']})"
@@ -140,7 +140,7 @@ def status_lines(status: Mapping[str, Any]) -> Iterator[str]:
 
 
 def _costs(status: Mapping[str, Any]) -> Iterator[str]:
-    """`turns redone: 12 (restore 9, sandbox 3)`, for each cost that the run has had."""
+    """Yield a line for each cost so far, such as `turns redone: 12 (restore 9, sandbox 3)`."""
     costs = status.get("costs") or {}
     for name in MEANINGS:
         parts = [

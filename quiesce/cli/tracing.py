@@ -1,4 +1,4 @@
-"""`quiesce trace SNAPSHOT`: what the save of a snapshot did when, and whom it called."""
+"""`quiesce trace SNAPSHOT`: show the timeline of the steps and calls of a snapshot's save."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def _run(given: argparse.Namespace) -> int:
 
 
 def _usual(root: Path, attempt: dict[str, Any]) -> timeline.Usual | None:
-    """Of the newest other saves in the history."""
+    """Return the median timings of the latest other saves, or None if there are none."""
 
     def others() -> Iterator[tuple[float, list[timeline.Span]]]:
         for other in islice(savings(root), MOST_COMPARED):

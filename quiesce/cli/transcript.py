@@ -1,6 +1,6 @@
-"""A conversation as sections of labelled texts: what the terminal and the page both show.
+"""Turns a conversation into sections of labelled text, for the terminal and the HTML page.
 
-Every text in here may be somebody else's. Whoever shows it has to escape it.
+All of this text is untrusted, so the code that displays it must escape it.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from quiesce.participants.histories.messages import Message, value_of, without_b
 from quiesce.participants.histories.replies import Tokens
 
 Kind = Literal["heard", "said", "thought", "aside", "data", "note", "problem"]
-ONE_LINE, DEEPEST = 80, 8  # JSON that is shorter, or nested more deeply, stays in one line
+ONE_LINE, DEEPEST = 80, 8  # JSON that is shorter, or nested more deeply, is printed on one line
 GIST_LETTERS = 60
 OPEN_LINES, OPEN_LETTERS = 12, 800
 _USUAL_STOPS = ("stop", "tool_calls", "end_turn", "tool_use", "eos_token", "stop_sequence")
@@ -29,7 +29,12 @@ _COLUMNS = re.compile(r"\S  +\S|\n[ \t]{2}|\n\S+\n\S+\n")
 
 @frozen
 class Block:
-    """kind: heard, said, thought: by the model. aside: one quiet line."""
+    """One labelled text.
+
+    Attributes:
+        kind: How to style it. "heard" is the model's input, "said" its output and "thought" its
+            reasoning. "aside" is a single line of minor information.
+    """
 
     kind: Kind
     label: str
@@ -37,14 +42,20 @@ class Block:
 
     @property
     def fixed(self) -> bool:
-        """Is it code, data or a drawing, whose columns matter?"""
+        """Whether it needs a fixed-width font, because it is code, data or a drawing."""
         drawn = self.kind in ("heard", "said") and _COLUMNS.search(self.text) is not None
         return drawn or (self.kind != "aside" and self.label in _OF_DATA)
 
 
 @frozen
 class Section:
-    """turn: 0 for the setup. gist: a few words, for an index."""
+    """The blocks of one turn.
+
+    Attributes:
+        turn: The turn's number, or 0 for the setup.
+        facts: The times, token counts and any unusual stop reason, for the heading.
+        gist: A few words about the turn, for an index.
+    """
 
     turn: int
     facts: str
@@ -57,8 +68,9 @@ class Section:
 
 
 def summary(found: Found, told: Conversation) -> list[Block]:
+    """Return the blocks shown above the turns, such as the state, task and result."""
     end = "" if told["error"] is None else told["end"].replace("_", " ")
-    # The place where it was found may know more than its journal.
+    # The snapshot or file that the rollout came from may have counts that its journal lacks.
     turns, generated = len(told["turns"]) or found.turns or 0, told["tokens"]["generated"]
     tokens = Tokens(prompt=told["tokens"]["prompt"], generated=generated or found.tokens)
     totals = [counted(turns, "turn"), *_tokens(tokens)]
@@ -83,7 +95,7 @@ def summary(found: Found, told: Conversation) -> list[Block]:
 
 
 def missing_calls_note(found: Found) -> str | None:
-    """Say why no calls can be shown, where the snapshot knows more than the history does."""
+    """Return why no calls can be shown, if the history has none and `found` explains that."""
     if found.history.journal.entries:
         return None
     if found.kind == "local":
@@ -99,7 +111,7 @@ def missing_calls_note(found: Found) -> str | None:
 
 
 def sections(told: Conversation, turns: Collection[int]) -> Iterator[Section]:
-    """Of these turns; the setup comes with the first."""
+    """Yield a section for each of these turns. The setup is included with turn 1."""
     writer = _Writer()
     if told["setup"] and (1 in turns or not told["turns"]):
         blocks = [block for call in told["setup"] for block in writer.call(call, ())]
@@ -118,7 +130,7 @@ def _forks(told: Conversation, turns: int) -> list[Block]:
 
 
 class _Writer:
-    """Refers to a text only if it has shown it."""
+    """Builds blocks, and replaces a repeated call result with a reference if it was shown."""
 
     def __init__(self) -> None:
         self._calls, self._was_rewritten = set[int](), False
@@ -159,7 +171,7 @@ class _Writer:
             yield Block(kind, "tool call", f"{call['name']}{between}{arguments}")
 
     def call(self, call: Call, arguments: Collection[Any]) -> Iterator[Block]:
-        """arguments: of the tool calls that were just shown."""
+        """Yield the blocks of a call. `arguments` are those of the tool calls just shown."""
         self._calls.add(call["number"])
         good = call["state"] == "answered" and not (call["kind"] == "command" and call["status"])
         kind: Kind = "aside" if good or call["state"] == "open" else "problem"
@@ -173,6 +185,7 @@ class _Writer:
 
 
 def _history_note(turn: Turn) -> str:
+    """Return a note if the turn does not simply extend the previous turn's conversation."""
     before = turn["continues"]
     if before is None:
         return "" if turn["turn"] == 1 else "A new conversation."
@@ -205,7 +218,7 @@ def _values(arguments: str) -> str:
     return " ".join(map(str, value.values())) if isinstance(value, dict) else arguments
 
 
-# -- JSON for people ---------------------------------------------------------------------------
+# -- formatting JSON -----------------------------------------------------------------------------
 
 
 def _readable(text: str) -> str:
@@ -214,7 +227,10 @@ def _readable(text: str) -> str:
 
 
 def _outline(value: Any) -> str:
-    """A member on each line, and texts with their line breaks: tools wrap whole files in JSON."""
+    """Format JSON with one member per line, and with real line breaks in strings.
+
+    The line breaks matter because tools wrap entire files in JSON.
+    """
     return without_base64("\n".join(_lines(value, 0)))
 
 
@@ -238,7 +254,7 @@ def _lines(value: Any, depth: int) -> list[str]:
 
 
 def _without(value: Any, arguments: Collection[Any]) -> Any:
-    """A request, with a reference for each long part that the model's tool calls had."""
+    """Return the request, with long values from the model's tool calls replaced by a note."""
     members = [v for one in arguments if isinstance(one, dict) for v in one.values()]
     if value in (*arguments, *members) and len(str(value)) >= SHORTEST_REPEAT:
         return "[as in the tool call]"
@@ -247,7 +263,7 @@ def _without(value: Any, arguments: Collection[Any]) -> Any:
     return value
 
 
-# -- numbers -----------------------------------------------------------------------------------
+# -- formatting numbers --------------------------------------------------------------------------
 
 
 def counted(count: int, noun: str) -> str:
@@ -282,11 +298,11 @@ def _duration(seconds: float) -> str:
     )
 
 
-# -- long texts --------------------------------------------------------------------------------
+# -- shortening long texts -----------------------------------------------------------------------
 
 
 def opening(text: str) -> str:
-    """What is shown of it at first. All of it, if that is little more."""
+    """Return the start of a text to show by default, or all of it if it is only a little longer."""
     if text.count("\n") < OPEN_LINES + 3 and len(text) <= 1.3 * OPEN_LETTERS:
         return text
     start = "\n".join(text[:OPEN_LETTERS].split("\n")[:OPEN_LINES])
@@ -297,10 +313,11 @@ def opening(text: str) -> str:
 
 
 def amount(rest: str) -> str:
+    """Describe the size of the hidden rest of a text, such as "12 more lines"."""
     lines = rest.count("\n")
     return counted(lines, "more line") if lines > 1 else counted(len(rest), "more character")
 
 
 def spaced(text: str) -> str:
-    """Tabs and Windows' line ends are ordinary in what tools print: they need no escapes."""
+    """Normalize tabs and Windows line ends, which are common in tool output, to avoid escapes."""
     return text.replace("\r\n", "\n").strip("\n").expandtabs(4)

@@ -1,4 +1,4 @@
-"""A conversation as one HTML page: no script, no network, readable on a phone."""
+"""Renders a conversation as a self-contained, script-free HTML page that fits a phone."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from html import escape
 from quiesce.cli.transcript import Block, Section, amount, opening, spaced
 from quiesce.fsm.ports.plain import plain
 
-JUMPS = 4  # to turns, in the bar at the top
+JUMPS = 4  # the number of links to turns in the top bar
 STYLE = """
 :root { color-scheme: light dark; font: 15px/1.45 system-ui, sans-serif; scroll-padding-top: 3.2rem;
   --page: #fff; --ink: #1c2128; --dim: #59636e; --line: #d8dde3; --box: #f4f6f8;
@@ -62,7 +62,7 @@ nav b { flex: 0 0 2.2rem; color: var(--dim); font-weight: 400; text-align: right
 @media print { nav, header > a { display: none } }
 """
 _DIGEST = base64.b64encode(hashlib.sha256(STYLE.encode()).digest()).decode()
-# Should a text ever get past the escaping, it can still neither run nor load anything.
+# Even if a text gets past the escaping, this policy stops it from running or loading anything.
 POLICY = f"default-src 'none'; style-src 'sha256-{_DIGEST}'; base-uri 'none'; form-action 'none'"
 
 
@@ -115,7 +115,7 @@ def _block(block: Block) -> str:
     text = spaced(block.text)
     start = opening(text)
     shown = _text(start)
-    if rest := text[len(start) :]:  # browsers search in it, and open it for a match
+    if rest := text[len(start) :]:  # browsers search inside <details>, and open it on a match
         more = _text(rest.removeprefix("\n"))
         shown += f"<details><summary>{amount(rest)}</summary>{more}</details>"
     fixed = " fixed" if block.fixed else ""

@@ -1,4 +1,4 @@
-"""A conversation as lines for `tell`, which escapes them."""
+"""Formats a conversation for the terminal. Print the lines with `tell`, which escapes them."""
 
 from __future__ import annotations
 
@@ -9,13 +9,16 @@ from collections.abc import Iterator, Sequence
 from quiesce.cli.command import MAX_LETTERS
 from quiesce.cli.transcript import Block, Section, amount, opening, spaced
 
-MOST_BLOCKS = 40  # of a turn
+MOST_BLOCKS = 40  # per turn
 LABEL, LEAST_WIDTH = 10, 30  # columns
 
 
 class Screen:
-    """Labels in one column and texts in another, so that no text passes for a label. whole:
-    nothing is cut."""
+    """Lays out labels and texts in separate columns, so that no text can pass for a label.
+
+    Args:
+        whole: Show long texts and long turns in full.
+    """
 
     def __init__(self, *, whole: bool) -> None:
         self._whole, self._has_cut = whole, False
@@ -26,7 +29,7 @@ class Screen:
     def lines(
         self, name: str, head: Sequence[Block], shown: Sequence[Section], *, gaps: bool
     ) -> Iterator[str]:
-        """gaps: say which turns are missing."""
+        """Yield the lines of the conversation. With `gaps`, say which turns are omitted."""
         yield name
         yield from self._blocks(head)
         last = 0
@@ -60,7 +63,7 @@ class Screen:
             yield f"... [{amount(rest)}]"
 
     def _wrapped(self, line: str) -> Iterator[str]:
-        """At spaces, where there are any."""
+        """Wrap a line to the screen width, at spaces where possible."""
         at = 0
         while len(line) - at > self._width:
             end = line.rfind(" ", at + self._width // 2, at + self._width) + 1 or at + self._width

@@ -1,4 +1,4 @@
-"""`quiesce verify`: every digest, and every reference between the parts."""
+"""`quiesce verify`: check every digest of a snapshot, and every reference between its parts."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def _run(given: argparse.Namespace) -> int:
 
 def _verify(given: argparse.Namespace, where: Place) -> int:
     wrong = where.snapshot is None and say_if_taken_away("verify", where.root)
-    # Without a key, whole does not mean yours.
+    # Without a key, an intact snapshot may still have been written by another user.
     others = "" if given.key else open_to_others(where.root, access_of(where.root), signed=False)
     if others:
         say("verify", others)
@@ -55,13 +55,14 @@ def _verdicts(where: Place, key: bytes | None) -> Iterator[dict[str, Any]]:
         return
     for snapshot in filter(names.is_snapshot, durable.names_in(where.root)):
         verdict = _verdict(where.root / snapshot, key)
-        # What retention took away while it was read is gone, not refused.
+        # A snapshot that retention deleted while it was being read is not reported as damaged.
         if verdict["problem"] is None or durable.exists(where.root / snapshot):
             yield verdict
 
 
 def _verdict(folder: Path, key: bytes | None) -> dict[str, Any]:
-    from quiesce import inspection  # with every participant: other subcommands start without them
+    # Imported here because it loads every participant, which would slow other subcommands.
+    from quiesce import inspection
 
     try:
         return inspection.verify(folder, key) | {"problem": None}
