@@ -33,8 +33,10 @@ TEND_EVERY_S = 0.05
 
 
 class Collector(JobController):
-    """The controller of a run. An agent's error is a result, because to play the rollout again
-    until it works would flatter the agent. Only outages and crashes repeat it.
+    """The controller of a run, which writes each finished task to the results file.
+
+    An agent's error counts as a result, because retrying until it works would flatter the agent.
+    Only outages and crashes repeat a rollout.
 
     A false start is a rollout that fails before its first turn, through no fault of the agent. Its
     task gets no results until another rollout shows that the run is set up correctly.
@@ -48,7 +50,7 @@ class Collector(JobController):
             assemble=_result_row, keep_rollouts=runtime.root / kept.FOLDER,
         )  # fmt: skip
         self._tasks = tasks
-        self._last_errors: dict[str, str] = {}  # of unfinished rollouts
+        self._last_errors: dict[str, str] = {}  # by id of unfinished rollout
         self._has_worked, self._false_starts = False, 0
         self._withheld: dict[str, str] = {}  # the cause of each group's false start
         self._restored: set[str] = set()  # rollouts that continue, and have not ended yet
@@ -84,11 +86,11 @@ class Collector(JobController):
         ]
 
     async def keep(self, request: RunRequest, reply: RunReply) -> None:
-        """The pump calls this with every reply."""
+        """Record a rollout's reply, and check for a false start. The pump calls this."""
         if reply.rollout_id in self._restored:
             self._restored.remove(reply.rollout_id)
             if not reply.is_outage and _false_start(reply) is not None:
-                # It may have replayed the answer to a mistake that is corrected by now.
+                # It may have replayed an error response whose cause has since been fixed.
                 await self.start_over(request, FALSE_START, counted=False)
                 return
         await super().keep(request, reply)
@@ -97,7 +99,7 @@ class Collector(JobController):
         self._check_set_up(reply)
 
     async def drop(self, group: str, reason: str, *, put_back: bool = False) -> None:
-        """A task that is given up has failed, apart from its rollouts that have finished."""
+        """Write a group's results, with its unfinished rollouts as failed, and drop it."""
         members = [entry for entry in self.ledger.group(group) if not entry.over]
         sealed = await self.plane.get_rows(TRAIN, [e.row_key for e in members if e.held])
         if members:
@@ -131,7 +133,7 @@ class Collector(JobController):
                 self.bell.ring()
             return
         if reply.is_outage and self._has_worked:
-            return  # it is waited out
+            return  # the setup has worked before, so wait for the outage to end
         self._false_starts += 1
         answer = _last_model_answer(reply)
         message = _cannot_start(problem, answer)

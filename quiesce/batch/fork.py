@@ -24,7 +24,9 @@ async def fork(
     turn: int | None,
     actions: Sequence[str | None],
 ) -> Group:
-    """Return the forks, and keep them in the folder. The job in it may be running meanwhile.
+    """Play the forks, archive them in the folder, and return them.
+
+    The folder's own job may be running meanwhile.
 
     Raises:
         ValueError: There is no such rollout or turn.

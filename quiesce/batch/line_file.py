@@ -6,7 +6,7 @@ import os
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 
-PRIVATE = 0o600  # as the snapshots beside it are
+PRIVATE = 0o600  # the same mode as the snapshots beside the file
 
 
 class LineFile:
@@ -47,7 +47,7 @@ class LineFile:
         self._size = size
 
     def replace(self, lines: Iterable[bytes]) -> None:
-        """Give the file these lines, atomically."""
+        """Replace the file's content with these lines, atomically."""
         draft = self.path.with_name(f"{self.path.name}.tmp")
         with open(os.open(draft, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, PRIVATE), "wb") as file:
             file.writelines(lines)

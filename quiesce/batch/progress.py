@@ -38,7 +38,7 @@ class Scan:
         self.total: int | None = None
 
     async def run(self) -> None:
-        """Raises TaskFileError."""
+        """Read the entire file in a thread. Raises TaskFileError."""
         try:
             await to_daemon(self._read)
         finally:

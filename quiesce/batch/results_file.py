@@ -23,7 +23,7 @@ class IndexSet(Collection[int]):
 
     def __init__(self) -> None:
         self._bits, self._count = bytearray(), 0
-        self.end = 0  # above the highest member
+        self.end = 0  # one more than the highest member
 
     def add(self, index: int) -> None:
         if index >= self.end:
@@ -77,7 +77,10 @@ class ResultsFile:
             self._count(data, results)
 
     def move_a_reward_to_the_start(self) -> None:
-        """Put the first task with a reward first, if a loader would take the column for empty."""
+        """Move the first task with a reward to the top, if it is too far down in the file.
+
+        Otherwise Hugging Face `datasets` would infer that the reward column is empty.
+        """
         is_late = self._unscored_start_bytes > MAX_UNSCORED_START_BYTES
         if is_late and self.summary.mean_reward is not None:
             first = next(data for data, results in self._tasks() if _has_reward(results))

@@ -1,4 +1,4 @@
-"""One start of `quiesce run`, from the checks of its folder to its summary."""
+"""One invocation of `quiesce run`, from checking its folder to writing its summary."""
 
 from __future__ import annotations
 
@@ -25,14 +25,14 @@ from quiesce.storage.folder.store import FolderStore
 log = logger("quiesce.run")
 
 SCAN_FIRST_S = 2.0  # a small file is checked completely before anything starts
-LONG_READ_BYTES = 20 * 10**6  # of results; a restart then takes seconds
+LONG_READ_BYTES = 20 * 10**6  # reading this many bytes of results delays a restart by seconds
 
 
 class Run:
     """Plays the tasks of a file that the folder has no results for.
 
     Attributes:
-        summary: Of all results in the folder, including those of earlier starts.
+        summary: The statistics of all results in the folder, including earlier invocations.
         costs: What crashes and outages have cost.
         has_opened_results: Whether it has read the results, and so has applied `retry_failed`.
     """
@@ -57,7 +57,10 @@ class Run:
         self.has_opened_results = False
 
     async def play(self) -> None:
-        """Raises JobError, TaskFileError, Preempted, and the errors of a store or a restore."""
+        """Play the remaining tasks, and write their results and the summary.
+
+        Raises JobError, TaskFileError, Preempted, and the errors of a store or a restore.
+        """
         scan = Scan(self._tasks, self.folder)
         scanning = asyncio.create_task(scan.run())
         try:
@@ -122,7 +125,7 @@ class Run:
             yield
         finally:
             self.costs = collector.costs.totals()
-            with contextlib.suppress(OSError):  # it must not hide the error of a full disk
+            with contextlib.suppress(OSError):  # a failure here must not hide the original error
                 self.summary.write(self.folder, self.costs)
 
     def _check_folder(self) -> None:
@@ -154,6 +157,6 @@ class Run:
 
 
 def _is_foreign(path: Path) -> bool:
-    """Return False for what a crash can leave before the settings are written."""
+    """Return whether a path is not one that a run can create before it writes its settings."""
     ours = ("lock", "root.json", "lineage", "status.json", "run.json", "tmp_", ".", "lost+found")
     return not path.name.startswith(ours)

@@ -1,4 +1,4 @@
-"""What a run plays its tasks with. It is kept in the run's folder, for `quiesce fork`."""
+"""The settings of a run. They are stored in the run's folder, for `quiesce fork`."""
 
 from __future__ import annotations
 
@@ -69,7 +69,7 @@ class Settings:
         return key or None
 
     def write(self, folder: Path) -> None:
-        """Write them without passwords, and without the values of variables."""
+        """Write the settings without passwords, and without the values of environment variables."""
         draft = folder / f"{FILE}.tmp"
         record = {"format": FORMAT, **asdict(self._without_secrets())}
         with open(draft, "wb") as file:

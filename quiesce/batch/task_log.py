@@ -48,8 +48,9 @@ class TaskLog:
         """Check the file against the log, and go to its first new task.
 
         Args:
-            finished: The tasks that have their results.
-            at_least: So many tasks have started, even if a power cut has shortened the log.
+            finished: The indexes of the tasks that have results.
+            at_least: The number of tasks known to have started, even if a power cut has shortened
+                the log.
 
         Raises:
             JobError: A task that has started is no longer the same.
@@ -129,7 +130,7 @@ class TaskLog:
             before, now = json.loads(logged), task.fields
             changed = [key for key in before | now if _text(before, key) != _text(now, key)]
             if not changed:
-                return  # its fields have another order
+                return  # only the order of its fields differs
             key = changed[0]
             problem = (
                 f"{name}, {task.where}: task {self._started} has changed since it started, in "

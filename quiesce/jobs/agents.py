@@ -30,8 +30,8 @@ if TYPE_CHECKING:
 log = logger("quiesce.job")
 
 Folder = str | os.PathLike[str]
-NOT_STARTED = (126, 127)  # exit statuses of a shell
-OUTPUT_CHARS = 4000  # of the end of each output that a result keeps
+NOT_STARTED = (126, 127)  # a shell's exit statuses for "cannot execute" and "not found"
+OUTPUT_CHARS = 4000  # a result keeps this many characters from the end of each output
 
 
 @frozen
@@ -101,6 +101,8 @@ def _installations(program: str) -> list[Path]:
 
 @frozen
 class _Check:
+    """A reward function that runs a shell command in the sandbox, and gives 1 if it succeeds."""
+
     command: str
     timeout_s: float
 
@@ -108,7 +110,7 @@ class _Check:
         line = filled(self.command, finished.task, quote=shlex.quote)
         check = await finished.run(["timeout", "-k", "5", str(self.timeout_s), "sh", "-c", line])
         if check.code in NOT_STARTED:
-            # The agent may have deleted the tests, so this is no outage.
+            # The agent may have deleted the tests, so this is not an outage.
             log.warning("The check did not start, so the reward is 0: %.500s", check.output.strip())
         return {
             "reward": float(check.code == 0),

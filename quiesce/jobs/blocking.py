@@ -39,7 +39,7 @@ class BlockingJob:
     ) -> None:
         given = default_notices() if notices is None else notices
         self._signals = [notice for notice in given if isinstance(notice, Signal)]
-        # This thread catches the signals, and the job's thread only asks whether one has come.
+        # This thread catches the signals, and the job's thread only polls for them.
         polled = [_Polled(one) if isinstance(one, Signal) else one for one in given]
         self._job = Job(*folder, notices=polled, **options)
         self._stack = contextlib.ExitStack()
@@ -48,25 +48,25 @@ class BlockingJob:
 
     @property
     def step(self) -> int:
-        """As `Job.step`."""
+        """The last step whose rollouts were returned, or the checkpoint to load. See `Job.step`."""
         return self._read(lambda: self._job.step)
 
     @property
     def engine(self) -> Engine:
-        """As `Job.engine`. Run its async methods with `call`."""
+        """The engine that saves the job. Run its async methods with `call`."""
         return self._read(lambda: self._job.engine)
 
     @property
     def costs(self) -> dict[str, float]:
-        """As `Job.costs`."""
+        """What crashes and outages have cost so far. See `Job.costs`."""
         return self._read(lambda: self._job.costs)
 
     def play(self, step: int, tasks: Iterable[Task]) -> list[Group]:
-        """As `Job.play`."""
+        """Play the rollouts of one step, and return a group for each task. See `Job.play`."""
         return self.call(lambda: self._job.play(step, tasks))
 
     def stream(self, groups_per_step: int, *, max_staleness: int = 1) -> Iterator[list[Group]]:
-        """As `Job.stream`."""
+        """Yield the groups of each step while later rollouts keep playing. See `Job.stream`."""
         steps = self._job.stream(groups_per_step, max_staleness=max_staleness)
         while (groups := self.call(lambda: anext(steps, None))) is not None:
             yield groups
@@ -79,7 +79,7 @@ class BlockingJob:
         generations: Generations = "finish",
         timeout_s: Duration | None = None,
     ) -> Iterator[ActivePause]:
-        """As `Job.new_weights`."""
+        """Hold all rollouts while you load new weights. See `Job.new_weights`."""
         step = self.step if step is None else step
         pause = self._job.new_weights(step=step, generations=generations, timeout_s=timeout_s)
         with self._entered(pause) as held, inside_pause(held.fence):
@@ -88,18 +88,24 @@ class BlockingJob:
     def checkpoint(
         self, save: Callable[[], object] = lambda: None, *, step: int | None = None
     ) -> SaveOutcome:
-        """As `Job.checkpoint`. `save` runs in the calling thread."""
+        """Write your checkpoint, and a snapshot that belongs to it. See `Job.checkpoint`.
+
+        `save` runs in the calling thread.
+        """
         step = self.step if step is None else step
         with self._entered(self._job._checkpointing(step)) as outcomes:
             save()
         return outcomes[0]
 
     def save(self) -> SaveOutcome:
-        """As `Job.save`."""
+        """Take a snapshot now. See `Job.save`."""
         return self.call(self._job.save)
 
     def evaluate(self, tasks: Iterable[Task], *, samples: int = 1) -> list[Group]:
-        """As `Job.evaluate`. Call it in another thread to evaluate beside training."""
+        """Play rollouts that belong to no step. See `Job.evaluate`.
+
+        To evaluate during training, call it in another thread.
+        """
         return self.call(lambda: self._job.evaluate(tasks, samples=samples))
 
     def fork(
@@ -110,11 +116,16 @@ class BlockingJob:
         n: int | None = None,
         actions: Sequence[Action | None] | None = None,
     ) -> Group:
-        """As `Job.fork`."""
+        """Play new rollouts that share the first turns of another one. See `Job.fork`."""
         return self.call(lambda: self._job.fork(rollout, turn, n=n, actions=actions))
 
     def call(self, function: Callable[[], Awaitable[T]]) -> T:
-        """Run an async function in the job's thread, and return its result."""
+        """Run an async function in the job's thread, and return its result.
+
+        Raises:
+            ValueError: The job is not running.
+            Preempted: A preemption notice has stopped the job.
+        """
         if not self._ready.done():
             raise ValueError("The job is not running. Use it inside `with BlockingJob(...)`.")
 
@@ -204,7 +215,7 @@ class BlockingJob:
 
 
 class _Polled:
-    """A signal that another thread catches, as a notice."""
+    """A notice that polls a `Signal` whose handler another thread has installed."""
 
     def __init__(self, signal: Signal) -> None:
         self._signal, self.__name__ = signal, repr(signal)

@@ -17,7 +17,7 @@ from quiesce.participants.controller.steps import StepRollouts, Task
 
 log = logger("quiesce.job")
 
-REDRAWN = "redrawn"  # why a group is dropped: its task is played again
+REDRAWN = "redrawn"  # the drop reason of a group whose task is played again
 # Each kind of job has its own key in the state of its loader.
 _KINDS = {"steps": "job.play()", "versions": "job.stream()", "task_file_drawn": "`quiesce run`"}
 

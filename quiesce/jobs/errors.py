@@ -12,13 +12,13 @@ class JobError(QuiesceError):
 
 
 class Preempted(SystemExit):
-    """A job has answered a notice, such as SIGTERM, with a last snapshot, and has stopped.
+    """A job received a preemption notice, such as SIGTERM, tried a final save, and stopped.
 
     Unless you catch it, the process exits with status 143, so the code after the job does not run
     as if training had finished.
 
     Attributes:
-        outcome: The outcome of the last save.
+        outcome: The outcome of the final save.
     """
 
     def __init__(self, outcome: SaveOutcome | None) -> None:

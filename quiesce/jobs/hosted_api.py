@@ -17,7 +17,7 @@ from quiesce.participants.gym.servers.http.asgi import encoded
 log = logger("quiesce.job")
 
 NO_KEY = "unused"  # what programs in sandboxes send, because clients refuse to start without a key
-MAX_WAIT_S = 300.0  # of one call; then its agent gets the error, and ends as an outage
+MAX_WAIT_S = 300.0  # per call; after that the agent gets the error, and ends as an outage
 MAX_BACKOFF_S = 30.0
 MIN_KEY_CHARS = 8  # shorter keys are placeholders, and may be words of the error itself
 _OVERLOADED = (503, 529)
@@ -101,7 +101,10 @@ def _key_of(request: httpx.Request) -> str:
 
 
 async def _without_key(response: httpx.Response, request: httpx.Request) -> httpx.Response:
-    """Errors are recorded and logged, and some servers quote the key in them."""
+    """Return the error response with the API key redacted.
+
+    Errors are recorded and logged, and some servers quote the key in them.
+    """
     try:
         content = await response.aread()
     finally:

@@ -42,7 +42,8 @@ from quiesce.storage.folder.store import FolderStore
 
 log = logger("quiesce.job")
 
-KEPT_CHECKPOINTS = 3  # the newest snapshot of each stays, so that a trainer can go back to it
+# The newest snapshot of each of this many checkpoints is retained, so that a trainer can go back.
+KEPT_CHECKPOINTS = 3
 
 
 @frozen
@@ -70,22 +71,22 @@ class Job:
             a running server, or a `Tool`.
         group_size: How many rollouts each task gets.
         tasks: The data set of an asynchronous trainer, for `stream`. Leave it out to use `play`.
-        epochs: How often `stream` goes through `tasks`. None means for ever.
+        epochs: How many times `stream` goes through `tasks`. None means forever.
         if_other: What a restore does if `tasks` has changed, as for `ListLoader`.
         step: The step of the checkpoint that you have loaded, if you choose it yourself. By default
             the job chooses, and `job.step` tells you which one to load.
-        concurrency: The most training rollouts that play at once.
+        concurrency: The maximum number of training rollouts that play at once.
         workers: How many processes run agents.
-        api_key: Sent to the model server with calls that have no key of their own.
-        max_start_overs: How often a rollout may fail before its group is given up.
+        api_key: The key to send to the model server with calls that have none of their own.
+        max_start_overs: How many times a rollout may fail before its group is dropped.
         max_masked: How many rollouts a group may lack after outages. By default they are repeated.
         keep_rollouts: Whether to keep finished rollouts in the folder, to read or fork them.
-        if_diverged: What becomes of a saved rollout that the agent no longer reproduces.
-        config: Keys of `Config` to change, or a whole `Config` in place of the job's defaults.
-        participants: Further state to save in the same snapshots.
+        if_diverged: What to do with a saved rollout that the agent no longer reproduces.
+        config: Keys of `Config` to change, or a complete `Config` in place of the job's defaults.
+        participants: Additional state to save in the same snapshots.
         notices: What announces a preemption. The default is SIGTERM with 30 seconds of grace.
-        policy_options: Further arguments of `PolicyServer`, such as `pause_routes`.
-        agent_options: Further arguments of `AgentServer`, such as `write_ahead`.
+        policy_options: Additional arguments of `PolicyServer`, such as `pause_routes`.
+        agent_options: Additional arguments of `AgentServer`, such as `write_ahead`.
 
     Raises:
         ValueError: An argument is wrong, or the agent or a tool cannot be sent to a worker.
@@ -136,7 +137,7 @@ class Job:
         self._participants, self._notices = list(participants), notices
         self._step = self._given_step or 0
         self._checkpoints = deque([self._step], maxlen=KEPT_CHECKPOINTS)
-        self._version = self._step  # as last announced
+        self._version = self._step  # the weights version that rollouts are labelled with
         self._player: asyncio.Task[Any] | None = None  # the task that called `play` last
         self._is_playing = self._may_overlap = self._is_updating = False
         self._block: contextlib.AbstractAsyncContextManager[None] | None = None
@@ -144,7 +145,7 @@ class Job:
 
     @property
     def step(self) -> int:
-        """The last step that has its rollouts. At the start, that of the checkpoint to load."""
+        """The last step whose rollouts were returned, or at the start the checkpoint to load."""
         self._check_running()
         return self._step
 
@@ -185,7 +186,8 @@ class Job:
         self._player, self._is_playing = asyncio.current_task(), True
         try:
             groups = await source.groups(step, tasks)
-            await self.save()  # the trainer may now block the event loop, and with it the timer
+            # Save now, because the trainer may next block the event loop and so the periodic saves.
+            await self.save()
         finally:
             self._is_playing = False
         self._step = step
@@ -194,7 +196,7 @@ class Job:
     async def stream(
         self, groups_per_step: int, *, max_staleness: int = 1
     ) -> AsyncIterator[list[Group]]:
-        """Yield the groups of each step, while the rollouts of later steps play on.
+        """Yield the groups of each step, while the rollouts of later steps keep playing.
 
         It needs `Job(tasks=...)`, and ends when those are used up, so the last step may have fewer
         groups. `job.step` is the step that was yielded last. Do not block the event loop while you
@@ -202,10 +204,11 @@ class Job:
 
         Args:
             groups_per_step: How many groups a step gets.
-            max_staleness: By how many steps the weights that sampled a token may be behind those
-                that it trains. With 0, training is on-policy.
+            max_staleness: How many steps the weights that sampled a token may lag behind the
+                weights that are trained on it. With 0, training is on-policy.
 
         Raises:
+            ValueError: The job was created without `tasks`.
             JobError: Rollouts keep failing.
         """
         source = self._check_running().source
@@ -273,6 +276,9 @@ class Job:
             save: Writes the checkpoint. It may be async. Otherwise it runs in a thread. Leave it
                 out if the checkpoint has just been written.
             step: The step of the checkpoint, if you play the next step while you train.
+
+        Returns:
+            The outcome of the snapshot's save.
         """
         if not callable(save):
             raise ValueError("checkpoint() takes a function, such as `lambda: save(weights)`.")
@@ -289,10 +295,15 @@ class Job:
         return outcomes[0]
 
     async def evaluate(self, tasks: Iterable[Task], *, samples: int = 1) -> list[Group]:
-        """Play rollouts that belong to no step, and return `samples` of them for each task.
+        """Play rollouts that belong to no step, and return a group of them for each task.
 
-        They can play beside training, in a task of their own. Inside `job.engine.paused(...)` they
-        have the model servers, and one version of the weights, to themselves. A crash loses them.
+        To evaluate during training, call it in a separate asyncio task. Inside
+        `job.engine.paused(...)`, these rollouts have the model servers to themselves and see a
+        single version of the weights. A crash loses them.
+
+        Args:
+            tasks: Dicts of JSON values.
+            samples: How many rollouts each task gets.
 
         Raises:
             JobError: The agent raised an exception, or an outage lasted for minutes.
@@ -417,7 +428,7 @@ class Job:
 
     @contextlib.asynccontextmanager
     async def _checkpointing(self, step: int | None) -> AsyncIterator[list[SaveOutcome]]:
-        """The trainer writes its checkpoint inside this block."""
+        """Keep saves out while the trainer writes its checkpoint in the block, then save."""
         running, step = self._check_running(), self._trained_step(step)
         if isinstance(running.source, Stream):
             # If only the checkpoint survives a crash, a snapshot must know which groups it used.

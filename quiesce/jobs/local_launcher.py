@@ -97,7 +97,7 @@ def _url_of(server: str) -> str:
 
 
 class _SupervisorProcess:
-    """The trainer's handle on `supervisor`, which is restarted too if something kills it."""
+    """The trainer's handle on the supervisor process, which it restarts if that is killed."""
 
     def __init__(self, specs: Sequence[ServerSpec], context: Context) -> None:
         self._orders = pickle.dumps((sys.path, sys.argv, list(specs), context))

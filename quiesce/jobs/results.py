@@ -1,4 +1,4 @@
-"""Finished rollouts, as a job hands them to the trainer."""
+"""The finished rollouts that a job returns to the trainer."""
 
 from __future__ import annotations
 
@@ -78,7 +78,7 @@ Group = list[Rollout]
 
 
 def groups_of(rows: Sequence[Row], tasks: Mapping[int, Mapping[str, Any]]) -> list[Group]:
-    """Return the rows by group, without masked ones. `tasks` are by the rows' `prompt`."""
+    """Return the rollouts by group, without masked ones. `tasks` is keyed by the rows' `prompt`."""
     groups: dict[str, Group] = {}
     for row in rows:
         if MASKED not in row:

@@ -1,4 +1,4 @@
-"""The life of a job: start its servers, restore it, keep saving it, and stop it."""
+"""The lifecycle of a job: start its servers, restore it, keep saving it, and stop it."""
 
 from __future__ import annotations
 
@@ -28,13 +28,14 @@ DEFAULTS = {
     "snapshot_attempt_interval_s": "auto",
     "drain": "none",
     "release_at": "cut",
-    "max_consecutive_failures": 60,  # at a save a second, three would be a hiccup of the disk
+    # At one save per second, a brief disk problem would reach the default of three.
+    "max_consecutive_failures": 60,
 }
 LAST_SAVE_S = 20.0
 
 
 def config_of(given: EngineConfig | Mapping[str, Any] | None) -> EngineConfig:
-    """Return a `Config` as it is, and a mapping on top of a job's defaults."""
+    """Return a `Config` unchanged, or build one from a mapping and a job's defaults."""
     if isinstance(given, EngineConfig):
         return given
     return EngineConfig.from_mapping({**DEFAULTS, **(given or {})})
@@ -82,7 +83,7 @@ class Runtime:
 
 
 def default_notices() -> list[Notice]:
-    """Return SIGTERM, which only the main thread can catch."""
+    """Return a SIGTERM notice in the main thread, and none in others, which cannot catch it."""
     return [Signal()] if threading.current_thread() is threading.main_thread() else []
 
 

@@ -28,6 +28,8 @@ _VALUES = (
 
 
 class _Address(NamedTuple):
+    """Where another process can import an object from."""
+
     module: str  # for the main script, its package
     name: str
     script: str | None = None
@@ -62,7 +64,7 @@ class Serializer:
             ) from error
 
     def is_imported(self, value: object) -> bool:
-        """Return whether `dumps` sends this object by name, if it imports state."""
+        """Return whether `dumps` with `imports_state=True` sends this object by name."""
         return self.address_of(value, imports_state=True, copied=frozenset()) is not None
 
     def is_of_script(self, value: object) -> bool:
@@ -80,7 +82,10 @@ class Serializer:
     def address_of(
         self, value: object, imports_state: bool, copied: frozenset[int]
     ) -> _Address | None:
-        """`copied` are the ids of the objects around it that are being tried by value."""
+        """Return where to import the value from, or None if it should be pickled by value.
+
+        `copied` has the ids of the enclosing objects that are being tried by value.
+        """
         address = self.addresses.get(id(value))
         if address is None or id(value) in copied:
             return None
@@ -138,14 +143,17 @@ class _Unpickler(pickle.Unpickler):
 
 
 class _Trial(_Unpickler):
-    """Loads in the sender, where the script must not run again."""
+    """An unpickler for trial loads in the sending process, where the script must not run again."""
 
     def names_in(self, script: str, package: str) -> dict[str, Any]:  # noqa: ARG002
         return vars(sys.modules[MAIN])
 
 
 def _top_level_objects() -> dict[int, _Address]:
-    """The first name wins, because a module finishes importing before those that use it."""
+    """Return the address of each top-level object of the imported modules, keyed by its id.
+
+    The first name wins, because a module finishes importing before those that use it.
+    """
     main = sys.modules[MAIN]
     sources = [
         (module, name, None)
@@ -155,7 +163,7 @@ def _top_level_objects() -> dict[int, _Address]:
     script = _guarded_script()
     addresses: dict[int, _Address] = {}
     for module, source, path in (*sources, *([(main, main.__package__, script)] if script else [])):
-        # This way of reading the names does not wake a module that loads itself lazily.
+        # Reading the names this way does not trigger the import of a lazily loaded module.
         for name, value in list(object.__getattribute__(module, "__dict__").items()):
             if not issubclass(type(value), _VALUES):
                 addresses.setdefault(id(value), _Address(source or "", name, path))

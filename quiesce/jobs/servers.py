@@ -98,7 +98,8 @@ def server_specs(
 ) -> list[ServerSpec]:
     """Return the servers of a job. Raises ValueError.
 
-    `timeout_s` limits each rollout of a function. The other arguments are those of `Job`.
+    `timeout_s` limits each rollout of an agent that is a function. The other arguments are those of
+    `Job`.
     """
     bearer(api_key, "the API key")
     models, named = _model_urls(model), named_tools(tools)
@@ -138,7 +139,10 @@ def _model_urls(model: str | Sequence[str]) -> list[str]:
 
 
 def _check_codec(name: str, tool: Tool, serializer: Serializer) -> None:
-    """A codec that saved a copy of the sessions would restore wrong ones, without any error."""
+    """Raise ValueError if the codec would get a copy of its app's sessions in the worker.
+
+    Such a codec would save and restore the wrong sessions without any error.
+    """
     app_is_imported = isinstance(tool.app, str) or serializer.is_imported(tool.app)
     if tool.codec is None or not app_is_imported or serializer.is_imported(tool.codec):
         return
@@ -165,6 +169,8 @@ def _check_addresses(models: Sequence[str], tools: Mapping[str, Tool]) -> None:
 
 @frozen
 class _Policy:
+    """Builds the app of a policy server."""
+
     upstream: str
     api_key: str | None = field(repr=False)
     options: Mapping[str, Any]
@@ -184,6 +190,8 @@ class _Policy:
 
 @frozen
 class _Resource:
+    """Builds the app of a tool's resource server."""
+
     tool: Tool
 
     def __call__(self, name: str, context: Context) -> App:
@@ -197,7 +205,10 @@ class _Resource:
 
 @frozen
 class _Agent:
-    """`urls` are the addresses that the agent uses. Calls to them go to the job's own servers."""
+    """Builds the app of an agent server or a program server.
+
+    `urls` are the addresses that the agent uses. Calls to them go to the job's own servers.
+    """
 
     agent: Agent
     urls: Mapping[str, str]

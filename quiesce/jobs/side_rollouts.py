@@ -36,7 +36,7 @@ _FINAL = (NOT_FORKABLE, wire.TOO_LARGE, wire.BAD_REQUEST)
 
 
 class SideRollouts:
-    """Plays such rollouts to their end. One that an outage ends is played again."""
+    """Plays evaluation and fork rollouts, and retries those that end in an outage."""
 
     def __init__(self, runner: Runner, concurrency: int, rollbacks: Rollbacks = ()) -> None:
         self._runner, self._rollbacks = runner, rollbacks
@@ -124,7 +124,7 @@ class SideRollouts:
 
 
 async def saved_history(root: Path, rollout_id: str) -> History:
-    """Return the history of a kept or saved rollout. Raises ValueError if there is none."""
+    """Return the history of an archived or saved rollout. Raises ValueError if there is none."""
     found = await to_daemon(lambda: list(read(root, rollout_id=rollout_id, forkable=True)))
     if not found:
         raise ValueError(f"{root} has no rollout {rollout_id}. `quiesce rollouts` lists them.")

@@ -22,7 +22,7 @@ from quiesce.participants.gym.protocol.wire import RunReply, RunRequest
 log = logger("quiesce.job")
 
 MAX_BLOCKED_S = 10.0
-MAX_FAILED_GROUPS = 16  # in a row; then the agent is broken, and not a task
+MAX_FAILED_GROUPS = 16  # this many failures in a row point to the agent, not to a task
 
 
 class VersionedLoader(ListLoader):
@@ -30,7 +30,8 @@ class VersionedLoader(ListLoader):
 
     def __init__(self, tasks: Sequence[Task], epochs: int | None, if_other: IfOther) -> None:
         super().__init__(tasks, epochs, if_other=if_other)
-        self._firsts: list[tuple[int, int]] = []  # a group's number, and the version from there on
+        # Pairs of a group number and the weights version that applies from that group on.
+        self._firsts: list[tuple[int, int]] = []
 
     def note_version(self, version: int) -> None:
         """Record that groups are drawn with this version from now on."""
@@ -57,13 +58,14 @@ class StreamController(JobController):
     """Notices when groups keep failing, so that a broken agent does not use up the data set.
 
     Attributes:
-        is_failing: No group is drawn, and the tasks of those that fail are put back.
-        lacks_claims: The trainer's checkpoint has steps of which the snapshot knows nothing.
+        is_failing: While true, no group is drawn, and the tasks of failed groups are put back.
+        lacks_claims: Whether the trainer's checkpoint has steps whose groups the snapshot does not
+            record.
     """
 
     def __init__(self, *parts: Any, **options: Any) -> None:
         super().__init__(*parts, **options)
-        self.failed: list[int] = []  # prompts, since the last rollout that has finished
+        self.failed: list[int] = []  # prompts that failed since a rollout last finished
         self.is_failing = self.lacks_claims = False
 
     async def load(self, state: Records | None, found: Found | None) -> Loaded:
@@ -174,13 +176,17 @@ class Stream:
         loop.call_soon(check, loop.time())
 
     def may_draw(self) -> bool:
+        """Return whether a new group could still be trained on within `max_staleness`."""
         steps_ahead = self._version + self._max_staleness + 1 - self._step
         claimed = sum(len(groups) for step, groups in self._claims() if step <= self._step)
         has_room = self.rl.open_groups - claimed < steps_ahead * self._groups_per_step
         return has_room and not self.rl.is_failing
 
     def may_play(self, group: str) -> bool:
-        """After a restore, a group waits until the trainer is back at the version it began with."""
+        """Return whether the trainer has reached the weights version that the group began with.
+
+        After a restore, a group may have to wait for that.
+        """
         return self._loader.version_of(_number_of(group)) <= self._version
 
     def _claims(self) -> Iterator[tuple[int, Sequence[str]]]:
@@ -193,7 +199,7 @@ class Stream:
             await self.rl.drop(group, REDRAWN, put_back=True)
 
     async def _give_up(self, step: int) -> NoReturn:
-        # Their errors would count against them even after the agent has been repaired.
+        # Redraw unfinished groups, or their errors would still count after the agent is fixed.
         playing = [one for one in self.rl.waiting_groups() if one not in self.rl.replay.buffered]
         await self._redraw(playing, "the others keep failing")
         raise JobError(
@@ -202,7 +208,7 @@ class Stream:
         )
 
     def _keep_pumping(self) -> None:
-        """The pump ends with the data set, but tasks may be put back after that."""
+        """Start or restart the pump. It ends with the data set, but tasks may be put back later."""
         if self._pumping is not None and self._pumping.done():
             self._pumping.result()
         if self._pumping is None or (self._pumping.done() and not self._loader.exhausted):
@@ -242,6 +248,7 @@ class Stream:
         return None
 
     def _due_step(self, group: str) -> int:
+        """Return the last step that may train on this group."""
         return self._loader.version_of(_number_of(group)) + self._max_staleness + 1
 
 
@@ -250,6 +257,8 @@ def _number_of(group: str) -> int:
 
 
 class _AdmittingPump(RolloutPump):
+    """A pump that draws and plays only the groups that the stream's staleness bound allows."""
+
     def __init__(self, stream: Stream, concurrency: int) -> None:
         super().__init__(stream.rl, concurrency=concurrency, max_open_groups=1 << 62)
         self._stream = stream

@@ -50,6 +50,8 @@ class _Server:
 
 
 class Supervisor:
+    """Forks the servers of a job, and restarts them until the trainer stops or dies."""
+
     def __init__(self, channel: socket.socket, specs: list[ServerSpec], context: Context) -> None:
         assert isinstance(context.network, UnixSockets)
         self._channel, self._context, self._sockets = channel, context, context.network
