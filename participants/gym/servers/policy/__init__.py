@@ -1,1 +1,1 @@
-"""Forwards model calls and captures their tokens."""
+"""The policy server, which forwards model calls and captures their tokens."""

@@ -1,4 +1,4 @@
-"""Asks a model server for more than the loop did, and takes that out of the reply again."""
+"""Adds capture fields to a model request, and strips the extra data from its reply."""
 
 from __future__ import annotations
 
@@ -17,7 +17,8 @@ from quiesce.participants.gym.servers.policy.prompt_ids import PromptParser
 log = logger("quiesce.gym.policy")
 
 T = TypeVar("T")
-# In the last part of a path. An unknown one may generate: a marked row is better than a lost turn.
+# Matched in the last segment of a path. An unknown path is assumed to generate, because a row that
+# is marked as lacking tokens is better than a lost turn.
 _GENERATES_NOTHING = re.compile(
     r"(?<![a-z])((de)?tokenize|count_?tokens|input_tokens|token_counter|(en|de)code|(de)?render"
     r"|template|(batch)?embed[a-z]*|rerank(ing)?|score|similarity|classify|pooling"
@@ -28,7 +29,7 @@ _SPACED = re.compile(rb"[^:]*: ")
 
 
 def generates(scope: Mapping[str, Any]) -> bool:
-    """Is it a call that the policy may answer with tokens (W35)?"""
+    """Return whether the model may answer this request with generated tokens (W35)."""
     return scope["method"] == "POST" and _may_generate(scope["path"])
 
 
@@ -38,8 +39,10 @@ def _may_generate(path: str) -> bool:
 
 
 def beside(work: Callable[[], T]) -> T | None:
-    """Capture's work on a reply. None if it can make nothing of it: the row says so, and the loop
-    gets the reply all the same."""
+    """Run one step of token capture, and return None if it raises.
+
+    An unexpected reply must still reach the agent loop. Its row then lists what is missing.
+    """
     try:
         return work()
     except Exception:
@@ -49,9 +52,13 @@ def beside(work: Callable[[], T]) -> T | None:
 
 @frozen
 class ModelRequest:
-    """A request as the upstream gets it. extra: the fields of its reply that are there only because
-    we asked for more than the loop did. added: the fields by which we did. parser: reads
-    its reply."""
+    """A request as it is sent to the model server.
+
+    Attributes:
+        parser: Parses the reply.
+        extra: The reply fields that are present only because of the added capture fields.
+        added: The capture fields that were added to the agent loop's request.
+    """
 
     body: bytes
     format: ReplyFormat
@@ -60,9 +67,15 @@ class ModelRequest:
     added: frozenset[str] = frozenset()
 
     def stripped(self, reply: bytes, data: Any, first: Any = None) -> bytes:
-        """A reply, or what an event says, without these fields, and spelled as its server spells
-        JSON; as it came if it has none; empty if it came only for them. data: the reply as JSON.
-        first: what the first event of its stream said."""
+        """Return a reply, or an event's data, without the `extra` fields.
+
+        The result keeps the server's JSON style. It is `reply` itself if there is nothing to strip,
+        and empty for an event that was sent only for those fields.
+
+        Args:
+            data: `reply`, parsed.
+            first: The parsed first event of the stream.
+        """
         less = beside(partial(self._stripped, reply, data, first)) if self.extra else None
         return reply if less is None else less
 
@@ -81,7 +94,7 @@ class ModelRequest:
 
 
 def _copied(value: Any, shared: Container[object]) -> Any:
-    """Copy a JSON value, but for the values of the `shared` keys."""
+    """Deep-copy a JSON value, except for the values of the `shared` keys."""
     if not isinstance(value, (dict, list)):
         return value
     copy = value.copy()
@@ -92,15 +105,20 @@ def _copied(value: Any, shared: Container[object]) -> Any:
 
 
 def decodable(said: bytes) -> bytes:
-    """For `json_of`: a token may be half a character, and some servers write it as it is."""
+    """Escape invalid UTF-8, so that `json_of` can parse it.
+
+    A token may be half of a character, and some servers write its raw bytes.
+    """
     if said.isascii():
         return said
     return said.decode(errors="surrogateescape").encode(errors="surrogatepass")
 
 
 def asked_for(request: LoopRequest, wanted: Mapping[str, Any]) -> ModelRequest:
-    """The request with what is wanted of it. As it came if that adds nothing, or if it is no JSON
-    object."""
+    """Return the request with the `wanted` capture fields added.
+
+    The body is unchanged if they add nothing, or if it is not a JSON object.
+    """
     known, options = request.format, request.options
     unchanged = ModelRequest(request.body, known, request.parser)
     if options is None:
@@ -116,8 +134,11 @@ def asked_for(request: LoopRequest, wanted: Mapping[str, Any]) -> ModelRequest:
 
 
 def _merged(own: Any, wanted: Any) -> Any:
-    """What the loop has set stays, even if it is wrong. No object is made: TGI samples without
-    `parameters`, and is greedy with them."""
+    """Merge `wanted` into `own`, keeping each value that the loop set, even an invalid one.
+
+    A missing object is never created, because TGI samples without `parameters` and decodes greedily
+    with them.
+    """
     if isinstance(wanted, dict):
         if not isinstance(own, dict):
             return own
@@ -129,7 +150,7 @@ def _merged(own: Any, wanted: Any) -> Any:
 
 
 def _asks_in(request: Mapping[str, Any]) -> Iterator[str]:
-    """Names of what is asked for, and `name:item` for those of lists and objects."""
+    """Yield the names of the fields that are set, as `name:item` inside lists and objects."""
     for name, value in request.items():
         if isinstance(value, list):
             yield from (f"{name}:{item}" for item in value if isinstance(item, str))

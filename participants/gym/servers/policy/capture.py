@@ -1,7 +1,7 @@
-"""The token-capture row of each model call.
+"""Builds and stores the token-capture row of each model call.
 
-Where tokens are in a reply is known to `formats`; here they become columns that every data plane
-takes: lists of whole or finite numbers, numbers, texts.
+The `formats` package finds the tokens in a reply. This module turns them into columns that every
+data plane accepts: numbers, strings, and lists of integers or finite floats.
 """
 
 from __future__ import annotations
@@ -37,19 +37,19 @@ from quiesce.participants.trouble import Trouble
 
 log = logger("quiesce.gym.policy")
 
-ROWS, WITHOUT_TOKENS = "rows", "rows_without_tokens"  # counts in status and commit, since the start
+# Counters since the server's start, reported by `status` and `commit`.
+ROWS, WITHOUT_TOKENS = "rows", "rows_without_tokens"
 WITHOUT_VERSION = "rows_without_version"
-ROW_PAUSES_S = (0.05, 0.5, None)  # tries to write a row, and the pause after each
+ROW_PAUSES_S = (0.05, 0.5, None)  # the pause after each attempt to write a row
 SILENT_TRIES = 20  # Each of those tries is repeated this often while the sink times out.
 NO_IDS, NO_LOGPROBS, NO_PROMPT = "token_ids", "logprobs", "prompt_token_ids"
-POLICY_VERSION = "x-policy-version"  # reply header of an upstream that knows which weights it has
+POLICY_VERSION = "x-policy-version"  # reply header in which a model server names its weights
 
 
 class Capture:
-    """Makes a row of each model call, and puts it into the sink.
+    """Builds a row for each model call, and writes it to the sink.
 
-    name: of the policy server. tokens: as in `PolicyServer`. keep_fields: paths of
-    further fields to keep.
+    The arguments are those of `PolicyServer` with the same names.
     """
 
     def __init__(
@@ -62,7 +62,7 @@ class Capture:
         self._warned: set[tuple[str, str]] = set()
         self._writing = Trouble(log)
         self._puts_in_flight = 0
-        self._next_put_ends: asyncio.Event | None = None  # None until the sink has taken a row
+        self._next_put_ends: asyncio.Event | None = None  # None until the sink has accepted a row
 
     async def row(
         self, request: LoopRequest, answer: ModelReply, versions: CallVersions
@@ -79,9 +79,9 @@ class Capture:
         return await offload_if(answer.is_long, read)
 
     def check(self, path: str, answer: ModelReply, row: PackedRow) -> None:
-        """Count a row, and warn once for each API about what it lacks.
+        """Count a row, and warn once per API if it lacks tokens.
 
-        Raises Refused(tokens_missing).
+        Raises Refused(tokens_missing) instead if tokens are required.
         """
         self.counts[ROWS] += 1
         if is_captured(row):
@@ -99,7 +99,7 @@ class Capture:
             )
 
     async def put(self, key: str, row: PackedRow, base: SharedPrefix | None) -> None:
-        """The row is in the sink when this returns. Raises Refused(io_error)."""
+        """Write a row to the sink, with retries. Raises Refused(io_error)."""
         self._puts_in_flight += 1
         try:
             await self._put(key, row, base)
@@ -110,7 +110,7 @@ class Capture:
         self._next_put_ends = asyncio.Event()
 
     async def is_stuck(self, timeout_s: float) -> bool:
-        """Return whether rows are waiting, and a sink that once worked takes none in this time."""
+        """Return whether rows are waiting, and a sink that once worked accepts none in time."""
         if self._puts_in_flight and self._next_put_ends is not None:
             try:
                 await asyncio.wait_for(self._next_put_ends.wait(), timeout_s)
@@ -121,7 +121,10 @@ class Capture:
     async def _put_through_silence(
         self, key: str, row: PackedRow, base: SharedPrefix | None
     ) -> None:
-        """A sink that has worked and is now silent is probably cut off, so its rollouts wait."""
+        """Write a row, retrying timeouts if the sink has worked before.
+
+        Such a sink is probably just unreachable for now, so its rollouts wait instead of failing.
+        """
         for _ in range(SILENT_TRIES if self._next_put_ends is not None else 0):
             with contextlib.suppress(TimeoutError):
                 return await put_capture(self._sink, key, row, base)
@@ -156,8 +159,9 @@ def row_of(
 ) -> PackedRow:
     """Return the columns of a capture row, which specs/wire.md lists.
 
-    reply: as JSON, with a stream folded into one. has_gaps: its tokens are not all that were
-    generated, so they are left out.
+    Args:
+        reply: The parsed reply. A stream must be folded into a single reply.
+        has_gaps: Whether the reply omits some generated tokens. If so, the row gets none of them.
     """
     outputs = beside(lambda: request.format.outputs(reply)) or []
     if has_gaps:
@@ -194,17 +198,20 @@ def _packed(parts: Iterable[Sequence[int]]) -> array[int]:
 
 
 def is_captured(row: PackedRow) -> bool:
-    """Can it be trained on? The prompt's ids can be made again from its text; these cannot."""
+    """Return whether the row has the token ids and logprobs that training needs.
+
+    Prompt ids are not required, because they can be recomputed from the prompt's text.
+    """
     return not {NO_IDS, NO_LOGPROBS} & set(row["missing"].split())
 
 
 def _lacks_ids(output: Output) -> bool:
-    """An empty generation has none, and lacks none."""
+    """Return whether ids are missing. An empty generation has none, but is complete."""
     return output.ids is None or (not output.ids and output.chars > 0)
 
 
 def _prompts(request: LoopRequest, outputs: Sequence[Output]) -> list[array[int]]:
-    """One for all choices, or one for each."""
+    """Return one prompt if all choices share it, and otherwise one for each choice."""
     prompts = [_packed([output.prompt_ids or ()]) for output in outputs]
     if not any(prompts):
         return [_packed([request.prompt_ids or ()])]
@@ -213,7 +220,10 @@ def _prompts(request: LoopRequest, outputs: Sequence[Output]) -> list[array[int]
 
 
 def _logprobs(outputs: Sequence[Output]) -> tuple[list[float | None], bool]:
-    """Of all choices, and whether they are missing: also where they do not fit the ids."""
+    """Return the logprobs of all choices, and whether they are missing.
+
+    They also count as missing if their number differs from that of the ids.
+    """
     given = [output.logprobs or [] for output in outputs]
     unfit = any(
         output.ids is not None and len(output.ids) != len(logprobs)
@@ -225,6 +235,7 @@ def _logprobs(outputs: Sequence[Output]) -> tuple[list[float | None], bool]:
 
 
 def _finite(logprobs: Sequence[float | None]) -> dict[str, Any]:
+    """Return the logprob columns, with each non-finite value replaced and listed separately."""
     odd = {
         position: "null" if logprob is None else str(logprob)
         for position, logprob in enumerate(logprobs)

@@ -1,4 +1,4 @@
-"""Pausing the model servers in place, for no longer than their policy server is held (U6)."""
+"""Pauses model servers in mid-generation, for as long as their policy server is held (U6)."""
 
 from __future__ import annotations
 
@@ -34,9 +34,10 @@ RETRY_PAUSE_S = 1.0
 
 @define
 class _Freeze:
-    """One pause's freeze, with the tasks that begin and end it.
+    """The freeze of one pause, with the tasks that begin and end it.
 
-    evaluations: how many calls in flight need the model during it.
+    Attributes:
+        evaluations: The number of calls in flight that need the model during the pause.
     """
 
     fence: Fence
@@ -46,13 +47,13 @@ class _Freeze:
 
 
 class Freezer:
-    """Pauses and resumes the model servers of one policy server, one operation after the other.
+    """Pauses and resumes the model servers of one policy server, one operation at a time.
 
-    While they are paused, a marker file in the root says so. If this process dies, its successor
-    can then tell this pause from one that the trainer made itself.
+    While they are paused, a marker file exists in the root. If this process dies, its successor can
+    then tell this pause from one that the trainer made itself.
 
     Attributes:
-        frozen: The model servers are paused by this process, or about to be.
+        frozen: Whether this process has paused the model servers, or is about to.
     """
 
     def __init__(
@@ -67,7 +68,7 @@ class Freezer:
         self.frozen = False
 
     def recover(self) -> None:
-        """Resume what a predecessor left paused, once no weight update is in progress."""
+        """Resume model servers that an earlier process left paused, unless weights are updating."""
         updating = self._gate.weights is not None and self._gate.weights.paused
         if self._last is None and self._can_freeze and not updating:
             self._then(self._resume_if_marked)
@@ -79,7 +80,7 @@ class Freezer:
             self._freeze.resuming.cancel()
 
     async def is_paused(self) -> bool:
-        """Return whether anybody has paused a model server, as far as can be told."""
+        """Return whether a model server is known to be paused, by this process or another."""
         return self.frozen or any(await asyncio.gather(*(s.is_paused() for s in self._servers)))
 
     @contextlib.asynccontextmanager
@@ -106,7 +107,7 @@ class Freezer:
     # -- routes --------------------------------------------------------------------------------
 
     async def freeze(self, message: wire.Control) -> wire.Report:
-        """A repeat gets the answer of the first."""
+        """Pause the model servers. A repeated request gets the result of the first."""
         if not self._can_freeze:
             raise Refused(
                 CANNOT_FREEZE,
@@ -123,7 +124,7 @@ class Freezer:
         return self._gate.status()
 
     async def resume(self, message: wire.Release) -> wire.Report:
-        """The gate opens at once; the release is confirmed when the model servers run again."""
+        """Open the gate at once, and confirm the release when the model servers run again."""
         report = await self._gate.resume(message)
         if self._freeze is not None and self._freeze.fence == message.fence:
             await within(message, self._freeze.resuming, self._late("continued"))
@@ -135,9 +136,12 @@ class Freezer:
     # -- the model servers ---------------------------------------------------------------------
 
     def _stands(self, fence: Fence) -> bool:
+        """Return whether the hold with this fence is still in force, and has drained."""
         return self._gate.still and self._gate.fence == fence
 
     def _then(self, work: Callable[[], Coroutine[Any, Any, None]]) -> asyncio.Task[None]:
+        """Queue an operation to run after the previous one."""
+
         async def after(before: asyncio.Task[None] | None) -> None:
             with contextlib.suppress(Exception):  # the caller of that operation gets its error
                 await (before or asyncio.sleep(0))
@@ -147,7 +151,7 @@ class Freezer:
         return self._last
 
     async def _resume_after(self, freeze: _Freeze) -> None:
-        """However the hold ends: by a release, with its lease, or by a newer one."""
+        """Resume the model servers when the hold ends by release, lease expiry or a newer hold."""
         await self._gate.until(lambda: not self._stands(freeze.fence))
         await self._then(partial(self._adjust, freeze))
 
@@ -155,7 +159,7 @@ class Freezer:
         """Pause or resume the model servers, whichever this freeze needs now."""
         if self._stands(freeze.fence) and not freeze.evaluations:
             if not self.frozen:
-                self.frozen = True  # whatever they answer, they may have paused
+                self.frozen = True  # set first, since a failed request may still pause them
                 await self._mark(partial(durable.write_file, self._marker, b""))
                 await to_their_ends({str(n): s.pause() for n, s in enumerate(self._servers)})
         elif self.frozen:
@@ -173,7 +177,10 @@ class Freezer:
         await self._mark(partial(durable.remove_file, self._marker))
 
     async def _resume_one(self, server: ModelServer) -> None:
-        """Retry until it has answered. One that lacks the route, or refuses us, never paused."""
+        """Resume a model server, retrying until it succeeds.
+
+        A server that lacks the route or rejects the key was never paused, so it is not retried.
+        """
         while True:
             try:
                 await server.resume()

@@ -26,7 +26,7 @@ class CallVersions:
         return self.first if self.first == self.last else UNKNOWN_VERSION
 
     def reported_as(self, header: str) -> CallVersions:
-        """Apply the version in a reply's header. It cannot speak for a call that had two."""
+        """Apply the version in a reply's header, unless the weights changed during the call."""
         version = whole_number(header)
         changed = self.first != self.last and UNKNOWN_VERSION not in (self.first, self.last)
         return self if version is None or changed else CallVersions(version, version)
@@ -50,7 +50,11 @@ def version_columns(outputs: Sequence[Output], call: CallVersions) -> dict[str, 
 
 
 def _spans(output: Output, call: CallVersions) -> Iterator[tuple[int, int]]:
-    """Model servers call their weights "default" until a trainer gives them a number."""
+    """Yield (version, length) for each span of a generation's tokens.
+
+    Model servers call their weights "default" until a trainer numbers them, so a span whose name is
+    not a number gets its version from `call`.
+    """
     if not output.versions:
         yield call.certain, len(output.ids or ())
     for index, (name, length) in enumerate(output.versions):
@@ -60,5 +64,5 @@ def _spans(output: Output, call: CallVersions) -> Iterator[tuple[int, int]]:
             yield call.certain, length
         else:
             ends = {0: call.first, len(output.versions) - 1: call.last}
-            is_ours = call.first != call.last  # else they changed without our knowledge
+            is_ours = call.first != call.last  # otherwise the weights changed unnoticed
             yield (ends.get(index, UNKNOWN_VERSION) if is_ours else UNKNOWN_VERSION), length

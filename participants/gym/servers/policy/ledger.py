@@ -1,4 +1,4 @@
-"""Which model calls a policy server made for which rollout: the ledger (specs/wire.md)."""
+"""The ledger, in which a policy server records each rollout's model calls (specs/wire.md)."""
 
 from __future__ import annotations
 
@@ -29,9 +29,17 @@ from quiesce.participants.gym.servers.policy.reply_stream import ReplyStream
 
 @define(eq=False)
 class Call:
-    """One model call. moving: what a drain waits for: `upstream`, then `row`; empty when it is
-    recorded. task: has the reply; None when the caller is known to have it. stream: of a reply that
-    is streamed; without a head for others. image_ids: of its prompt, once it is recorded."""
+    """One model call.
+
+    Attributes:
+        digest: The digest of the request.
+        row: The key of its token-capture row.
+        moving: What the call, and so a drain, is waiting for: "upstream", then "row". It is empty
+            once the call is recorded.
+        task: Produces the reply. It is None once the caller is known to have the reply.
+        stream: The reply as it is streamed. Its `head` stays None if the reply is not streamed.
+        image_ids: The images in its prompt, once the call is recorded.
+    """
 
     digest: str
     row: str
@@ -47,7 +55,7 @@ class Ledger:
 
     Attributes:
         recent: The calls that are in flight, or whose replies may be requested again.
-        lines: By file, its records in the snapshot that it was restored from.
+        lines: Its records in the snapshot that it was restored from, by file.
     """
 
     run: wire.RunId
@@ -55,12 +63,12 @@ class Ledger:
     calls: dict[int, Call] = field(factory=dict)
     recent: dict[int, Call] = field(factory=dict)
     lines: dict[str, SavedParts[Any]] = field(factory=dict, kw_only=True, repr=False)
-    recorded: int = 0  # replies so far: with `number` the version of what is saved
+    recorded: int = 0  # counts changes; together with `number`, it versions what is saved
     number: int = field(factory=itertools.count().__next__)
     prompts: Prompts = field(factory=Prompts)  # only in memory
 
     def begin(self, number: int, call: Call) -> None:
-        """In place of the call of a lost run that had this number."""
+        """Add a call, replacing any call of a lost run that had the same number."""
         if (older := self.calls.get(number)) is not None:
             self.recorded += 1
             if older.task is not None:
@@ -68,16 +76,17 @@ class Ledger:
         self.calls[number] = self.recent[number] = call
 
     def learn(self, number: int, row: str) -> None:
+        """Add a finished call that another process has captured (L10)."""
         self.calls[number] = Call("", row, moving="")
         self.recorded += 1
 
     def record(self, call: Call) -> None:
-        """Its row is in the sink: the call counts from now on."""
+        """Mark a call as finished, once its row is in the sink."""
         call.moving = ""
         self.recorded += 1
 
     def drop(self, call: Call) -> None:
-        """It was not recorded: a repeat asks again."""
+        """Remove a call that was not recorded, so that a repeat goes to the model again."""
         for number in [number for number, known in self.recent.items() if known is call]:
             del self.calls[number], self.recent[number]
 
@@ -89,7 +98,7 @@ class Ledger:
             self.drop(call)
 
     def forget_replies(self, after: int) -> None:
-        """The caller has the replies up to `after`: it will not ask for them again."""
+        """Free the replies up to call `after`, which the caller has and will not request again."""
         for number, call in list(self.recent.items()):
             if number <= after and not call.moving:
                 call.task = None
@@ -136,7 +145,10 @@ _Version = tuple[int, int, wire.Continuation]
 
 
 class LedgerPart(LastSeen):
-    """What a policy server hands out: of each ledger the turns that the agents' index names."""
+    """Builds a policy server's part of a snapshot.
+
+    Each ledger is saved up to the turn that its rollout's continuation names.
+    """
 
     def __init__(self, ledgers: TrackedDict[Ledger], index: TrackedDict[wire.Continuation]) -> None:
         super().__init__(ledgers, index)
@@ -148,17 +160,17 @@ class LedgerPart(LastSeen):
         self._index_lines = GrowingRecords(self._rows_of, _index_line)
 
     def _see(self, name: str) -> None:
-        """A rollout of which a named turn is missing here starts over (lineage_lost)."""
+        """Update what is saved of a rollout. If its last turn is missing, it starts over."""
         ledger, line = self._ledgers.entries.get(name), self._index.entries.get(name)
         self._restarts.pop(name, None)
         if line is None or (ledger is None and line.last_committed_model_call_id is None):
-            self._forget(name)  # nobody names it, or it has asked nobody yet
+            self._forget(name)  # no agent server saves it, or it has made no model call yet
         elif not self._remember(name, ledger, line):
             self._forget(name)
             self._restarts[name] = wire.Restart(name, wire.LINEAGE_LOST)
 
     def _remember(self, name: str, ledger: Ledger | None, line: wire.Continuation) -> bool:
-        """False: a turn is missing."""
+        """Select the calls to save, or return False if the continuation's turn is missing."""
         if ledger is None:
             return False
         version = ledger.number, ledger.recorded, line
@@ -178,7 +190,7 @@ class LedgerPart(LastSeen):
             book.drop(name)
 
     def share(self, file: str, restored: Mapping[str, Ledger]) -> dict[str, Any]:
-        """As `Part.share`. Each ledger needs one more line, which has the number of its new run."""
+        """Implement `Part.share`. Each ledger needs one more line, with its new run's number."""
         records = self._lines if file == "ledger" else self._index_lines
         versions: dict[str, Any] = {}
         for name, ledger in restored.items():
@@ -193,7 +205,7 @@ class LedgerPart(LastSeen):
         return self._seen[name][0], GrowingList(self._rows.entries[name])
 
     def _line(self, name: str, calls: GrowingList[_Numbered], number: int) -> bytes:
-        """A `_SavedLedger`, or part `number` of one."""
+        """Encode a `_SavedLedger`, or part `number` of one."""
         (_, _, line), lineage, _ = self._seen[name]
         return own_line(
             {
@@ -220,7 +232,7 @@ class LedgerPart(LastSeen):
 
 
 def _named(ledger: Ledger, line: wire.Continuation) -> tuple[_Numbered, ...] | None:
-    """The calls up to the one that an agent stands after. None: that one is not recorded here."""
+    """Return the calls up to the continuation's last one, or None if that is not recorded."""
     if line.last_committed_model_call_id is None:
         return ()
     calls, last = ledger.calls, call_number(line.last_committed_model_call_id)
@@ -230,12 +242,12 @@ def _named(ledger: Ledger, line: wire.Continuation) -> tuple[_Numbered, ...] | N
 
 
 def _index_line(name: str, rows: GrowingList[str], number: int) -> bytes:
-    """A `_SavedRows`, or part `number` of one."""
+    """Encode a `_SavedRows`, or part `number` of one."""
     return own_line({"rollout_id": name, "rows": rows.items, **part_key(number, rows)})
 
 
 def checked(read: Read) -> tuple[dict[str, Ledger], wire.Report]:
-    """A saved part, as a whole, and what is said of it. Raises ValueError."""
+    """Read and validate a saved part, and return its ledgers and a report. Raises ValueError."""
     ledgers, rows = dict(_ledgers(read("ledger"))), dict(_rows(read("rows")))
     index = {name: saved.whole.items for name, saved in rows.items()}
     if index != {name: ledger.rows() for name, ledger in ledgers.items()}:

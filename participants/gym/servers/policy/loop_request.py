@@ -1,4 +1,4 @@
-"""A loop's request to the model, which is parsed once for everything that its call needs."""
+"""Parses an agent loop's model request once, and extracts all that its call needs."""
 
 from __future__ import annotations
 
@@ -22,13 +22,13 @@ _STRUCTURED = frozenset({"type", *TEXTS, *model_inputs.NESTED}) - {"content"}
 
 @frozen
 class LoopRequest:
-    """What is needed of a request while the model generates. Its parsed JSON would be far larger.
+    """What is retained of a request while the model generates. Its parsed JSON is far larger.
 
     Attributes:
-        parser: Knows the prompts of the rollout's earlier calls.
-        options: Its fields, or None if it is no JSON object. The prompt and the tools are only
-            True or False.
-        prompt_ids: The token ids that it carries, if any.
+        parser: Caches the prompts of the rollout's earlier calls.
+        options: The request's fields, or None if it is not a JSON object. The prompt and the tools
+            are reduced to True or False.
+        prompt_ids: The token ids in the request, if any.
         image_columns: The columns of its capture row that describe images.
     """
 
@@ -103,7 +103,7 @@ def _plain_texts(messages: Any) -> list[str] | None:
 
 
 def _image_columns(images: Sequence[Any], stored: Container[str]) -> dict[str, str]:
-    """Each prompt repeats the images of the one before, so only the new ones are stored."""
+    """Return the image columns. Prompts repeat earlier images, so only new ones are stored."""
     ids = list(map(model_inputs.image_id, images))
     new = {name: image for name, image in zip(ids, images, strict=True) if name not in stored}
     return {"image_ids": " ".join(ids), "new_images": json.dumps(new)}

@@ -1,4 +1,4 @@
-"""Finds what a trainer's forward pass needs beside token ids: images, and fields that it names."""
+"""Extracts what a trainer's forward pass needs besides token ids: images and `keep_fields`."""
 
 from __future__ import annotations
 
@@ -18,13 +18,13 @@ _PART_TYPES = frozenset(
     }
 )  # fmt: skip
 _SGLANG_FIELDS = ("image_data", "video_data", "audio_data")
-# Where a message or a tool's result has further parts. Tool arguments are not among them.
+# The keys under which a message or a tool result nests more parts. Tool arguments are not searched.
 NESTED = ("content", "output")
 _SOURCES = ("request", "reply")
 
 
 def images_in(request: Mapping[str, Any], prompt_field: str) -> list[Any]:
-    """Return a request's images, videos and sounds in their order, each as the request has it."""
+    """Return a request's images, videos and audio clips, in order and unmodified."""
     images = _parts_in([request.get(prompt_field)])
     for value in filter(None, map(request.get, _SGLANG_FIELDS)):
         images += value if isinstance(value, list) else [value]

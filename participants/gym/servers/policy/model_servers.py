@@ -18,7 +18,7 @@ from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.protocol.loose_json import json_of, mapping, mappings
 from quiesce.participants.gym.protocol.weights import CACHE_NOT_RESET, CANNOT_FREEZE
 
-ANSWER_TIMEOUT_S = 60.0  # a model server ends its step, and may clear its cache, before it answers
+ANSWER_TIMEOUT_S = 60.0  # a model server first finishes its step, and may clear its cache
 LOOKUP_TIMEOUT_S = 5.0
 # A router forwards each request to one worker, so a single answer says nothing about the others.
 ROUTER_SAMPLES = 8
@@ -34,15 +34,16 @@ def _as_tuple(given: str | Sequence[str]) -> tuple[str, ...]:
 class PauseRoutes:
     """How to pause a model server without ending its generations, and how to resume it.
 
-    All routes are paths with their queries, and must be safe to repeat.
+    Each route is a path with its query string, and must be safe to repeat.
 
     Attributes:
-        pause: The POST route that pauses it.
+        pause: The POST route that pauses the server.
         resume: The POST route that resumes it. Its body is `{}`.
         pause_body: The JSON body for `pause`.
-        headers: Sent to every route, such as an admin key.
-        is_paused: A GET route that answers `{"is_paused": true}` or `false`, to verify a pause.
-        reset_cache: POST routes that drop what the old weights computed. Only the first must exist.
+        headers: Headers to send to every route, such as an admin key.
+        is_paused: A GET route that returns `{"is_paused": true}` or `false`, to verify a pause.
+        reset_cache: POST routes that clear the caches after a weight update. Only the first must
+            exist.
     """
 
     pause: str
@@ -58,7 +59,7 @@ class PauseRoutes:
                 raise ValueError(f"PauseRoutes takes paths such as '/pause', not {path!r:.80}")
 
 
-# Without a mode both abort what they generate. Sources: docs/reference/weights.md.
+# Without a mode, both servers abort their generations. See docs/reference/weights.md for sources.
 KNOWN: Mapping[str, PauseRoutes] = {
     "vllm": PauseRoutes(
         "/pause?mode=keep",
@@ -69,7 +70,7 @@ KNOWN: Mapping[str, PauseRoutes] = {
             "/reset_encoder_cache",
         ),
     ),
-    # Unlike "in_place" it lets the update flush the cache, which that does by default.
+    # Unlike "in_place", "retract" lets the update flush the cache, which it does by default.
     "sglang": PauseRoutes(
         "/pause_generation", "/continue_generation", {"mode": "retract"}, reset_cache="/flush_cache"
     ),
@@ -84,7 +85,7 @@ def routes_of(given: Known | PauseRoutes | None) -> PauseRoutes | None:
 
 
 class CallFailed(Exception):
-    """A route did not answer with success. status: None if it did not answer at all."""
+    """A request to an administrative route failed. `status` is None if no HTTP status applies."""
 
     def __init__(self, message: str, status: int | None) -> None:
         super().__init__(message)
@@ -92,16 +93,17 @@ class CallFailed(Exception):
 
     @property
     def is_final(self) -> bool:
-        """The server lacks the route or refuses our key, so a retry cannot help."""
+        """Whether a retry cannot help, because the server lacks the route or rejects the key."""
         passing = (httpx.codes.REQUEST_TIMEOUT, httpx.codes.TOO_MANY_REQUESTS)
         return self.status is not None and self.status < 500 and self.status not in passing
 
 
 class ModelServer:
-    """One model server.
+    """A client for the administrative routes of one model server.
 
-    may_be_router: The URL is the policy server's upstream, and not one that the user has listed as
-    a model server.
+    Args:
+        may_be_router: Whether the URL is the policy server's upstream, rather than one that the
+            user listed in `model_servers`.
     """
 
     def __init__(
@@ -118,7 +120,7 @@ class ModelServer:
         self.name = f"the model server {redacted_url(str(url))}"
 
     async def pause(self) -> None:
-        """Pause it, and verify that where it can tell. Raises Refused(cannot_freeze)."""
+        """Pause the server, and verify that if it can tell. Raises Refused(cannot_freeze)."""
         assert self._routes is not None
         if await self._is_router():
             raise Refused(CANNOT_FREEZE, f"{self.name} is a router: {LIST_WORKERS}")
@@ -133,7 +135,7 @@ class ModelServer:
             raise Refused(CANNOT_FREEZE, f"{why}. If it is a router, {LIST_WORKERS}")
 
     async def resume(self) -> None:
-        """Raises CallFailed."""
+        """Resume the server, and verify that if it can tell. Raises CallFailed."""
         assert self._routes is not None
         # A router may send the resume to another worker than the pause, so try several in a row.
         for requests in (1, self._samples):
@@ -144,7 +146,7 @@ class ModelServer:
         raise CallFailed("it says that it is still paused", None)
 
     async def is_paused(self) -> bool:
-        """Return False also if it cannot tell."""
+        """Return whether the server reports that it is paused, or False if it cannot tell."""
         return True in await self._pause_states(1)
 
     async def models(self) -> list[dict[str, Any]]:
@@ -152,7 +154,7 @@ class ModelServer:
         return mappings((await self._look_up("/v1/models")).get("data"))
 
     async def reset_cache(self) -> None:
-        """Raises Refused(cache_not_reset)."""
+        """Clear the server's caches after a weight update. Raises Refused(cache_not_reset)."""
         paths = self._routes.reset_cache if self._routes else ()
         if not paths:
             owners = {str(model.get("owned_by")) for model in await self.models()}
@@ -177,7 +179,7 @@ class ModelServer:
         return Refused(CACHE_NOT_RESET, f"{self.name} kept its prefix cache ({cause}): {way_out}")
 
     async def _is_router(self) -> bool:
-        """The routers of vLLM and SGLang both list their workers here."""
+        """Return whether it lists several workers, as the routers of vLLM and SGLang do."""
         listed = await self._look_up("/workers") if self._may_be_router else {}
         return len(mappings(listed.get("workers"))) > 1
 
@@ -192,7 +194,7 @@ class ModelServer:
         return states
 
     async def _look_up(self, path: str) -> Mapping[str, Any]:
-        """Return the JSON object of a GET route that a server need not have."""
+        """Return the JSON object of an optional GET route, or an empty one if the call fails."""
         try:
             return await self._call("GET", path, timeout_s=LOOKUP_TIMEOUT_S)
         except CallFailed:
@@ -205,7 +207,7 @@ class ModelServer:
         body: Mapping[str, Any] = {},
         timeout_s: float = ANSWER_TIMEOUT_S,
     ) -> Mapping[str, Any]:
-        # These routes stand beside /v1, with which OpenAI base URLs are usually written.
+        # These routes are not below /v1, which OpenAI base URLs usually end with.
         base = self._url.raw_path.rstrip(b"/").removesuffix(b"/v1")
         url, what = self._url.copy_with(raw_path=base + path.encode()), f"{method} {path}"
         try:
@@ -217,7 +219,7 @@ class ModelServer:
                     headers=self._routes.headers if self._routes else None,
                     extensions={NEW_CONNECTION: True},
                 )
-        except Exception as error:  # a transport may be somebody's code
+        except Exception as error:  # the transport may be user code
             raise CallFailed(f"{what.partition('?')[0]}: {type(error).__name__}", None) from error
         if not answer.is_success:
             status = answer.status_code

@@ -1,8 +1,8 @@
 """Reads and writes JSON that repeats a prompt's token ids, and parses only the ids that are new.
 
 Each long array of prompt ids is cut out of the text, and compared with those of the rollout's
-earlier calls. In the parsed value it is an `array` instead of a list, which nobody may change.
-Whatever is unusual is parsed in full.
+earlier calls. In the parsed value it is an `array` instead of a list, and must not be mutated.
+Unusual input is parsed in full.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from quiesce.participants.gym.protocol.loose_json import json_of
 from quiesce.participants.gym.servers.http.id_arrays import id_array_spans
 from quiesce.participants.gym.servers.policy.formats.fields import MAX_ID
 
-MAX_PROMPTS = 3  # that a rollout can interleave, and still have only their new ids parsed
+MAX_PROMPTS = 3  # cached prompts per rollout, so that it can interleave conversations
 _KEY = re.compile(rb'"(\w+)"\s*:\s*\Z')
 _KEY_BYTES = 64
 _MARK = f"ids-{secrets.token_hex(16)}-"  # Random, so that no other string begins with it.
@@ -60,7 +60,7 @@ class Shortened(NamedTuple):
     places: Places
 
     def parse(self) -> Any:
-        """Return what `json_of` makes of the original, with `arrays` in their places."""
+        """Return the equivalent of `json_of(original)`, with `arrays` in place of their lists."""
         value = json_of(self.text)
         if not self.arrays or self._fill_in(value) == len(self.arrays):
             return value
@@ -81,16 +81,16 @@ class Shortened(NamedTuple):
 
 
 class PromptParser:
-    """Remembers the latest prompts of one rollout. Threads may use it at the same time."""
+    """Caches the latest prompts of one rollout. It is safe to use from several threads."""
 
     def __init__(self) -> None:
         self._known: tuple[_Prompt, ...] = ()
 
     def shorten(self, text: bytes, places: Places) -> Shortened:
-        """Cut the prompt ids out of `text`.
+        """Replace the arrays of prompt ids in `text` with placeholders.
 
-        A quote that follows a letter closes a string, so an array behind `key":` is never inside
-        one. The rest is therefore valid JSON exactly if `text` is.
+        A quote that follows a letter closes a string, so an array after `key":` is never inside a
+        string. The result is therefore valid JSON if and only if `text` is.
         """
         pieces, arrays, done = list[bytes](), dict[str, "array[int]"](), 0
         for start, end in id_array_spans(text):
@@ -102,7 +102,7 @@ class PromptParser:
         return Shortened(text, b"".join([*pieces, text[done:]]) if done else text, arrays, places)
 
     def _parse(self, text: bytes) -> array[int] | None:
-        """Return None unless `text` is an array of token ids."""
+        """Parse an array of token ids, reusing a cached prefix. Return None for anything else."""
         matches = [(shared_bytes(known.text, text), known) for known in self._known]
         shared, base = max(matches, key=lambda match: match[0], default=(0, None))
         if base is not None and shared == len(text):
@@ -118,13 +118,13 @@ class PromptParser:
         if base is not None and comma >= 0:
             ids = base.ids + ids
             del ids[len(base.ids) - base.text.count(b",", comma) : len(base.ids)]
-        # A prompt replaces the one that it mostly repeats. Otherwise the oldest goes.
+        # A prompt replaces those that it mostly repeats. Otherwise the oldest is evicted.
         others = [old for length, old in matches if 2 * length < len(old.text)]
         self._known = (*others, _Prompt(text, ids))[-MAX_PROMPTS:]
         return ids
 
     def dumps(self, value: Any, **options: Any) -> str:
-        """Like `json.dumps`, but write the ids of a known prompt as they came, on one line."""
+        """Serialize like `json.dumps`, but reuse a cached prompt's text, without line breaks."""
         texts = list[str]()
 
         def written(ids: Any) -> Any:

@@ -21,10 +21,10 @@ class Prompts:
         self._key, self._prompt, self._generated = key, row[PROMPT], row[GENERATED]
 
     def shared_with(self, key: str, row: PackedRow) -> SharedPrefix | None:
-        """Return what the prompt of `row` is known to repeat of the row `key`.
+        """Return the prefix that the prompt of `row` is known to share with the row `key`.
 
-        Of a row that is not the latest one, as after a restore or a fork, that is nothing. Its key
-        still tells a data plane where to look.
+        If `key` is not the latest row, as after a restore or a fork, the length is 0. The key still
+        tells the data plane where to look.
         """
         if key != self._key:
             return SharedPrefix(key, 0) if key else None

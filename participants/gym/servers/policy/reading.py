@@ -1,4 +1,4 @@
-"""Reads one answer of a model server to its end: what the loop gets of it, and what is captured."""
+"""Reads a model server's response, and splits it into the loop's reply and the data to capture."""
 
 from __future__ import annotations
 
@@ -25,16 +25,21 @@ from quiesce.participants.gym.servers.policy.prompt_ids import IN_REPLY, Shorten
 from quiesce.participants.gym.servers.policy.reply_stream import ReplyStream
 
 ABORTED = "the model server aborted the generation"
-LINGER_S = 2.0  # for a stream to end after its last event: clients stop reading there
+LINGER_S = 2.0  # how long to wait for a stream to close after its last event
 
 
 @frozen
 class ModelReply:
-    """reply: for the loop. data: all that the model server said, as JSON; a stream folded into one.
-    error: the server's words, if that is what it answered, with whatever status. unfinished: a
-    stream that its server ended before the generation's end. events: the data of a stream's events,
-    or None for a reply that was not streamed. is_long: even without its prompt ids, it is worth a
-    thread."""
+    """A model server's response.
+
+    Attributes:
+        reply: The response for the agent loop, without the extra data for capture.
+        data: The complete parsed response. A stream is folded into a single reply.
+        error: The server's error text, if it reported an error with any status.
+        unfinished: Whether the server closed the stream before the generation ended.
+        events: The data of each event, or None if the reply was not streamed.
+        is_long: Whether it is long enough, even without its prompt ids, to process in a thread.
+    """
 
     reply: Reply
     format: ReplyFormat
@@ -66,11 +71,14 @@ class ModelReply:
             raise _failed("sent a reply without a generation")
 
     def _is_empty(self) -> bool:
-        """Paths such as /generate are shared with APIs that we cannot read, so little is sure."""
+        """Return whether the reply clearly contains no generation.
+
+        The check is lenient, because APIs that quiesce cannot read also use paths like /generate.
+        """
         encoded = "content-encoding" in dict(self.reply.headers)
         if self.format is UNKNOWN or self.unfinished or encoded:
             return False
-        if self.data is None:  # such as a gateway's HTML page, or JSON that breaks off
+        if self.data is None:  # such as a proxy's HTML page, or truncated JSON
             return not self.reply.body.rstrip().endswith((b"}", b"]"))
         return not mapping(self.data).get("choices", True)
 
@@ -89,8 +97,13 @@ def _failed(what: str) -> Refused:
 async def read(
     response: httpx.Response, head: Reply, asked: ModelRequest, stream: ReplyStream
 ) -> ModelReply:
-    """head: the status and headers for the loop. stream: gets events as they come, up to the last
-    one or an error. Raises httpx.RequestError if the answer did not arrive."""
+    """Read a response to its end. Raises httpx.RequestError if it does not arrive.
+
+    Args:
+        head: The status and headers to give to the agent loop.
+        stream: Receives each event as it arrives, until the last event or an error, which are
+            withheld.
+    """
     readable = "content-encoding" not in dict(head.headers)
     if not (response.is_success and readable and sse.is_stream(response.headers)):
         reply = evolve(head, body=await response.aread())
@@ -106,7 +119,7 @@ async def read(
     answer = await offload_if(events.is_long, partial(events.answer, head))
     if lost is not None and not events.ended:
         raise lost
-    # Without either header, an end and a lost connection look the same.
+    # Without either header, the end of the body and a lost connection look the same.
     if answer.unfinished and not {"content-length", "transfer-encoding"} & set(response.headers):
         raise httpx.RemoteProtocolError("the stream ended half-way")
     return answer
@@ -142,7 +155,7 @@ def _whole(reply: Reply, text: Shortened, asked: ModelRequest) -> ModelReply:
 
 
 async def _follow(response: httpx.Response, events: _Events) -> httpx.TransportError | None:
-    """Until the stream ends. Returns how its connection was lost, if it was."""
+    """Feed the stream to `events`, and return the error if the connection was lost."""
     cutter, lost = sse.Cutter(), None
     try:
         async with asyncio.timeout(None) as linger:
@@ -156,13 +169,20 @@ async def _follow(response: httpx.Response, events: _Events) -> httpx.TransportE
         lost = error
     except TimeoutError:
         pass
-    events.take(cutter.rest())  # the standard drops it; many clients do not
+    events.take(cutter.rest())  # the standard drops an unterminated event; many clients do not
     return lost
 
 
 class _Events:
-    """Of one stream. said: their data. ended: a reader knows by now that the reply is whole, or an
-    error. hand_on: gets the events before that; the others wait until the call is recorded."""
+    """Collects the events of one stream.
+
+    Args:
+        hand_on: Receives each event before the end. The rest wait until the call is recorded.
+
+    Attributes:
+        said: The parsed data of each event.
+        ended: Whether a client would know by now that the reply is complete, or has failed.
+    """
 
     def __init__(self, asked: ModelRequest, hand_on: Callable[[bytes], None]) -> None:
         self._asked, self._hand_on = asked, hand_on
@@ -217,9 +237,9 @@ class _Events:
 
 
 def _words_of(failed: Any) -> str:
-    """The error alone: a failed response also repeats its request, with the fields of ours."""
+    """Return only the error, since a failed response also echoes the added capture fields."""
     inside = mapping(mapping(failed).get("response")) or mapping(failed)
     error = inside.get("error")
-    if isinstance(error, str):  # TGI says beside the message whether the request was at fault
+    if isinstance(error, str):  # TGI's `error_type` says whether the request was at fault
         return json.dumps({"error": error, "error_type": inside.get("error_type")})
     return json.dumps(error or failed, default=list)

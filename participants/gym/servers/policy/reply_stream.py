@@ -1,4 +1,4 @@
-"""A reply that is still being streamed: one writer, any number of readers, each from the start."""
+"""Buffers a streamed reply for one writer and many readers, each of which reads from the start."""
 
 from __future__ import annotations
 
@@ -10,29 +10,39 @@ from quiesce.participants.gym.servers.http import correction
 
 
 class ReplyStream:
-    """head: status and headers, None until the first piece is here. over: nothing follows; broken:
-    and the reply is not whole. correctable: its readers take a correction (W15)."""
+    """A reply that may still be streaming.
+
+    Attributes:
+        head: The status and headers, or None until the first piece arrives.
+        correctable: Whether its readers accept a correction, which replaces the reply (W15).
+        over: Whether the stream has ended.
+        broken: Whether it ended before the reply was complete.
+    """
 
     def __init__(self, *, correctable: bool = False) -> None:
         self.head: Reply | None = None
         self.correctable = correctable
         self.over = self.broken = False
         self._pieces: list[bytes] = []
-        self._grown: asyncio.Event | None = None  # Made on demand: every call has a stream.
+        self._grown: asyncio.Event | None = None  # Created lazily, since every call has a stream.
 
     def add(self, head: Reply, piece: bytes) -> None:
-        """Pieces of a later answer go out too: they keep a reader's time-out away."""
+        """Append a piece. A retry's pieces are sent too, which keeps readers from timing out."""
         if piece:
             self.head = self.head or head
             self._pieces.append(piece)
             self._turn()
 
     def may_start_over(self) -> bool:
-        """Can its readers still be given another answer?"""
+        """Return whether readers can still be given a different reply."""
         return self.head is None or self.correctable
 
     def finish(self, reply: Reply, named: tuple[str, str]) -> None:
-        """This is the answer. named: a header that readers got with the head."""
+        """End the stream with the rest of the final reply, or with a correction if it differs.
+
+        If it differs and readers accept no correction, the stream breaks. `named` is an additional
+        header that readers received with the head.
+        """
         if self.head is not None:
             sent = b"".join(self._pieces)
             goes_on = reply.status == self.head.status and reply.body.startswith(sent)
@@ -46,19 +56,18 @@ class ReplyStream:
         self.end()
 
     def end(self, *, broken: bool = False) -> None:
-        """Once; what comes later is ignored."""
+        """End the stream. Only the first call has an effect."""
         if not self.over:
             self.over, self.broken = True, broken
             self._turn()
 
     async def opened(self) -> None:
-        """Until its head is here, or it is over without one."""
+        """Wait until the head arrives, or the stream ends without one."""
         while self.head is None and not self.over:
             await self._next()
 
     async def read(self) -> AsyncIterator[bytes]:
-        """All of it as it comes, and what is there already at once; ends at the end, broken or
-        not."""
+        """Yield the buffered bytes and then new ones, until the stream ends or breaks."""
         position = 0
         while True:
             if news := self._pieces[position:]:

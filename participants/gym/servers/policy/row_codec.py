@@ -22,7 +22,7 @@ from quiesce.participants.data_plane.packed import (
 from quiesce.participants.data_plane.tokens import TOKEN_BYTES, TOKEN_TYPE, TokenSpans
 from quiesce.participants.gym.servers.http.asgi import message_of
 
-# A receiver with another byte order does not know this type, and gets JSON instead.
+# A receiver with another byte order rejects this type, and is then sent JSON instead.
 CONTENT_TYPE = f"application/x-quiesce-row-{sys.byteorder}-endian"
 _TYPECODES = ("i", "q", "d")
 
@@ -45,7 +45,7 @@ class _Array:
 
 @frozen
 class _Head:
-    """`row` has null for each array, which keeps the order of the columns."""
+    """The line of JSON. `row` has null in place of each array, to preserve the column order."""
 
     key: str
     row: dict[str, Any]
@@ -54,7 +54,7 @@ class _Head:
 
 
 def encode(key: str, row: PackedRow, base: SharedPrefix | None) -> bytes:
-    """Return the row without the ids that its prompt shares with `base`."""
+    """Encode the row, omitting the ids that its prompt shares with `base`."""
     arrays, prefix = dict(_arrays_in(row)), None
     if base is not None and PROMPT in arrays and arrays[PROMPT].typecode == TOKEN_TYPE:
         digest = hashlib.sha256(memoryview(arrays[PROMPT])[: base.length]).hexdigest()
@@ -78,7 +78,7 @@ def _arrays_in(row: PackedRow) -> Iterator[tuple[str, Any]]:
 
 
 def decode(body: bytes) -> tuple[str, dict[str, Any], Prefix | None]:
-    """Return the key, the row, and what its prompt lacks. Raises Refused or ValueError."""
+    """Return the key, the row and its prompt's omitted prefix. Raises Refused or ValueError."""
     line, _, data = body.partition(b"\n")
     head, start = message_of(_Head, line, "not a capture row"), 0
     sizes = [part.size_bytes for part in head.arrays]

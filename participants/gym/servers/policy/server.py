@@ -1,4 +1,4 @@
-"""The policy model server: passes model calls on, and knows which call was answered how."""
+"""The policy server, a proxy that forwards model calls, captures tokens and records each call."""
 
 from __future__ import annotations
 
@@ -62,32 +62,32 @@ from quiesce.participants.gym.servers.policy.upstream import Upstream
 log = logger("quiesce.gym.policy")
 
 Tokens = Literal["wanted", "required", "given"]
-LONG_REQUEST_BYTES = 2 * limits.MIB  # Reading a request is quick: this many take a few ms.
+LONG_REQUEST_BYTES = 2 * limits.MIB  # Parsing this much takes a few ms; more goes to a thread.
 
 
 class PolicyServer(Part[Ledger]):
-    """Passes model calls on to an OpenAI-compatible server, and captures their tokens.
+    """A proxy that forwards model calls to an OpenAI-compatible server and captures tokens.
 
-    `app` is the ASGI app.
+    Its attribute `app` is the ASGI app to pass to `serve`.
 
     Args:
         name: The server's name in the trainer's list, such as "policy" or "policy/0".
         upstream: The URL of the model server, or of a router in front of several.
-        sink: Gets each call's token-capture row before the reply goes out.
+        sink: Receives each call's token-capture row before the reply is sent.
         root: The snapshot root.
         token: The bearer token of the control routes.
-        policy_version: The version of the weights until the trainer sets one. The attribute of
-            this name may be set at any time.
+        policy_version: The version of the weights until the trainer sets one. The attribute of this
+            name may be set at any time.
         tokens: "wanted" passes on replies without token ids or logprobs, and marks their rows.
             "required" refuses them. "given" adds nothing to requests, and captures what is there.
         pause_routes: How to pause the model servers for `engine.paused(generations="freeze")`.
         model_servers: If `upstream` is a router, the URLs of the model servers behind it. Each of
             them is paused, and has its cache reset.
         reset_cache: Whether to reset the model servers' prefix caches after a weight update.
-        versioned_fields: Fields to set in each request at the moment it is sent, such as
-            `{"model": "adapter-{version}"}` or `{"cache_salt": "{version}"}`.
+        versioned_fields: Fields to set in each request at the moment it is sent, such as `{"model":
+            "adapter-{version}"}` or `{"cache_salt": "{version}"}`.
         keep_fields: Further fields to capture, such as "request.temperature" or "reply.usage".
-        inner: A transport in place of the network.
+        inner: An httpx transport to use instead of the network.
     """
 
     kind: wire.Kind = "policy"
@@ -115,7 +115,8 @@ class PolicyServer(Part[Ledger]):
         self._upstream = Upstream(upstream, asks=tokens != "given", inner=inner)
         self._ledgers = TrackedDict[Ledger]()
         self._staged = {}
-        self._under_way: dict[Call, None] = {}  # in order; a drain must not look at all ledgers
+        # Calls in flight, in order, so that a drain need not scan all ledgers.
+        self._under_way: dict[Call, None] = {}
         self._oldest_incarnation = 0
         self._heard = DeltaReceiver()
         self._part = ledgers.LedgerPart(self._ledgers, self._heard.books["continuations"])
@@ -170,8 +171,8 @@ class PolicyServer(Part[Ledger]):
         elif numbered and wire.ROLLOUT in request.headers:
             work = self._marked(request)
         else:
-            # A caller that we know nothing of may be a tool that asks for a turn under way. Nothing
-            # of its call is in a snapshot: no hold concerns it (H7).
+            # An unidentified caller may be a tool that needs the model to finish a turn. Its call
+            # is in no snapshot, so no hold delays it (H7).
             work = self._forwarded(request)
         response = await answered(work)
         await response(scope, receive, send)
@@ -179,9 +180,10 @@ class PolicyServer(Part[Ledger]):
     async def _forwarded(self, request: Request) -> Response:
         return await self._upstream.pass_on(request, await body_of(request, limits.CALL_BYTES))
 
-    # -- calls of our agents -------------------------------------------------------------------
+    # -- calls from agent servers --------------------------------------------------------------
 
     async def _marked(self, request: Request) -> Response:
+        """Serve a rollout's model call. A repeat gets the reply of the original call."""
         caller, number = caller_of(request.headers), call_in(request.headers, wire.CALL)
         after = call_in(request.headers, wire.AFTER)
         if number is None:
@@ -193,10 +195,11 @@ class PolicyServer(Part[Ledger]):
         call = ledger.calls.get(number)
         if call is not None and caller.recovering and (call.task is None or call.digest != digest):
             ledger.run = caller.run
-            if kept := self._kept.get(caller.rollout_id, call.row, digest):  # L4
+            # A recovered run gets the cached reply (L4).
+            if kept := self._kept.get(caller.rollout_id, call.row, digest):
                 self._check_repeat(gate, call, number, digest)
                 return _answer(kept)
-            call = None  # its history has taken another way, or the reply is gone
+            call = None  # the history has diverged, or the reply is no longer cached
         if call is not None:
             self._check_repeat(gate, call, number, digest)
         else:
@@ -224,10 +227,13 @@ class PolicyServer(Part[Ledger]):
         del self._under_way[call]
         self.gate.stir()
         if not task.cancelled():
-            task.exception()  # seen: its caller may be gone
+            task.exception()  # mark it as retrieved, since the caller may be gone
 
     def _ledger_of(self, caller: Caller) -> Ledger:
-        """A new one where a history begins. Raises Refused(stale_attempt)."""
+        """Return the caller's ledger, or a new one for a new history.
+
+        Raises Refused(stale_attempt) if the caller's run has been superseded.
+        """
         known = self._ledgers.entries.get(caller.rollout_id)
         stale = caller.run.incarnation < self._oldest_incarnation
         if stale or (known and caller.is_behind(known.run, known.lineage)):
@@ -237,14 +243,14 @@ class PolicyServer(Part[Ledger]):
         return known
 
     def _check_repeat(self, gate: GateView, call: Call, number: int, digest: str) -> None:
-        """It gets the recorded or the running answer, as long as answers go out."""
+        """Refuse a repeated call if its body differs, or while replies are being held."""
         if call.digest != digest:
             raise Refused(wire.CONFLICT, f"{call_id(number)} was sent before with another body")
         if gate.holds_replies:
             raise self._parked()
 
     def _learn(self, caller: Caller, ledger: Ledger, after: int | None, row: str) -> None:
-        """L10: the caller's journal names the rows of turns that another process has captured."""
+        """Add the previous turn to the ledger if another process has captured it (L10)."""
         if after is not None and after not in ledger.calls:
             own = rf"{re.escape(caller.rollout_id)}(-a[0-9]+)?/{call_id(after)}"
             if re.fullmatch(own, row):
@@ -274,7 +280,7 @@ class PolicyServer(Part[Ledger]):
     async def _ask(
         self, caller: Caller, ledger: Ledger, call: Call, request: Request, body: bytes
     ) -> Reply:
-        """One call to its end. The row is in the sink before anybody sees the end of the reply."""
+        """Run one call. Its row is in the sink before the caller sees the end of the reply."""
         try:
             reply = await self._reply_to(call, self._captured(caller, ledger, call, request, body))
             if (wire.ROW, call.row) in reply.headers:
@@ -285,7 +291,7 @@ class PolicyServer(Part[Ledger]):
             return reply
         finally:
             call.stream.end(broken=True)
-            if call.moving:  # not recorded: a repeat asks again
+            if call.moving:  # not recorded, so a repeat goes to the model again
                 ledger.drop(call)
             self.gate.stir()
 
@@ -296,8 +302,8 @@ class PolicyServer(Part[Ledger]):
             if refusal.code in (wire.GENERATION_ABORTED, wire.GENERATION_FAILED):
                 self._count_failure(call, refusal)
             return _reply_of(refusal)
-        except Exception as error:  # noqa: BLE001  a sink or a transport is somebody's code
-            # A cut connection would have the agent server ask for 60 generations more.
+        except Exception as error:  # noqa: BLE001  sink and transport may be user code
+            # A dropped connection would make the agent server retry 60 times, so send an error.
             log_raised(log, f"the model call {call.row}", error)
             why = f"{call.row} raised {type(error).__name__}: see the log of {self.name}"
             return _reply_of(Refused(wire.IO_ERROR, why))
@@ -313,7 +319,7 @@ class PolicyServer(Part[Ledger]):
     async def _captured(
         self, caller: Caller, ledger: Ledger, call: Call, request: Request, body: bytes
     ) -> Reply:
-        """The reply, which names its row if it is a turn (W35)."""
+        """Generate and capture a reply. If it is a turn, a header names its row (W35)."""
         gate, version = self.gate.seen_by(caller.during_pause), self._updates.current()
         after, after_row = call_in(request.headers, wire.AFTER), request.headers.get(wire.ROW, "")
         is_turn = generates(request.scope)
@@ -352,10 +358,11 @@ class PolicyServer(Part[Ledger]):
     ) -> ModelReply:
         gate, stream = self.gate.seen_by(caller.during_pause), call.stream
         if self._capture.required and not stream.correctable:
-            stream = ReplyStream(correctable=True)  # nobody reads it: it may yet be refused
+            # Do not stream to the caller, because the reply may still be refused.
+            stream = ReplyStream(correctable=True)
 
         def before_send() -> None:
-            """Have the caller send it again, rather than retry during or after an update (U10)."""
+            """Have the caller resend, rather than retry during or after an update (U10)."""
             updating = gate.still and gate.weights is not None and gate.weights.paused
             if updating or self._updates.current() != version:
                 raise Refused(wire.PARKED, "the weights are being updated: send the call again")
@@ -363,7 +370,7 @@ class PolicyServer(Part[Ledger]):
         evaluating = self.gate.is_held_by(caller.during_pause)
         async with self._freezer.thawed() if evaluating else contextlib.nullcontext():
             answer = await self._upstream.ask(request, asked, stream, before_send)
-            # A paused model server finishes nothing, so this is an abort under another name.
+            # A paused model server finishes nothing, so this must be an abort reported as success.
             if answer.format.hides_aborts and answer.succeeded and await self._freezer.is_paused():
                 raise Refused(wire.GENERATION_ABORTED, "a paused model server ended the generation")
         return answer
@@ -398,7 +405,7 @@ class PolicyServer(Part[Ledger]):
         return evolve(self.gate.status(), counts=dict(self._capture.counts))
 
     async def _new_weights(self, message: weights.NewWeights) -> wire.Report:
-        """U8: the weights are what they are, whether the hold still stands or not."""
+        """Set the policy version, even if the hold has ended, as the weights did change (U8)."""
         known, fence = self.gate.fence or message.fence, message.fence
         if known.root != fence.root or known > fence:
             raise Refused(wire.STALE_FENCE, f"{message.label}: another fence is known: {known}")
@@ -422,6 +429,7 @@ class PolicyServer(Part[Ledger]):
         return recovery.Links((recovery.DATA_PLANE,) if is_stuck else ())
 
     def _heed(self, message: recovery.Recall) -> None:
+        """Drop all ledgers if a `recall` message says to forget everything (L7)."""
         for rollout_id in list(self._ledgers.entries) if message.forget else ():
             self._forget(rollout_id)
 
@@ -436,7 +444,7 @@ class PolicyServer(Part[Ledger]):
         pass
 
     def freeze(self) -> None:
-        pass  # closed is enough: calls under way end by themselves
+        pass  # closing the gate is enough, because calls in flight end by themselves
 
     def blockers(self) -> list[str]:
         waits = ("row",) if self.gate.drain_mode == "none" else ("upstream", "row")
@@ -448,14 +456,18 @@ class PolicyServer(Part[Ledger]):
         return f"{self._upstream.name} has not answered {blocker}"
 
     def give_up(self) -> None:
-        self.gate.hold_replies()  # their rollouts stand at a turn end
+        self.gate.hold_replies()  # their rollouts are saved at the previous turn boundary
 
     def export(self, commit: wire.Precopy) -> Export:
-        """Raises Refused(unknown_delta): the agents' indexes have to be told as a whole."""
+        """Return the ledgers of the rollouts that the commit names.
+
+        Raises Refused(unknown_delta) if the sender has to resend all continuations.
+        """
         self._hear(commit)
         return self._export()
 
     def _hear(self, message: wire.Precopy) -> None:
+        """Update the known continuations from a message, which may contain only changes."""
         by_rollout = {line.rollout_id: line for line in message.continuations}
         self._heard.apply({"continuations": by_rollout}, message.delta)
 
@@ -492,8 +504,10 @@ class PolicyServer(Part[Ledger]):
 
 
 class _StreamedResponse(Response):
-    """A streamed answer, piece by piece. If its stream breaks so does the connection: the answer
-    must not look whole."""
+    """A streamed response that drops the connection if its stream breaks.
+
+    Otherwise a truncated reply would look complete.
+    """
 
     def __init__(self, stream: ReplyStream, head: Reply, pieces: AsyncIterator[bytes]) -> None:
         super().__init__(status_code=head.status)
@@ -511,7 +525,7 @@ class _StreamedResponse(Response):
 
 
 async def _pieces(stream: ReplyStream, gate: GateView) -> AsyncIterator[bytes]:
-    """As they come. While replies are held, only those of a reply that is over."""
+    """Yield the stream's pieces. While replies are held, wait unless the stream has ended."""
     async for piece in stream.read():
         await gate.until(lambda: stream.over or not gate.holds_replies)
         if stream.broken:
@@ -520,7 +534,7 @@ async def _pieces(stream: ReplyStream, gate: GateView) -> AsyncIterator[bytes]:
 
 
 async def _of(task: asyncio.Task[Reply]) -> Reply:
-    """The reply of a call that may be closed meanwhile (its run is over)."""
+    """Await a call's reply. Raises Refused(stale_attempt) if the call is cancelled meanwhile."""
     if not task.done():
         await asyncio.wait([task])
     if task.cancelled():

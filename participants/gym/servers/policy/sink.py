@@ -1,7 +1,7 @@
-"""Token-capture rows over HTTP, for a data plane that lives in the trainer's memory.
+"""Sends token-capture rows over HTTP to a data plane in the trainer's memory.
 
-A policy server puts rows through `HttpSink`; the trainer serves `receiver(plane)`. With
-TransferQueue neither is needed: its sink joins the cluster itself.
+A policy server sends rows through `HttpSink`, and the trainer serves `receiver(plane)`.
+TransferQueue needs neither, because its sink joins the cluster itself.
 """
 
 from __future__ import annotations
@@ -64,7 +64,7 @@ class HttpSink:
         url: The URL that `receiving` yields in the trainer.
         token: The token that was passed to `receiving`.
         timeout_s: The time limit of each `put`.
-        inner: A transport in place of the network.
+        inner: An httpx transport to use instead of the network.
     """
 
     def __init__(
@@ -94,7 +94,14 @@ class HttpSink:
         _check(key, await self._post(key, body.encode(), "application/json"))
 
     async def put_capture(self, key: str, row: PackedRow, base: SharedPrefix | None) -> None:
-        """Like `put`, for a row with arrays. Ids that it shares with `base` are not sent again."""
+        """Send a row like `put`, but with its arrays in binary form.
+
+        Args:
+            key: The row's key.
+            row: The row, with token ids and logprobs as arrays.
+            base: The prefix that its prompt shares with an earlier row. Those ids are not sent
+                again.
+        """
         if not self._takes_binary:
             await self.put(key, unpack_row(row))
             return
@@ -130,7 +137,7 @@ def _check(key: str, reply: httpx.Response) -> None:
 
 
 def receiver(plane: CaptureSink, token: str) -> Starlette:
-    """The trainer's side: POST /capture puts one row into `plane`, sent as JSON or in binary."""
+    """Return the trainer's app, whose POST /capture puts a JSON or binary row into `plane`."""
     admission = Admission(token)
 
     async def put(request: Request) -> Response:
@@ -154,7 +161,7 @@ def receiver(plane: CaptureSink, token: str) -> Starlette:
 
 
 async def _put_binary(plane: CaptureSink, body: bytes) -> None:
-    """Raises Refused(conflict) if the row has to be sent with its whole prompt."""
+    """Store a binary row. Raises Refused(conflict) if it must be resent with its full prompt."""
     key, row, prefix = row_codec.decode(body)
     if prefix is None:
         await put_capture(plane, key, row)
@@ -165,7 +172,7 @@ async def _put_binary(plane: CaptureSink, body: bytes) -> None:
 
 
 async def _capture_row(plane: CaptureSink, key: str) -> PackedRow:
-    """Return no columns if the row is missing, or if reading it would cost more than it saves."""
+    """Return a stored row, or an empty one if it is missing or too costly to read back."""
     if not offers(plane, "get_packed"):
         return {}
     try:

@@ -1,4 +1,4 @@
-"""What a policy server does around a weight update, so that its labels stay true (U8 to U11)."""
+"""Keeps a policy server's version labels correct across weight updates (U8 to U11)."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ PLACEHOLDER = "{version}"
 
 
 class Updates:
-    """Follows the weights of one policy server's model servers.
+    """Tracks which version of the weights one policy server's model servers have.
 
     Attributes:
         version: The version that the model servers have, or UNKNOWN_VERSION.
@@ -48,10 +48,10 @@ class Updates:
         self._fields = dict(versioned_fields)
         self.version = self._initial_version = version
         self._models_before = frozenset[str]()
-        self._superseded = frozenset[str]()  # models beside which the last update added another
+        self._superseded = frozenset[str]()  # models from before the last update that added one
 
     def follow(self, before: WeightsState | None, now: WeightsState) -> None:
-        """Take the trainer's version, but only when it changes: `version` may be set directly."""
+        """Adopt the trainer's version, but only when it changes, as users may set `version` too."""
         if now.version is None:
             if before is not None and before.version is not None:  # another job has taken over
                 self.version = self._initial_version
@@ -63,7 +63,7 @@ class Updates:
             self.version = now.version
 
     def current(self) -> int:
-        """Return the version that generates now. It is unknown where a pause has lost its hold."""
+        """Return the version that generates now, which is unknown if a pause lost its hold here."""
         state = self._gate.weights
         unheld = state is not None and state.paused and not self._gate.closed
         return UNKNOWN_VERSION if unheld else self.version
@@ -71,7 +71,7 @@ class Updates:
     # -- requests ------------------------------------------------------------------------------
 
     def versioned_fields(self) -> dict[str, str]:
-        """Return the fields to set in a request that is sent to the present weights (U10)."""
+        """Return the fields to set in a request, filled in with the current version (U10)."""
         if not self._fields:
             return {}
         if self.version == UNKNOWN_VERSION:
@@ -90,7 +90,7 @@ class Updates:
         self._models_before = await self._model_names()
 
     async def after_update(self, message: wire.Control) -> wire.Report:
-        """Raises Refused(cache_not_reset)."""
+        """Check for added models, and reset the caches. Raises Refused(cache_not_reset)."""
         late = Refused(CACHE_NOT_RESET, "a model server has not reset its prefix cache in time")
         work = asyncio.create_task(self._after_update())
         try:

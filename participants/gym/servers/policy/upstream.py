@@ -1,5 +1,7 @@
-"""The model server behind a policy server: requests are passed on to it, and a loop's are asked for
-tokens too, of which the loop gets what it had asked for."""
+"""Forwards requests to the model server behind a policy server.
+
+Requests of agent loops get capture fields added, and their replies have the extra data stripped.
+"""
 
 from __future__ import annotations
 
@@ -50,9 +52,9 @@ from quiesce.participants.trouble import Trouble
 log = logger("quiesce.gym.policy")
 
 T = TypeVar("T")
-TRIES = 3  # of a request whose connection is lost
-IDLE_S = 0.25  # a tool that asks the model several times leaves shorter gaps between its calls
-MAX_KINDS = 1024  # of requests, of which something is remembered
+TRIES = 3  # attempts for a request whose connection is lost
+IDLE_S = 0.25  # longer than the gaps between a tool's consecutive model calls
+MAX_KINDS = 1024  # size of the caches of request kinds and URLs
 _NO_TIMEOUT = httpx.Timeout(None).as_dict()
 _LOST = (httpx.ReadError, httpx.WriteError, httpx.RemoteProtocolError)
 _OURS = frozenset(
@@ -61,14 +63,19 @@ _OURS = frozenset(
         wire.DURING_PAUSE, weights.HEADER,
         "x-quiesce-within",  # other releases send it
         "host", "content-length", "keep-alive", *UNCOMPRESSED,
-        "connection", "expect", "te", "trailer", "transfer-encoding", "upgrade",  # sent whole
+        # The body is forwarded in one piece.
+        "connection", "expect", "te", "trailer", "transfer-encoding", "upgrade",
     }
 )  # fmt: skip
 
 
 class Upstream:
-    """asks: False: it gets the loops' requests as they come. inner: a transport in place of the
-    network."""
+    """A client for the model server.
+
+    Args:
+        asks: Whether to add capture fields to the requests of agent loops.
+        inner: An httpx transport to use instead of the network.
+    """
 
     def __init__(self, url: str, *, asks: bool, inner: httpx.AsyncBaseTransport | None) -> None:
         self._transport = inner or Connections(retries=2)
@@ -85,13 +92,13 @@ class Upstream:
         self._url_below = functools.lru_cache(MAX_KINDS)(self._url_below_upstream)
         self._learned = functools.lru_cache(MAX_KINDS)(lambda *_: refusals.Learned())
         self._losing = Trouble(log)
-        self._outside_calls = self._outside_calls_ended = 0  # of callers without a rollout
+        self._outside_calls = self._outside_calls_ended = 0  # calls without a rollout
 
     async def pass_on(self, request: Request, body: bytes) -> Response:
-        """Answer a caller without a rollout as the model server does, piece by piece.
+        """Forward a request that belongs to no rollout, streaming the response if it is a stream.
 
-        Such a caller may be a judge, so it does not get an aborted generation either (W53).
-        Raises Refused(upstream_unreachable) or Refused(generation_aborted).
+        Such a caller may be a judge, so it does not get an aborted generation either (W53). Raises
+        Refused(upstream_unreachable) or Refused(generation_aborted).
         """
         known = format_of(request.scope["path"]) if generates(request.scope) else UNKNOWN
         if known is UNKNOWN:
@@ -114,7 +121,7 @@ class Upstream:
         raise Refused(wire.GENERATION_ABORTED, f"{self.name} aborts every generation")
 
     async def until_outside_calls_end(self) -> None:
-        """Wait until no caller without a rollout has been generating for a moment."""
+        """Wait until no call without a rollout has been generating for IDLE_S."""
         ended = 0
         while self._outside_calls or ended != self._outside_calls_ended:
             ended = self._outside_calls_ended
@@ -138,7 +145,8 @@ class Upstream:
 
     async def _open(self, request: Request, body: bytes) -> httpx.Response:
         send = partial(self._send, request, body)
-        # Others may load weights, say: they are sent once, on a connection that was never idle.
+        # Other requests may have effects, such as loading weights. They are sent only once, on a
+        # new connection.
         harmless = request.method == "GET" or format_of(request.scope["path"]) is not UNKNOWN
         try:
             return await (self._repeated(send, lambda: True) if harmless else send(True))
@@ -162,10 +170,16 @@ class Upstream:
         stream: ReplyStream,
         before_send: Callable[[], None],
     ) -> ModelReply:
-        """One call to its end, with the first of its format's asks that the upstream takes; the
-        last is the loop's own request (W12). stream: gets a streamed reply as it comes, but for its
-        end. before_send: raises if the request may no longer be sent. Raises
-        Refused(upstream_unreachable)."""
+        """Make a model call with the largest set of capture fields that the server accepts.
+
+        The last resort is the loop's unmodified request (W12). Raises
+        Refused(upstream_unreachable).
+
+        Args:
+            own: The agent loop's request.
+            stream: Receives a streamed reply as it arrives, except for its end.
+            before_send: Called before each try, and raises if the request may no longer be sent.
+        """
         known, options = own.format, own.options or {}
         asks = known.asks_for(options) if self._asks else [{}]
         learned = self._learned(known.name, refusals.kind_of(options))
@@ -178,14 +192,15 @@ class Upstream:
             except httpx.RequestError as error:
                 if not (isinstance(error, _LOST) and asked.added and stream.may_start_over()):
                     raise _unreachable(error) from error
-                level = len(asks) - 1  # a handler that fails on a field drops its connection
+                level = len(asks) - 1  # a handler that crashes on a field drops its connection
                 continue
             if not stream.may_start_over():
                 break
             if refusals.is_refusal(answer, asked):
                 level, refused = level + 1, True
             elif refusals.is_vague(answer, asked):
-                level, doubted = level + doubted, True  # passing trouble must cost no tokens
+                # Retry once unchanged, so that a transient error loses no tokens.
+                level, doubted = level + doubted, True
             else:
                 break
         if answer.succeeded and learned.answered_at(level, refused=refused):
@@ -199,7 +214,10 @@ class Upstream:
     async def _repeated(
         self, send: Callable[[bool], Awaitable[T]], may_repeat: Callable[[], bool]
     ) -> T:
-        """send: told whether to take a new connection. Raises httpx.RequestError: the last."""
+        """Call `send`, and retry if the connection is lost. Raises the last httpx.RequestError.
+
+        The argument of `send` says whether to use a new connection.
+        """
         tries = 1
         while True:
             try:
@@ -226,7 +244,7 @@ class Upstream:
             return await read(response, self._head_of(response), asked, stream)
 
     async def _send(self, request: Request, body: bytes, new_connection: bool) -> httpx.Response:
-        """Use the transport itself: the client's cookies and redirects would double the cost."""
+        """Use the transport directly, as the client's cookies and redirects double the cost."""
         url = self._url_of(request)
         headers = [pair for pair in request.headers.raw if pair[0].decode("latin-1") not in _OURS]
         given = dict(headers)
@@ -244,17 +262,19 @@ class Upstream:
         return self._url_below(scope["path"], scope.get("raw_path") or b"", scope["query_string"])
 
     def _url_below_upstream(self, path: str, raw_path: bytes, query: bytes) -> httpx.URL:
-        """Below the upstream, whatever the caller writes (W28)."""
-        # Only in the raw path is `%2F`, as in a model's name, not `/`.
+        """Return the target URL, which stays below the upstream's whatever the path is (W28)."""
+        # Only the raw path distinguishes `%2F`, as in a model's name, from `/`.
         written = raw_path if unquote(raw_path) == path else path.replace("%", "%25")
         route = quote(written, safe="%/:@!$&'()*+,;=~").encode() + (b"?" + query if query else b"")
         if self.client.base_url.path.endswith("/v1/") and route.startswith(b"/v1/"):
-            route = route.removeprefix(b"/v1")  # OpenAI base URLs are usually written with it
+            route = route.removeprefix(b"/v1")  # OpenAI base URLs usually include it
         return below(self.client.base_url, route)
 
     def _head_of(self, response: httpx.Response) -> Reply:
-        """A redirect to the upstream itself leads through this server, or it would not be
-        captured."""
+        """Return the response's status and headers.
+
+        A redirect to the upstream is pointed at this server, so that the call is still captured.
+        """
         headers = [
             (name, self._through_here(value) if name == "location" else value)
             for name, value in headers_of(response.headers.raw)

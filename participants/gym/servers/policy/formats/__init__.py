@@ -1,8 +1,8 @@
-"""The reply formats of model servers, a file for each.
+"""The request and reply formats of model APIs, one module for each.
 
-A new format is one file like those here (`tgi.py` is a short one), and its record in
-FORMATS. Tests take it from there. `reply_format.py` says what a record has; `fields.py` helps to
-find tokens as loosely as servers write them.
+To add a format, write a module like the others (`tgi.py` is a short one) and list its `ReplyFormat`
+in FORMATS, where the tests find it too. `reply_format.py` documents that record, and `fields.py`
+has helpers that find tokens in the many places where servers put them.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from quiesce.participants.gym.servers.policy.formats import (
 )
 from quiesce.participants.gym.servers.policy.formats.reply_format import ReplyFormat
 
-# The first whose `path` fits: /chat/completions ends in /completions, too.
+# Order matters: the first matching `path` wins, and /chat/completions also ends in /completions.
 FORMATS = (
     chat.FORMAT,
     completions.FORMAT,
@@ -36,7 +36,8 @@ FORMATS = (
 )
 PATHS = ", ".join(dict.fromkeys(known.path for known in FORMATS))
 
-# Of other paths: read as chat completions, asked for nothing, ended by what ends a stream anywhere.
+# The format of all other paths. Replies are read as chat completions, no capture fields are added,
+# and a stream ends at the last event of any known format.
 UNKNOWN = evolve(
     chat.FORMAT,
     name="this path",
@@ -51,8 +52,11 @@ UNKNOWN = evolve(
 
 
 def format_of(path: str, request: Any = None) -> ReplyFormat:
-    """By the end of the path: servers put prefixes before it. Of several APIs with one path, by
-    what the request calls its prompt."""
+    """Return the format of a request, or UNKNOWN.
+
+    Only the end of the path is matched, because servers add prefixes. APIs that share a path are
+    told apart by the name of the request's prompt field.
+    """
     first = next((known for known in FORMATS if path.rstrip("/").endswith(known.path)), UNKNOWN)
     namesakes = (known for known in FORMATS if known.path == first.path)
     return next((known for known in namesakes if known.prompt in mapping(request)), first)

@@ -1,4 +1,4 @@
-"""POST /v1/chat/completions: OpenAI's, and as vLLM, SGLang, llama.cpp and NeMo Gym extend it."""
+"""OpenAI's POST /v1/chat/completions, with the extensions of vLLM, SGLang, llama.cpp, NeMo Gym."""
 
 from __future__ import annotations
 
@@ -23,10 +23,10 @@ BROUGHT = {
     "prompt_token_ids": frozenset({IDS, PROMPT}),
     "meta_info": frozenset({META}),
 }
-# SGLang refuses the others for streams; these bring an event of their own at the end.
+# SGLang rejects the other id fields for streams. These make it send the ids in an extra last event.
 OF_SGLEXT = {name: f"return_{name}_in_sglext" for name in ("input_ids", "output_ids")}
 SGLEXT = dict.fromkeys(("logprobs", *OF_SGLEXT.values()), True)
-MOVED = "provider_specific_fields"  # where LiteLLM puts what OpenAI's choices do not have
+MOVED = "provider_specific_fields"  # where LiteLLM puts the fields of a choice that OpenAI lacks
 HINT = (
     "vLLM gives ids from 0.10.2 on; SGLang gives all logprobs of a stream only with "
     "--tool-call-parser; llama.cpp none for streams with tools; NeMo Gym's model server needs "
@@ -35,13 +35,13 @@ HINT = (
 
 
 def outputs(reply: Any) -> list[Output]:
-    """Of completions, too, whose choices have a text instead of a message."""
+    """Return each choice's tokens. This also reads completions, whose choices have a `text`."""
     top = mapping(reply)
     sglext, found = mapping(top.get("sglext")), []
     ids = dict(enumerate(sglext.get("output_ids") or ()))
     for number, choice in enumerate(mappings(top.get("choices"))):
         apart = {"token_ids": ids.get(number), "prompt_token_ids": sglext.get("input_ids")}
-        if not number:  # SGLang reports these beside the choices, for the first one only.
+        if not number:  # SGLang reports these outside the choices, for the first one only.
             apart["routed_experts"] = sglext.get("routed_experts")
             apart["weight_versions"] = mapping(top.get("metadata")).get("weight_versions")
         places = (choice, choice.get("message"), choice.get(MOVED), top, apart)
@@ -73,7 +73,7 @@ def strip(reply: Any, names: frozenset[str], first: Any) -> None:
         return
     nullable, had_tokens = _always_written(first), _has_tokens(reply)
     choices = mappings(reply.get("choices"))
-    if choices and "meta_info" in names:  # SGLang has moved them there
+    if choices and "meta_info" in names:  # with `return_meta_info`, SGLang moves them there
         experts = mapping(choices[0].get("meta_info")).get("routed_experts")
         if experts is not None:
             reply["sglext"] = {"routed_experts": experts, **mapping(reply.get("sglext"))}
@@ -89,8 +89,10 @@ def strip(reply: Any, names: frozenset[str], first: Any) -> None:
 
 
 def _always_written(first: Any) -> Container[str]:
-    """The fields that this server writes as null when nobody asks for them; it leaves others out.
-    A stream shows it by its first event, which has the role and no token yet."""
+    """Return the fields that this server sets to null, rather than omits, if not requested.
+
+    For a stream, the server is recognized by the first event, which has the role but no token.
+    """
     choice = next(iter(mappings(mapping(first).get("choices"))), {})
     if "delta" in choice and not choice.get("logprobs"):
         if "logprobs" not in choice:  # llama.cpp, LiteLLM
@@ -113,7 +115,10 @@ def _has_tokens(event: Mapping[str, Any]) -> bool:
 
 
 def _says_nothing(event: Mapping[str, Any]) -> bool:
-    """While a parser holds text back, servers send an event only to those who want tokens."""
+    """Return whether a stream event is empty apart from its tokens.
+
+    While a parser holds text back, servers send such events only to clients that request tokens.
+    """
     choices = mappings(event.get("choices"))
     return bool(choices or not event.get("usage")) and all(
         "delta" in choice
@@ -128,7 +133,7 @@ def finish_reasons(reply: Any) -> list[str]:
     return [fields.finish_reason(choice.get("finish_reason")) for choice in choices]
 
 
-# -- what a scripted model says --------------------------------------------------------------------
+# -- scripted replies ------------------------------------------------------------------------------
 
 
 def reply(generation: Generation) -> dict[str, Any]:
@@ -201,7 +206,8 @@ FORMAT = ReplyFormat(
     events=events,
     asks=(MOST, {"logprobs": True}, {}),
     stream_asks=(MOST | SGLEXT, SGLEXT, {"logprobs": True}, {}),
-    clashes={"top_logprobs": frozenset({"logprobs"})},  # alone it is an error, for most servers
+    # Most servers reject `top_logprobs` without `logprobs`, and adding that would hide the error.
+    clashes={"top_logprobs": frozenset({"logprobs"})},
     brought=BROUGHT | {name: frozenset({ask}) for name, ask in OF_SGLEXT.items()},
     hint=HINT,
     finish_reasons=finish_reasons,

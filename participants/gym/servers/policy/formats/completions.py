@@ -1,5 +1,7 @@
-"""POST /v1/completions: texts, token ids or several prompts at once. Replies are read as those of
-chat completions."""
+"""POST /v1/completions, whose prompt is text, token ids, or a batch of those.
+
+Replies are read like those of chat completions.
+"""
 
 from __future__ import annotations
 
@@ -34,10 +36,10 @@ FORMAT = evolve(
     prompt="prompt",
     reply=reply,
     events=at_once(reply),
-    # A number here, of the most probable tokens: 0 is none at all for llama.cpp.
+    # Here `logprobs` is the number of most probable tokens, and llama.cpp returns nothing for 0.
     asks=(chat.MOST | {"logprobs": 1}, {"logprobs": 1}, {}),
     stream_asks=(),
-    # vLLM would leave the prompt out of the text, and compute its logprobs.
+    # With capture fields, vLLM would omit the echoed prompt, and compute its logprobs.
     clashes={"echo": frozenset(chat.MOST)},
     brought=chat.BROUGHT,
 )

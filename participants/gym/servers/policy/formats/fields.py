@@ -1,4 +1,4 @@
-"""Finds the fields of a reply as loosely as servers write them, and joins those of a stream."""
+"""Finds token fields under the various names that servers use, and joins them across a stream."""
 
 from __future__ import annotations
 
@@ -9,13 +9,19 @@ from typing import Any
 from quiesce.participants.gym.protocol.loose_json import mapping, mappings
 from quiesce.participants.gym.servers.policy.formats.reply_format import Output, VersionSpan
 
-MAX_ID = 1 << 31  # more than any vocabulary has, and a whole number in every data plane
+MAX_ID = 1 << 31  # larger than any vocabulary; ids below it fit every data plane's integers
 TEXTS = ("content", "text", "parts")
 
 
 def output(places: Iterable[Any], text: Any) -> Output:
-    """The tokens that these objects of a reply have, under whatever name, best place first. Of
-    logprobs, those that fit the ids come before others. text: what was generated."""
+    """Collect one generation's tokens from the objects of a reply, under any known name.
+
+    Logprobs whose number matches the ids are preferred to others.
+
+    Args:
+        places: The objects to search, in order of preference.
+        text: The generated text, or the objects that contain it.
+    """
     ids, logprobs, prompts = list[Any](), list[Any](), list[Any]()
     spans, experts = list[Any](), list[Any]()
     for place in filter(None, map(mapping, places)):
@@ -50,20 +56,20 @@ def output(places: Iterable[Any], text: Any) -> Output:
 
 
 def finish_reason(value: Any) -> str:
-    """SGLang's own API gives an object with a `type`, and the others give a text."""
+    """Return a finish reason as a string. SGLang's own API sends an object with a `type`."""
     reason = mapping(value).get("type", value)
     return reason if isinstance(reason, str) else ""
 
 
 def trained_outputs(items: Iterable[Mapping[str, Any]]) -> list[Output]:
-    """Of the messages or output items into which NeMo Gym has put a generation each."""
+    """Return an `Output` for each message or item in which NeMo Gym has put a generation."""
     return [
         output([item], item) for item in items if isinstance(item.get("generation_token_ids"), list)
     ]
 
 
 def first_ids(candidates: Iterable[Any]) -> Sequence[int] | None:
-    """The first candidate that is a list of token ids; one that is not empty, if there is any."""
+    """Return the first candidate that is a list of token ids, preferring a non-empty one."""
     empty = None
     for ids in map(_ids, filter(lambda candidate: candidate is not None, candidates)):
         if ids:
@@ -74,7 +80,7 @@ def first_ids(candidates: Iterable[Any]) -> Sequence[int] | None:
 
 
 def text_length(value: Any) -> int:
-    """Characters in all texts of the `content`, `text` and `parts` below `value`."""
+    """Count the characters in all `content`, `text` and `parts` fields below `value`."""
     length, pending = 0, [value]
     for item in pending:
         if isinstance(item, str):
@@ -90,8 +96,11 @@ def text_length(value: Any) -> int:
 
 
 def tokens_of(logprobs: Any) -> list[dict[str, Any]]:
-    """An object with its `logprob` for each token, whether these are a list, the `content` of an
-    object, bare numbers, or the two lists of completions."""
+    """Normalize logprobs to a list with one object per token, each with a `logprob` key.
+
+    The input may be such a list, an object with that list as `content`, bare numbers, or the two
+    parallel lists of the completions API.
+    """
     inside = mapping(logprobs)
     numbers, texts = inside.get("token_logprobs"), inside.get("tokens")
     if isinstance(numbers, list):
@@ -117,7 +126,7 @@ def _version_spans(reported: Any, tokens: int) -> tuple[VersionSpan, ...]:
 
 
 def _of_meta(meta: Any) -> tuple[list[Any] | None, list[Any] | None]:
-    """Ids and logprobs of SGLang's meta_info: [logprob, id, text] for each token."""
+    """Return the ids and logprobs in SGLang's meta_info, which has [logprob, id, text] triples."""
     triples = mapping(meta).get("output_token_logprobs")
     if not isinstance(triples, list) or not all(map(_is_triple, triples)):
         return None, None
@@ -129,7 +138,7 @@ def _is_triple(value: Any) -> bool:
 
 
 def _ids(value: Any) -> Sequence[int] | None:
-    """An array holds ids that were checked when they were parsed."""
+    """Return the value as token ids, or None. An `array` was already validated by the parser."""
     if not isinstance(value, list):
         return value if isinstance(value, array) else None
     if set(map(type, value)) == {int} and min(value) >= 0 and max(value) < MAX_ID:
@@ -138,7 +147,7 @@ def _ids(value: Any) -> Sequence[int] | None:
 
 
 def _complete(found: Iterable[int | None]) -> list[int] | None:
-    """All of them, or nothing where one is missing."""
+    """Return the ids as a list, or None if any is missing."""
     ids = []
     for number in found:
         if number is None:
@@ -148,15 +157,17 @@ def _complete(found: Iterable[int | None]) -> list[int] | None:
 
 
 def _whole(value: Any) -> int | None:
-    """A token id; some servers write it as a text."""
+    """Return the value as a token id, or None. Some servers write ids as strings."""
     if isinstance(value, str) and len(value) < 12 and value.isascii() and value.isdigit():
         value = int(value)
     return value if type(value) is int and 0 <= value < MAX_ID else None
 
 
 def _id_of(token: Mapping[str, Any]) -> int | None:
-    """`token_id`, `id` (llama.cpp), or the text `token_id:123` (vLLM with
-    --return-tokens-as-token-ids)."""
+    """Return a token's id from `token_id`, `id` (llama.cpp) or the text `token_id:123`.
+
+    vLLM writes the last form with --return-tokens-as-token-ids.
+    """
     for name in ("token_id", "id"):
         if type(token.get(name)) is int:
             return _whole(token[name])
@@ -165,7 +176,7 @@ def _id_of(token: Mapping[str, Any]) -> int | None:
 
 
 def _logprobs(value: Any) -> list[float | None] | None:
-    """Numbers, and None where there is none."""
+    """Return the list as floats, with None for other items, or None if it has no number."""
     if not isinstance(value, list) or not value:
         return None
     if set(map(type, value)) == {float}:
@@ -175,7 +186,7 @@ def _logprobs(value: Any) -> list[float | None] | None:
 
 
 def _spelled(value: Any) -> float | None:
-    """JSON has no form for what is not finite, so that some servers write it as a text."""
+    """Parse a number in a string. Some servers write non-finite ones so, as JSON has none."""
     try:
         return float(value) if isinstance(value, str) else None
     except ValueError:
@@ -186,7 +197,7 @@ def _spelled(value: Any) -> float | None:
 
 
 def by_index(pieces: Iterable[dict[str, Any]]) -> list[list[dict[str, Any]]]:
-    """The pieces of each choice, choices in the order of their index."""
+    """Group the pieces of a stream by their `index`, in ascending order."""
     found: dict[int, list[dict[str, Any]]] = {}
     for piece in pieces:
         number = piece.get("index")
@@ -195,8 +206,10 @@ def by_index(pieces: Iterable[dict[str, Any]]) -> list[list[dict[str, Any]]]:
 
 
 def whole(pieces: Sequence[Any]) -> dict[str, Any]:
-    """One object with the tokens of all pieces: each has its own part of them, or all that there
-    is to say."""
+    """Merge the token fields of a stream's pieces into one object.
+
+    Incremental fields are concatenated. For the others, the last non-empty value counts.
+    """
     grown = ("token_ids", "response_token_ids", "generation_token_ids", "generation_log_probs")
     once = ("prompt_token_ids", "meta_info", "weight_versions", "routed_experts")
     tokens = [token for logprobs in at(pieces, "logprobs") for token in tokens_of(logprobs)]
@@ -209,17 +222,17 @@ def whole(pieces: Sequence[Any]) -> dict[str, Any]:
 
 
 def at(pieces: Iterable[Any], name: str) -> list[Any]:
-    """What each piece has of this name."""
+    """Return each piece's value for this key, or None where it has none."""
     return [piece.get(name) if isinstance(piece, dict) else None for piece in pieces]
 
 
 def last(pieces: Iterable[Any], name: str) -> Any:
-    """Of the last piece that has something there."""
+    """Return the last non-empty value for this key, or None."""
     return next(filter(None, reversed(at(pieces, name))), None)
 
 
 def joined(pieces: Iterable[Any], name: str) -> Sequence[Any] | None:
-    """The lists there, one after the other; None if no piece has one."""
+    """Concatenate the pieces' lists for this key, or return None if no piece has one."""
     lists = [found for found in at(pieces, name) if isinstance(found, list | array)]
     if len(lists) == 1:
         return lists[0]
@@ -231,7 +244,7 @@ def text(pieces: Iterable[Any], name: str) -> str:
 
 
 def strip(value: Any, names: frozenset[str], nullable: Container[str] = ()) -> None:
-    """Take fields out of one object; those that its server always writes become null."""
+    """Delete the named fields from an object, or set them to null if they are `nullable`."""
     for name in names & mapping(value).keys():
         if name in nullable:
             value[name] = None

@@ -1,7 +1,7 @@
-"""Replies that have some of their tokens, and look as if they had all.
+"""Detects replies that omit some of their tokens but look complete.
 
-llama.cpp, and LiteLLM in streams, leave out tokens that add no text: all but the last of a
-character that takes several, and those that a parser of tool calls or reasoning holds back.
+llama.cpp, and LiteLLM in streams, omit tokens that add no text. Those are all but the last token of
+a multi-token character, and the tokens that a tool-call or reasoning parser holds back.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from typing import Any
 from quiesce.participants.gym.protocol.loose_json import mapping, mappings
 from quiesce.participants.gym.servers.policy.formats import fields
 
-PARSED = ("tool_calls", "reasoning_content")  # of a message
+PARSED = ("tool_calls", "reasoning_content")  # message fields that a parser fills
 HINT = (
     "llama.cpp, and LiteLLM in streams, leave out tokens that add no text; do not stream through "
     "LiteLLM, or put the policy server right before vLLM or SGLang"
@@ -20,24 +20,27 @@ HINT = (
 
 
 def has_gaps(reply: Any, headers: Mapping[str, str]) -> bool:
-    """reply: of chat completions or completions; a stream folded into one."""
+    """Return whether a chat or completions reply may omit tokens. Fold a stream first."""
     top, streamed = mapping(reply), "event-stream" in headers.get("content-type", "")
     choices = mappings(top.get("choices"))
-    if generated := mapping(top.get("timings")).get("predicted_n"):  # llama.cpp's, of one choice
+    if generated := mapping(top.get("timings")).get("predicted_n"):  # llama.cpp; counts one choice
         choices = choices[:1]
     elif streamed and "x-litellm-call-id" in headers:
         generated = mapping(top.get("usage")).get("completion_tokens")
     else:
         return False
     told = sum(_told(choice, streamed) for choice in choices)
-    # A shortfall alone is none: the tokens of a stop text are cut off with it.
+    # A shortfall alone proves no gap, because the tokens of a stop string are cut off with it.
     return (not generated or told < generated) and any(
         _may_lack(choice, streamed) for choice in choices
     )
 
 
 def _told(choice: Mapping[str, Any], streamed: bool) -> int:
-    """llama.cpp's streams of a chat never have the token that ends the text, which is no gap."""
+    """Count the tokens that a choice accounts for.
+
+    llama.cpp's chat streams never include the end-of-text token. That is no gap, so it is counted.
+    """
     ended = choice.get("finish_reason") != "length"
     untold = streamed and ended and not (choice.get("token_ids") or choice.get("text"))
     return len(fields.tokens_of(choice.get("logprobs"))) + untold

@@ -1,4 +1,4 @@
-"""POST /generate, SGLang's own: one reply, or a list of them for several prompts or samples."""
+"""SGLang's POST /generate, which returns one reply, or a list for several prompts or samples."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def _generations(reply: Any) -> list[dict[str, Any]]:
 
 
 def fold(events: Sequence[Any]) -> Any:
-    """Each event has everything so far, or (an option of the server) only what is new."""
+    """Merge a stream, whose events are cumulative or, with a server option, incremental."""
     return list(map(_folded, fields.by_index(mappings([*events]))))
 
 
@@ -60,7 +60,10 @@ def _folded(pieces: list[dict[str, Any]]) -> dict[str, Any]:
 
 
 def _whole(said: list[Any], count: int | None) -> list[Any]:
-    """Of one field: releases differ in which of them grow. count: of its items, if known."""
+    """Merge one field's values, after detecting whether they are cumulative or incremental.
+
+    That differs by field and by SGLang release. `count` is the final number of items, if known.
+    """
     parts = list(filter(None, said))
     grows = (
         parts

@@ -1,5 +1,8 @@
-"""POST /v1/messages, Anthropic's. It has no place for tokens: servers that give them put them
-beside the content, or into its blocks as NeMo Gym does."""
+"""Anthropic's POST /v1/messages.
+
+The API has no field for tokens. Servers that return them put them next to `content`, or inside its
+blocks as NeMo Gym does.
+"""
 
 from __future__ import annotations
 
@@ -26,13 +29,16 @@ def outputs(reply: Any) -> list[Output]:
 
 
 def finish_reasons(reply: Any) -> list[str]:
-    """This API has no word for an abort, so vLLM leaves the `stop_reason` out."""
+    """Return the stop reason, or ABORT if there is none.
+
+    The API has no value for an abort, so vLLM omits `stop_reason`.
+    """
     top = mapping(reply)
     return [fields.finish_reason(top.get("stop_reason")) or ABORT] if "content" in top else []
 
 
 def fold(events: Sequence[Any]) -> Any:
-    """Ids and logprobs come with any event, each its own part of them."""
+    """Merge a stream, in which any event may carry a part of the ids and logprobs."""
     places = [*events, *fields.at(events, "message"), *fields.at(events, "delta")]
     blocks = fields.by_index(mappings([*events]))
     content, reason = list(map(_block, blocks)), fields.last(places, "stop_reason")
@@ -49,7 +55,7 @@ def strip(reply: Any, names: frozenset[str], _first: Any) -> None:
         fields.strip(place, names)
 
 
-# -- what a scripted model says --------------------------------------------------------------------
+# -- scripted replies ------------------------------------------------------------------------------
 
 
 def reply(generation: Generation) -> dict[str, Any]:
@@ -67,7 +73,7 @@ def reply(generation: Generation) -> dict[str, Any]:
 
 
 def events(generation: Generation) -> Iterator[dict[str, Any]]:
-    """As Anthropic's: each block is begun, told in pieces, and ended."""
+    """Yield events as Anthropic does: a start, a delta and a stop for each block."""
     whole = reply(generation)
     yield {"type": "message_start", "message": _head(generation)}
     for index, block in enumerate(whole["content"]):
@@ -114,7 +120,7 @@ FORMAT = ReplyFormat(
     reply=reply,
     events=events,
     finish_reasons=finish_reasons,
-    hides_aborts=True,  # SGLang says "end_turn"
+    hides_aborts=True,  # SGLang reports an abort as "end_turn"
     asks=(chat.MOST, {}),
     brought=chat.BROUGHT,
     hint="few servers give token ids in this API: use one that does, or, if the agent can, have it "

@@ -1,4 +1,4 @@
-"""All there is to know of one model API, as one record."""
+"""`ReplyFormat`, which describes one model API, and the types that its functions use."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ from quiesce.participants.gym.protocol.loose_json import mapping
 
 DONE = "[DONE]"
 ABORT, ERROR = "abort", "error"  # the finish reasons of a generation that did not finish
-LOGPROB = -0.5  # of every token of a `Generation`
+LOGPROB = -0.5  # the logprob of every token of a `Generation`
 
 
 class VersionSpan(NamedTuple):
-    """Consecutive tokens that one version of the weights generated, by its name on the server."""
+    """Consecutive tokens from one version of the weights, named as the model server names it."""
 
     version: str
     length: int
@@ -26,10 +26,15 @@ class VersionSpan(NamedTuple):
 
 @frozen
 class Output:
-    """The tokens of one generation in a reply. None: the reply does not say. logprobs: as they
-    came, of any length, with None and what is not finite. chars: of the text, to tell an empty
-    generation from a lost one. versions: empty unless the model server reports them for all ids.
-    routed_experts: as the model server encodes them."""
+    """The tokens of one generation in a reply. A field is None if the reply lacks it.
+
+    Attributes:
+        logprobs: As received. Their number may differ from that of the ids, and they may include
+            None and non-finite values.
+        chars: The length of the text, which tells an empty generation from one with missing ids.
+        versions: Empty unless the model server reports a version for every id.
+        routed_experts: In the model server's own encoding.
+    """
 
     ids: Sequence[int] | None
     logprobs: list[float | None] | None
@@ -55,14 +60,18 @@ class ToolCall:
         self.__attrs_init__(name, arguments)
 
 
-# What a model is made to say: a text, calls of tools, or a whole reply of whichever API.
+# A reply to use in place of the model's: a text, tool calls, or a complete reply body of any API.
 Action = str | ToolCall | Sequence[ToolCall] | Mapping[str, Any]
 
 
 @frozen
 class Generation:
-    """What a scripted model says. number: of the model call in its rollout, from 1. Ids and times
-    in the reply come from it, so that two lives of a loop hear the same."""
+    """The content of a scripted model's reply.
+
+    Attributes:
+        number: The position of the model call in its rollout, from 1. The reply's ids and
+            timestamps derive from it, so that each attempt of a loop receives the same reply.
+    """
 
     number: int
     model: str
@@ -71,7 +80,7 @@ class Generation:
 
     @property
     def only_text(self) -> str:
-        """For APIs without tool calls. Raises ValueError if there are any."""
+        """The text, for APIs without tool calls. Raises ValueError if there are tool calls."""
         if self.tool_calls:
             raise ValueError("this API has no tool calls: answer with a text")
         return self.text
@@ -100,13 +109,13 @@ class Generation:
         ]
 
     def numbered_calls(self) -> Iterator[tuple[str, str, str]]:
-        """Id, name and arguments of each."""
+        """Yield the id, name and JSON arguments of each tool call."""
         for index, call in enumerate(self.tool_calls):
             yield f"call_{self.number}_{index}", call.name, json.dumps(call.arguments)
 
 
 def is_event(*types: str) -> Callable[[Any], bool]:
-    """Is an event one of these? Of one that is a text, such as `[DONE]`, that is its type."""
+    """Return a predicate for events of these types. A string such as `[DONE]` is its own type."""
     return lambda event: (mapping(event).get("type") or event) in types
 
 
@@ -116,35 +125,40 @@ def has_error(event: Any) -> bool:
 
 
 def at_once(reply: Callable[[Generation], Any]) -> Callable[[Generation], Iterable[Any]]:
-    """The events of a server that streams no smaller pieces."""
+    """Return an `events` function that streams the complete reply as a single event."""
     return lambda generation: (reply(generation), DONE)
 
 
 @frozen
 class ReplyFormat:
-    """One API of model servers.
+    """Describes one API of model servers: how to request tokens, find them and strip them.
 
-    name: in messages. path: how the paths of its requests end; servers put prefixes before it.
-    prompt: the field of a request that has the prompt. always_streams: without `stream`, too.
-
-    asks: what is added to a request to get tokens and logprobs, from the most to the least; servers
-    refuse what they do not know, and then the next one is tried. stream_asks: where those of
-    streams differ. clashes: by an option of a request, the fields that would change what it does.
-    hint: what to set if tokens are missing.
-
-    brought: fields of the reply by what a request says to get them (`include:x`: x in the list or
-    object `include`). strip: makes a reply or an event what it would be without the named ones, and
-    empties an event that would not have come. Servers differ in that, so it also gets the stream's
-    first event, or the reply itself. It must not change anything inside a brought field.
-
-    outputs: the generations in a reply. fold: the events of a stream as the reply that would have
-    come at once. is_last: does a reader know after this event that the reply is whole? has_failed:
-    does it say that it never will be? finish_reasons: why each generation of a reply or a folded
-    stream ended, or "" where it does not say. hides_aborts: some servers of this API report an
-    aborted generation as a finished one.
-
-    reply, events: what a server says for a `Generation`, its tokens included. Scripted models use
-    them, and tests read them as the examples of the format.
+    Attributes:
+        name: The API's name in messages.
+        path: The end of its request paths. Servers may add a prefix.
+        prompt: The request field that holds the prompt.
+        outputs: Returns the generations in a reply.
+        fold: Merges a stream's events into the equivalent non-streamed reply.
+        strip: Removes the named fields from a reply or an event in place, and empties an event that
+            was sent only for them. Servers differ in how they omit fields, so it also gets the
+            stream's first event, or the reply itself. It must not change anything inside a field
+            that `brought` lists.
+        reply: Builds the reply for a `Generation`, including its tokens. Scripted models use it,
+            and tests use it as an example of the format.
+        events: The same as `reply`, for a stream.
+        finish_reasons: Returns why each generation in a reply or a folded stream ended, or "" if
+            the reply does not say.
+        asks: Sets of capture fields to add to a request, from the largest to the smallest. If a
+            server rejects one set, the next is tried.
+        stream_asks: Replaces `asks` for streamed requests, unless it is empty.
+        clashes: For a request option, the capture fields that would change its meaning.
+        brought: For a reply field, the request fields that cause it. `include:x` stands for x in
+            the list or object `include`.
+        hint: What the user should set if tokens are missing.
+        is_last: Returns whether an event tells the client that the reply is complete.
+        has_failed: Returns whether an event or a reply reports an error.
+        hides_aborts: Whether some servers of this API report an aborted generation as finished.
+        always_streams: Whether replies are streamed even if the request does not set `stream`.
     """
 
     name: str
@@ -170,7 +184,7 @@ class ReplyFormat:
         return self.always_streams or bool(request.get("stream"))
 
     def asks_for(self, request: Mapping[str, Any]) -> list[Mapping[str, Any]]:
-        """The asks that leave its meaning as it is."""
+        """Return the sets of capture fields, without any that change this request's meaning."""
         asks = self.stream_asks if self.stream_asks and self.streams(request) else self.asks
         barred = {name for key, names in self.clashes.items() if request.get(key) for name in names}
         return [{name: ask[name] for name in ask if name not in barred} for ask in asks]

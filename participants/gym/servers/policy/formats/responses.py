@@ -1,4 +1,4 @@
-"""POST /v1/responses: OpenAI's, and as vLLM and NeMo Gym extend it."""
+"""OpenAI's POST /v1/responses, with the extensions of vLLM and NeMo Gym."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ UNFINISHED = {"cancelled": ABORT, "failed": ERROR}  # finish reasons by a respon
 
 
 def outputs(reply: Any) -> list[Output]:
-    """NeMo Gym's items each are a generation; otherwise the whole reply is one."""
+    """Return one generation for each of NeMo Gym's items, or else one for the whole reply."""
     top = mapping(reply)
     items = mappings(top.get("output"))
     places = (top, {"logprobs": fields.whole(_parts(items))["logprobs"]})
@@ -49,7 +49,7 @@ def finish_reasons(reply: Any) -> list[str]:
 
 
 def fold(events: Sequence[Any]) -> Any:
-    """The response of the last event; logprobs and ids that it does not have are in others."""
+    """Return the final event's response, with missing logprobs and ids from other events."""
     final = next(filter(is_event(*FINAL), reversed(events)), None)
     deltas = [*filter(is_event("response.output_text.delta"), events)]
     ids = fields.joined(events, "token_ids")
@@ -65,9 +65,10 @@ def has_failed(event: Any) -> bool:
 
 
 def strip(reply: Any, names: frozenset[str], first: Any) -> None:
-    """A reply, or an event: with the response, an item, a part, or a delta in it."""
+    """Strip fields from a reply, or from an event with a response, item, part or delta."""
     top, head = mapping(reply), mapping(mapping(first).get("response", first))
-    # OpenAI's have `store` and `top_logprobs`, and [] and 0 where these servers have null.
+    # OpenAI's responses have `store` and `top_logprobs`, and use [] and 0 where vLLM and SGLang use
+    # null.
     is_vllms = {"top_logprobs", "truncation"} <= head.keys() and head.get("store") is None
     is_sglangs = "store" in head and "top_logprobs" not in head
     nullable = names if "instructions" in head else ()  # LiteLLM's events have nulls in items only
@@ -91,7 +92,7 @@ def _parts(items: Any) -> list[Any]:
     return [part for item in mappings(items) for part in mappings(item.get("content"))]
 
 
-# -- what a scripted model says --------------------------------------------------------------------
+# -- scripted replies ------------------------------------------------------------------------------
 
 
 def reply(generation: Generation) -> dict[str, Any]:
@@ -113,7 +114,7 @@ def reply(generation: Generation) -> dict[str, Any]:
 
 
 def events(generation: Generation) -> Iterator[dict[str, Any]]:
-    """As OpenAI's: each item is added, told in pieces, and done."""
+    """Yield events as OpenAI does: `added`, deltas and `done` for each item."""
     for number, event in enumerate(_events(generation)):
         yield event | {"sequence_number": number}
 
@@ -180,7 +181,7 @@ FORMAT = ReplyFormat(
     reply=reply,
     events=events,
     finish_reasons=finish_reasons,
-    hides_aborts=True,  # vLLM says "completed"
+    hides_aborts=True,  # vLLM reports an abort as "completed"
     asks=(
         {"include": [LOGPROBS], chat.IDS: True, MESSAGES: True},
         {"include": [LOGPROBS]},

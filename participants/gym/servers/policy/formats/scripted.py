@@ -1,4 +1,4 @@
-"""A reply in any format, for what somebody has a model say."""
+"""Builds a model server's response, in any format, from a scripted `Action`."""
 
 from __future__ import annotations
 
@@ -19,8 +19,15 @@ from quiesce.participants.gym.servers.policy.formats.reply_format import (
 def response_to(
     path: str, request: Mapping[str, Any], action: Action, number: int, *, tokens: bool = True
 ) -> httpx.Response:
-    """number: of the model call. tokens: with made-up token ids and logprobs. Raises ValueError for
-    an action that this API has no form for."""
+    """Return the HTTP response in which the model answers the request with `action`.
+
+    Args:
+        number: The position of the model call in its rollout.
+        tokens: Whether to include made-up token ids and logprobs.
+
+    Raises:
+        ValueError: This API cannot express the action.
+    """
     if isinstance(action, Mapping):
         return httpx.Response(200, json=dict(action))
     reply_format = format_of(path, request)

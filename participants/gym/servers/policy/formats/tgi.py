@@ -68,7 +68,7 @@ FORMAT = ReplyFormat(
     finish_reasons=finish_reasons,
     asks=({"parameters": {"details": True}}, {}),
     brought={"details": frozenset({"parameters:details", "parameters:decoder_input_details"})},
-    stream_asks=({},),  # each event has its token anyway
+    stream_asks=({},),  # each event includes its token anyway
     hint="TGI gives them for a request that has `parameters`",
     is_last=lambda event: mapping(event).get(TEXT) is not None,
 )

@@ -1,5 +1,7 @@
-"""POST /inference/v1/generate, vLLM's own: token ids in, token ids out. Replies are read as those
-of completions."""
+"""vLLM's POST /inference/v1/generate, which takes and returns token ids.
+
+Replies are read like those of completions.
+"""
 
 from __future__ import annotations
 
