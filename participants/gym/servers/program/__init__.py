@@ -1,1 +1,1 @@
-"""Runs agents that are programs in sandboxes, records them and resumes them."""
+"""The program server, which runs command-line agents in sandboxes and saves and resumes them."""

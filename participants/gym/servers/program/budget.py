@@ -17,7 +17,7 @@ from quiesce.participants.gym.servers.program.command_line import CommandLine
 from quiesce.participants.gym.servers.program.runs import ProgramRun
 
 Limit = Literal["max_turns", "max_tokens", "max_active_s"]
-GRACE_S = 30.0  # for a program to end by itself once it has reached a limit
+GRACE_S = 30.0  # time that a program gets to exit after it has reached a limit
 CHARS_PER_TOKEN = 4
 # How harnesses spell a turn limit in their flags and settings. The value may be a task's field.
 _OWN_TURNS = re.compile(
@@ -44,8 +44,10 @@ class Limits:
 
 @frozen
 class OwnLimits:
-    """Limits that a program enforces itself, as far as its command line shows them. A handoff
-    resets the turns, and any restore resets the time."""
+    """The limits that a program enforces itself, as far as its command line shows them.
+
+    A handoff resets the program's turn count, and any restore resets its timeout.
+    """
 
     turns: float
     timeout_s: float
@@ -64,6 +66,7 @@ class OwnLimits:
 
 
 def _timeout_s(line: CommandLine) -> float:
+    """Return the duration of a leading `timeout` command, or infinity if there is none."""
     if PurePosixPath(line.command[0]).name == "timeout":
         for before, word in zip(line.command, line.command[1:], strict=False):
             if before not in ("-k", "-s", "--kill-after", "--signal") and word[:1].isdigit():
@@ -77,7 +80,11 @@ class LimitReached(Exception):
 
 
 class Budget:
-    """What one start of a program may still spend. reached: the limit that ends the rollout."""
+    """Enforces a rollout's limits during one start of its program.
+
+    Attributes:
+        reached: The limit that ends the rollout, or None while none is reached.
+    """
 
     def __init__(self, run: ProgramRun, limits: Limits) -> None:
         self._run, self._limits = run, limits
@@ -91,7 +98,7 @@ class Budget:
 
     @property
     def turns(self) -> int:
-        """Finished turns, and the admitted calls that may become turns."""
+        """The number of finished turns, plus the admitted calls that may still become turns."""
         return len(self._run.journal.committed()) + self._open_calls
 
     @property
@@ -99,8 +106,8 @@ class Budget:
         return self.turns < (self._limits.max_turns or math.inf)
 
     async def admit(self) -> None:
-        """Admit one model call, which `release` must follow. Raises LimitReached."""
-        while self._open_calls and not self.has_turns_left:  # one of them may fail
+        """Admit one model call, or raise LimitReached. Call `release` when the call ends."""
+        while self._open_calls and not self.has_turns_left:  # a failed call frees its turn
             self._call_ended.clear()
             await self._call_ended.wait()
         if not self.has_turns_left:
@@ -139,8 +146,11 @@ class Budget:
         return (self._limits.max_active_s or math.inf) - self._run.stopwatch.active_s
 
     def is_overdue(self, *, runs_commands: bool) -> bool:
-        """Return whether the program has had its time to end after a limit. The last turn's calls
-        and commands may take any time, unless the time is what has run out."""
+        """Return whether the program has used up its grace period after reaching a limit.
+
+        The period begins once the last turn's calls and commands have ended, however long they
+        take. If the limit is `max_active_s`, they do not extend it.
+        """
         active_s = self._run.stopwatch.active_s
         if self.time_left_s <= 0:
             self._reach("max_active_s")

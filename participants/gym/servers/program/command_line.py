@@ -1,4 +1,4 @@
-"""What a program is started with: its arguments, variables and files, filled in from a task."""
+"""A program's arguments, environment variables and files, with placeholders for task fields."""
 
 from __future__ import annotations
 
@@ -15,20 +15,20 @@ from attrs import frozen
 from quiesce.fsm.ports.spelling import suggestion
 from quiesce.participants.sandbox.port import Launch
 
-# Clients refuse to start without a key, and the door needs none.
+# Clients refuse to start without an API key, although the gateway needs none.
 ENV = {
     **dict.fromkeys(("OPENAI_BASE_URL", "OPENAI_API_BASE"), "{url}/v1"),
     "ANTHROPIC_BASE_URL": "{url}",
     **dict.fromkeys(("OPENAI_API_KEY", "ANTHROPIC_API_KEY"), "unused"),
 }
-# `{name}`, or `{{name}}` for that text itself. JSON and the shell's `${name}` stay as they are.
+# Matches `{name}` and its escaped form `{{name}}`, but not JSON or the shell's `${name}`.
 _FIELD = re.compile(r"\{(\{[A-Za-z_]\w*\})\}|(?<!\$)\{([A-Za-z_]\w*)\}")
 
 Command = str | Sequence[str | os.PathLike[str]]
 
 
 def arguments_of(command: Command) -> list[str]:
-    """A text is split as a shell would split it. Raises ValueError."""
+    """Return the argument list, splitting a string as a shell would. Raises ValueError."""
     arguments = shlex.split(command) if isinstance(command, str) else list(map(str, command))
     if not arguments or not arguments[0]:
         raise ValueError("command is empty: give the program and its arguments")
@@ -36,7 +36,7 @@ def arguments_of(command: Command) -> list[str]:
 
 
 def filled(text: str, values: Mapping[str, Any], quote: Callable[[str], str] = str) -> str:
-    """Replace each `{name}` with its value. Raises ValueError for a name that has none."""
+    """Replace each `{name}` with its value. Raises ValueError for an unknown name."""
 
     def value_of(found: re.Match[str]) -> str:
         if found[1]:
@@ -60,7 +60,7 @@ class CommandLine:
 
     @classmethod
     def of(cls, command: Command, env: Mapping[str, Any], files: Mapping[str, str]) -> CommandLine:
-        """Raises ValueError."""
+        """Validate the arguments and add the default variables. Raises ValueError."""
         for name, text in files.items():
             path = PurePosixPath(name)
             if path.is_absolute() or ".." in path.parts or not path.name:
@@ -74,7 +74,7 @@ class CommandLine:
         )
 
     def launch(self, name: str, task: Mapping[str, Any], url: str) -> Launch:
-        """Raises ValueError for a field that the task does not have."""
+        """Fill in the placeholders for one start. Raises ValueError if the task lacks a field."""
         values = {**task, "url": url}
 
         return Launch(

@@ -1,4 +1,4 @@
-"""The shell commands of one start of a program: recorded, or answered from the past (P5)."""
+"""Records a program's shell commands, and answers them from the journal in a replay (P5)."""
 
 from __future__ import annotations
 
@@ -16,20 +16,27 @@ from quiesce.participants.gym.servers.program.saver import Saver
 from quiesce.participants.gym.servers.program.talk import SHELL
 from quiesce.participants.replay.journal import Entry, ReplayMismatch
 
-COMMAND_BYTES = 1 << 21  # of one record: the stand-in sends at most half as much output
-RUN_BYTES, ENTRY_BYTES = 1 << 28, 1 << 10  # of all records of a run, and what each costs at least
-SHOWN = 60  # letters of a command in the log
-# The end of the frames of a command that left processes. Only older snapshots have it: their save
-# points did not wait for such processes to end.
+COMMAND_BYTES = 1 << 21  # limit per record; the shell stand-in sends at most half as much output
+RUN_BYTES, ENTRY_BYTES = 1 << 28, 1 << 10  # limit for a run's records; minimum charge per record
+SHOWN = 60  # characters of a command that the log shows
+# Matches the last output frames of a command that left processes running. Only snapshots of older
+# releases contain them, because their save points did not wait for such processes to end.
 _LEFT = re.compile(rb"p \d+\n([^\n]{1,200})[^\n]*?x \d+\n-?\d+\Z")
 
-# record: run it. setup: run it, and ask about the shells that it starts. unrecorded: just run it.
+# Tells the shell stand-in how to run a command. "record" records its output. "setup" does too, and
+# the shells that it starts also ask for a verdict. "unrecorded" just runs it.
 Verdict = Literal["record", "setup", "unrecorded"]
 
 
 class Commands:
-    """in_setup: the program has not asked the model yet. Raises ReplayMismatch if the saved run is
-    known to have had processes that its save point lacks."""
+    """Decides how each shell command runs during one start of a program, and records it.
+
+    The constructor raises ReplayMismatch if the saved run is known to have had processes that its
+    save point lacks.
+
+    Attributes:
+        in_setup: Whether the program has yet to make its first model call.
+    """
 
     def __init__(self, run: ProgramRun, saver: Saver, past: Past, live: asyncio.Event) -> None:
         self._run, self._saver, self._past, self._live = run, saver, past, live
@@ -42,13 +49,16 @@ class Commands:
         _check_no_process_was_left(entries)
 
     async def decide(self, arguments: bytes) -> bytes | Verdict:
-        """What it printed in the saved run, or how to run it. arguments: joined by null bytes.
-        Raises ReplayMismatch."""
-        if not self._live.is_set() and not self.in_setup:  # P22: the setup always runs
+        """Return the command's recorded output, or a verdict that says how to run it.
+
+        `arguments` are the shell's arguments, joined by null bytes. Raises ReplayMismatch if a
+        replay runs a command that the saved run did not.
+        """
+        if not self._live.is_set() and not self.in_setup:  # the setup always runs (P22)
             digest = digest_of(arguments)
             if (printed := self._past.command(digest)) is not None:
                 return printed
-            if digest in self._of_setup:  # the program runs it beside its first call
+            if digest in self._of_setup:  # a setup command that races with the first model call
                 return self._of_setup.pop(digest)
             if self._past.left:
                 raise ReplayMismatch(f"it runs `{shown(arguments)}`, and the saved run did not")
@@ -65,9 +75,9 @@ class Commands:
         return "unrecorded"
 
     async def record(self, digest: str, name: str, frames: AsyncIterator[bytes]) -> None:
-        """The command runs until `frames` ends. name: for the log."""
+        """Journal a command, which runs until `frames` ends. `name` identifies it in the log."""
         if self.in_setup and not self._live.is_set():
-            async for _ in frames:  # the journal has the setup already
+            async for _ in frames:  # the journal already contains the setup
                 pass
             return
         run, body = self._run, bytearray()
@@ -102,7 +112,7 @@ def digest_of(arguments: bytes) -> str:
 
 
 def reads_commands(arguments: bytes) -> bool:
-    """Does a shell with these arguments take its commands from stdin?"""
+    """Return whether a shell with these arguments reads its commands from stdin."""
     words = iter(arguments.split(b"\0") if arguments else ())
     for word in words:
         if word in (b"--version", b"--help") or not word.startswith((b"-", b"+")):
@@ -115,5 +125,5 @@ def reads_commands(arguments: bytes) -> bool:
 
 
 def shown(arguments: bytes) -> str:
-    """Its last argument, which is the command after `-c`."""
+    """Return the start of the shell's last argument, which is the command after `-c`."""
     return arguments.rpartition(b"\0")[2][:SHOWN].decode(errors="replace")

@@ -1,4 +1,4 @@
-"""Which conversations of a program are at work, as far as their requests and replies tell (P3)."""
+"""Infers from requests and replies which of a program's conversations are using tools (P3)."""
 
 from __future__ import annotations
 
@@ -8,15 +8,19 @@ from quiesce.participants.gym.servers.program.requests import Request
 
 
 class Conversations:
-    """Each is known by its last request. working: those that were told to use a tool and have not
-    been heard of since, each with the ids in that reply."""
+    """Tracks a program's conversations, each identified by the digest of its last request.
+
+    Attributes:
+        working: The conversations whose last reply called a tool and that have sent no request
+            since, each with the ids in that reply.
+    """
 
     def __init__(self) -> None:
         self.working: dict[str, set[str]] = {}
         self._ends, self._replies = set[str](), 0
 
     def asked(self, request: Request) -> int:
-        """Returns how many replies in its history did not come through the door."""
+        """Record a request, and return how many replies in its history bypassed the gateway."""
         known = [at for at, prefix in enumerate(request.prefixes, 1) if prefix in self._ends]
         self._ends.add(request.end)
         back = self.working.keys() & request.prefixes
@@ -24,12 +28,14 @@ class Conversations:
             answers = request.last_ids
             back = {end for end, ids in self.working.items() if not ids.isdisjoint(answers)}
         if not back and not known and request.tools:
-            back = set(self.working)  # it is their sub-agent, so they wait
+            # A new conversation with tools is taken for their sub-agent, so they are waiting.
+            back = set(self.working)
         for end in back:
             del self.working[end]
         return max(0, request.turns_after(known[0]) - self._replies) if known else 0
 
     def answered(self, request: Request, reply: Reply) -> None:
+        """Record a reply, and mark its conversation as working if the reply calls a tool."""
         self._replies += reply.good
         if replies.calls_tools(reply):
             self.working[request.end] = replies.ids_in(reply)

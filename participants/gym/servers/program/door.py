@@ -1,9 +1,9 @@
-"""The door: all that a sandbox can reach of ours (P10).
+"""The gateway, which is the only part of quiesce that a sandbox can reach (P10).
 
-    /<key>/v1/...              model calls, in any API that the policy server knows
-    /<key>/commands[/...]      the stand-in for the shell
+    /<key>/v1/...              model calls, in any API that the policy server supports
+    /<key>/commands[/...]      reports from the stand-in for the shell
 
-A key belongs to one start of one program, and nothing else says who calls.
+Each start of a program gets its own key, and only the key identifies the caller.
 """
 
 from __future__ import annotations
@@ -44,9 +44,9 @@ from quiesce.participants.gym.servers.runs.neighbours import Neighbours
 from quiesce.participants.gym.servers.runs.outages import failure_of
 from quiesce.participants.replay.journal import ReplayMismatch
 
-MAX_REQUESTS = 128  # of one program at the same time
+MAX_REQUESTS = 128  # concurrent requests per program
 _PLAIN_PATH = re.compile(r"(/[\w-][\w.:-]*)+/?", re.ASCII)
-# A model server has other routes too, such as those that change its weights.
+# An allowlist, because a model server also has routes that change its weights, for example.
 _HARMLESS = re.compile(
     r"GET (/v1)?/models(/.+)?|POST .*/(count_tokens|input_tokens|tokenize|detokenize)"
 )
@@ -57,12 +57,14 @@ _STATUS = {"record": 201, "setup": 202, "unrecorded": 204}
 
 @define
 class _Guest:
+    """A program that may use the gateway, and its requests in flight."""
+
     life: Life
     requests: set[asyncio.Task[Response]] = field(factory=set)
 
 
 class Door:
-    """An ASGI app."""
+    """The gateway's ASGI app."""
 
     def __init__(self, neighbours: Neighbours) -> None:
         self._neighbours = neighbours
@@ -70,7 +72,7 @@ class Door:
 
     @contextlib.asynccontextmanager
     async def opened(self, life: Life) -> AsyncIterator[str]:
-        """Yields the key. Requests that are under way at the end are cancelled."""
+        """Admit a program and yield its key. On exit, cancel its requests and background tasks."""
         key = secrets.token_hex(16)
         self._guests[key] = guest = _Guest(life)
         try:
@@ -113,12 +115,12 @@ class Door:
                 return await _command(life, path, incoming)
             return await self._model(life, path, incoming, keep_alive)
         except LimitReached as limit:
-            # Clients retry 409, 429 and 5xx, and some retry 400.
+            # Use 403, because clients retry 409, 429 and 5xx, and some retry 400.
             error = {"type": "permission_error", "code": "limit_reached", "message": str(limit)}
             return json_answer({"type": "error", "error": error}, httpx.codes.FORBIDDEN)
         except ReplayMismatch as mismatch:
             life.diverge(str(mismatch))
-            # No answer: the program would act on it before it is stopped.
+            # Never respond, because the program would act on the response before it is stopped.
             await asyncio.Event().wait()
             raise
 
@@ -153,7 +155,7 @@ class Door:
         return error_answer(Refused(wire.UNREACHABLE, f"the policy server: {outcome.kind}"))
 
     async def _pass_on(self, life: Life, request: httpx.Request) -> Response:
-        """Nothing of such a call is recorded: no hold concerns it (H7)."""
+        """Forward a call that generates nothing. It is not recorded, so no hold delays it (H7)."""
         server = self._neighbours.server_for(self._neighbours.policy, life.run.rollout_id)
         try:
             answer = await self._neighbours.transports[server].handle_async_request(request)
@@ -165,6 +167,7 @@ class Door:
 
 
 async def _command(life: Life, path: str, incoming: Incoming) -> Response:
+    """Serve the shell stand-in, which first asks how to run a command and then streams output."""
     if path == "/commands":
         arguments = await body_of(incoming, limits.CALL_BYTES)
         if life.patterns.is_helper(arguments):
@@ -172,7 +175,7 @@ async def _command(life: Life, path: str, incoming: Incoming) -> Response:
         arguments = life.patterns.without_random_names(arguments)
         verdict = await life.commands.decide(arguments)
         if isinstance(verdict, bytes):
-            # If it was the last command of its turn, the program now sees the files that it left.
+            # If this was the last command of its turn, restore the files as the turn left them.
             await life.put_step(life.past.last_command + 1)
             return Response(verdict)
         name = commands.shown(arguments).encode().hex()
@@ -186,7 +189,7 @@ async def _command(life: Life, path: str, incoming: Incoming) -> Response:
 
 
 async def _frames(incoming: Incoming) -> AsyncIterator[bytes]:
-    """A command that is killed just breaks off."""
+    """Yield a command's output frames. The stream of a killed command simply ends early."""
     with contextlib.suppress(ClientDisconnect):
         async for piece in incoming.stream():
             yield piece
@@ -200,7 +203,7 @@ def _request(path: str, body: bytes) -> Request:
 
 
 async def _while_heard(incoming: Incoming, work: Awaitable[Any]) -> Any:
-    """P4: a reply that the program did not wait for is no turn."""
+    """Await `work`, and cancel it if the program disconnects, so that it is no turn (P4)."""
     task, gone = asyncio.ensure_future(work), asyncio.ensure_future(incoming.receive())
     try:
         await asyncio.wait([task, gone], return_when=asyncio.FIRST_COMPLETED)

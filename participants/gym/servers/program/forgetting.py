@@ -1,7 +1,7 @@
 """Tells a sandbox which of its external states no snapshot needs any more (P14).
 
-Snapshots are pruned by other processes, also while no server runs. So each state gets a note on
-this host, and a sweep compares the notes with what the snapshots in the root still name.
+Other processes prune snapshots, even while no server runs. So each state gets a note, which is a
+small file on this host, and a sweep compares the notes with the states that snapshots still name.
 """
 
 from __future__ import annotations
@@ -24,8 +24,12 @@ log = logger("quiesce.gym.program")
 
 
 class Forgetting:
-    """service: the name that this server shares with its replicas. in_use: the states that this
-    process may yet put into a snapshot."""
+    """The garbage collector for a sandbox's external states.
+
+    Args:
+        service: The name that this server shares with its replicas.
+        in_use: Returns the states that this process may still put into a snapshot.
+    """
 
     def __init__(
         self,
@@ -38,10 +42,11 @@ class Forgetting:
         self._sandbox, self._root, self._in_use = sandbox, root, in_use
         self._scratch = Scratch(scratch, f"states-{digest([str(root), service])[:12]}")
         self._claim: Claim | None = None
-        self._made_here = set[str]()  # no snapshot from elsewhere can name these
+        self._made_here = set[str]()  # no snapshot written elsewhere can name these states
         self._task: asyncio.Task[None] | None = None
 
     def note(self, state: State, *, made_here: bool = True) -> None:
+        """Write a note for an external state, so that a later sweep can collect it."""
         if state.external:
             name = digest(state.value)
             (self._folder() / name).write_text(json.dumps(state.value), encoding="utf-8")
@@ -56,7 +61,7 @@ class Forgetting:
             self._task = asyncio.create_task(self._sweep())
 
     async def aclose(self) -> None:
-        """The notes stay, for the next server."""
+        """Wait for the running sweep, and leave the notes for the next server."""
         if self._task is not None:
             await self._task
         if self._claim is not None:
@@ -68,7 +73,8 @@ class Forgetting:
                 return
             folder = self._folder()
             noted = await to_daemon(self._noted, folder)
-            # In this order: a state passes from this process into a snapshot, and back.
+            # Check `in_use` before and after reading the snapshots, because a state can move from
+            # this process into a snapshot, and back.
             noted -= {digest(state.value) for state in self._in_use()}
             named, all_read = await to_daemon(self._named)
             noted -= named | {digest(state.value) for state in self._in_use()}
@@ -78,11 +84,11 @@ class Forgetting:
             for name in over:
                 (folder / name).unlink()
             self._made_here.difference_update(over)
-        except Exception as error:  # noqa: BLE001  a sandbox is somebody's code
+        except Exception as error:  # noqa: BLE001  the sandbox is user code
             log.warning("old sandbox states are kept until the next save: %r", error)
 
     def _noted(self, folder: Path) -> set[str]:
-        """With the notes of dead servers."""
+        """Take over the notes of dead servers, and return the names of all notes."""
         for claim in self._scratch.abandoned():
             for note in claim.path.iterdir():
                 note.replace(folder / note.name)
@@ -90,7 +96,10 @@ class Forgetting:
         return {note.name for note in folder.iterdir()}
 
     def _named(self) -> tuple[set[str], bool]:
-        """Also whether every snapshot has its files here: a bucket's may not."""
+        """Return the digests of the states that snapshots name, and whether all could be read.
+
+        A snapshot in a bucket may not have its files on this host.
+        """
         named, all_read = set[str](), True
         listed = self._folders()
         for folder in listed:
@@ -99,7 +108,7 @@ class Forgetting:
                 named |= {
                     digest(json.loads(line)["state"]) for line in file.read_bytes().splitlines()
                 }
-        # One that was published meanwhile has been missed under its old name.
+        # Read again if the folders changed, since a snapshot published meanwhile was missed.
         return (named, all_read) if self._folders() == listed else self._named()
 
     def _folders(self) -> list[Path]:
@@ -107,5 +116,5 @@ class Forgetting:
 
 
 def _states(notes: Iterable[Path]) -> list[State]:
-    """A note is empty if its server died while it wrote it."""
+    """Read the notes, skipping empty ones, which a server leaves if it dies while writing."""
     return [State(json.loads(text)) for note in notes if (text := note.read_bytes())]

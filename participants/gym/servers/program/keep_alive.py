@@ -18,13 +18,20 @@ LATEST_START_S = 200.0  # Node and Bun wait 300 s for a response, whatever the c
 
 
 class KeepAlive:
-    """Sends one response. begun: a status of 200 has gone out ahead of the reply."""
+    """Sends one response, preceded by keep-alives if it takes long.
+
+    Attributes:
+        begun: Whether status 200 has been sent ahead of the reply.
+    """
 
     def __init__(self, send: Any) -> None:
         self._send, self.begun = send, False
 
     async def run(self, request: Request, headers: Mapping[str, str]) -> None:
-        """Send what clients ignore, until cancelled. A quick reply keeps its status and headers."""
+        """Send filler bytes that clients ignore, until cancelled.
+
+        It waits first, so that a quick reply keeps its own status and headers.
+        """
         content_type, filler = _filler(request, headers)
         await asyncio.sleep(_start_s(headers))
         self.begun = True
@@ -35,7 +42,10 @@ class KeepAlive:
             await asyncio.sleep(INTERVAL_S)
 
     async def finish(self, response: Response, scope: Any, receive: Any) -> None:
-        """An error after the status has gone out breaks the connection, so the client retries."""
+        """Send the response, or break the connection if it is an error and 200 was sent.
+
+        The broken connection makes the client retry.
+        """
         if not self.begun:
             await response(scope, receive, self._send)
         elif response.status_code < 400:
@@ -43,8 +53,11 @@ class KeepAlive:
 
 
 def _start_s(headers: Mapping[str, str]) -> float:
-    """The later the status goes out, the fewer errors lose theirs. The SDKs of OpenAI and Anthropic
-    say how long they wait."""
+    """Return the delay before the first keep-alive.
+
+    The later status 200 is sent, the fewer errors lose their own status. The OpenAI and Anthropic
+    SDKs announce their timeout in a header.
+    """
     timeout = headers.get("x-stainless-read-timeout") or headers.get("x-stainless-timeout", "")
     timeout_s = whole_number(timeout.partition(".")[0])
     return min(timeout_s / 2, LATEST_START_S) if timeout_s else INTERVAL_S
@@ -59,6 +72,7 @@ def _filler(request: Request, headers: Mapping[str, str]) -> tuple[bytes, bytes]
     if api is messages.FORMAT:
         filler = sse.event_of({"type": "ping"})
     elif headers.get("originator", "").startswith("codex"):
-        # Its timer ignores comments. The OpenAI SDK, in turn, rejects an event before the first.
+        # Codex's timer ignores comments. Only Codex gets this event, because the OpenAI SDK
+        # rejects any event that precedes the stream's real first one.
         filler = sse.event_of({"type": "keepalive"})
     return b"text/event-stream", filler

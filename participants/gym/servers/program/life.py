@@ -1,4 +1,4 @@
-"""One start of a program: its model calls and its commands, recorded or answered from the past."""
+"""One start of a program, whose model calls are recorded or answered from the saved journal."""
 
 from __future__ import annotations
 
@@ -26,13 +26,21 @@ from quiesce.participants.replay.journal import Entry, ReplayMismatch
 from quiesce.participants.sandbox.contents import Contents
 from quiesce.participants.sandbox.port import Program, State
 
-PATIENCE_S = 120.0  # for the other conversations of a replay, while one waits at its open call
-NESTED_PATIENCE_S = 5.0  # the same, where the calls that are left may be those of commands
+PATIENCE_S = 120.0  # how long a replay waits for other conversations once one is at its open call
+NESTED_PATIENCE_S = 5.0  # the same, if shell commands may have made all remaining calls
 
 
 class Life:
-    """way: how it gets back to the run's save point; None from the image. name: of its sandbox.
-    mismatch: set, to what differed, when it cannot get back or cannot continue faithfully."""
+    """One start of a program in a new sandbox. A run has one for each attempt to resume it.
+
+    Args:
+        way: How the program gets back to the run's save point, or None to start from the image.
+
+    Attributes:
+        name: The name of its sandbox.
+        mismatch: Resolves to a description of what differed if the program cannot reach its save
+            point, or cannot continue as it would have without the restore.
+    """
 
     def __init__(
         self, run: ProgramRun, way: Way | None, setting: Setting, contents: Contents, own: OwnLimits
@@ -43,7 +51,7 @@ class Life:
         self.budget, self.lost_calls = self.saver.budget, self.saver.lost_calls
         self.patterns, self._own_limits = setting.patterns, own
         self.mismatch: asyncio.Future[str] = asyncio.get_running_loop().create_future()
-        self.live = asyncio.Event()  # it is at its save point, or past it
+        self.live = asyncio.Event()  # set once the program is at or past its save point
         self._calls = Calls(run, self.saver.gate, setting.neighbours)
         self._steps = self._point.steps if self._point and way == "replay" else None
         self._step, self._putting = 0, asyncio.Lock()
@@ -51,7 +59,8 @@ class Life:
         self._open_calls = () if self._point is None else self._point.open_calls
         self.past = Past(run.journal, run.saved.record().entries, self._open_calls)
         self.commands = Commands(run, self.saver, self.past, self.live)
-        self._unheard: dict[str, Entry] = {}  # saved calls at which it hung up, by their requests
+        # The saved calls that the program hung up on, by `Request.end`.
+        self._unheard: dict[str, Entry] = {}
         self._arriving: asyncio.Task[None] | None = None
         run.stopwatch.reset(0.0 if self._point is None else self._point.active_s)
         if way is None:
@@ -59,7 +68,7 @@ class Life:
 
     @property
     def first_state(self) -> State | None:
-        """The files on which its sandbox starts."""
+        """The files that the sandbox starts with, or None for the plain image."""
         if self._steps is not None:
             return self._steps.home
         return None if self._point is None else self._point.state
@@ -69,6 +78,7 @@ class Life:
         self.run.stopwatch.set(STARTING, stopped=not self.live.is_set())
 
     def diverge(self, why: str) -> None:
+        """Report a replay mismatch, which ends this start. Only the first reason counts."""
         if not self.mismatch.done():
             self.mismatch.set_result(why)
 
@@ -78,8 +88,11 @@ class Life:
     async def call(
         self, request: Request, target: bytes, headers: Mapping[str, str], body: bytes
     ) -> Outcome:
-        """Raises ReplayMismatch, LimitReached, and Refused if the rollout has to start over.
-        Cancelled if the program stops waiting."""
+        """Answer a model call from the saved journal or from the model.
+
+        The gateway cancels this if the program disconnects. Raises ReplayMismatch, LimitReached, or
+        Refused if the rollout has to start over.
+        """
         self.commands.in_setup = False
         if unknown := self.saver.conversations.asked(request):
             self.bypassed(f"its history has {unknown} replies that the door did not give")
@@ -89,7 +102,7 @@ class Life:
             outcome = lost.deferred(request) or await self._recorded(request)
             outcome = outcome or await self._generate(request, target, headers, body)
         except asyncio.CancelledError:
-            if not self.budget.reached:  # or else the rollout is over, and needs no reply
+            if not self.budget.reached:  # after a limit, the rollout is over and needs no reply
                 held = stopwatch.stopped_s > stopped_s
                 lost.hung_up(request, sequence, now_s() - began_s, held=held)
             raise
@@ -102,7 +115,7 @@ class Life:
         return outcome
 
     def check_own_limits(self) -> None:
-        """Raises ReplayMismatch once a restore lets the program pass a limit of its own (P16)."""
+        """Raise ReplayMismatch if a restore has let the program exceed its own limit (P16)."""
         own, advice = self._own_limits, "which the restore has reset. Set the server's"
         if self._way == "handoff" and self.budget.turns > own.turns:
             raise ReplayMismatch(
@@ -119,15 +132,15 @@ class Life:
         return httpx.Request(method, url, headers=headers, content=body)
 
     def bypassed(self, sign: str) -> None:
-        """P13."""
+        """Warn once that the program seems to call a model without using the gateway (P13)."""
         what = "Calls past the URL are neither captured nor saved"
         if self.run.warn("bypass", f"the program seems to ask another model: {sign}. {what}"):
             self._setting.counts["bypassed"] += 1
 
-    # -- the past ------------------------------------------------------------------------------
+    # -- recorded calls ------------------------------------------------------------------------
 
     async def _recorded(self, request: Request) -> Outcome | None:
-        """None: the model has to be asked."""
+        """Return the recorded outcome, or None if the request must go to the model."""
         if self._way == "handoff" and (side_call := self.past.side_call(request)):
             return side_call.outcome
         entry = self._unheard.pop(request.end, None)
@@ -144,6 +157,7 @@ class Life:
         return None if entry is None else entry.outcome
 
     def _claim(self, request: Request) -> Entry | None:
+        """Match the request to a saved call. At an open call, begin restoring the save point."""
         entry = (self.past.replay if self._way == "replay" else self.past.hand_off)(request)
         if entry is not None:
             self._memory.recalled(request, entry.number)
@@ -156,7 +170,7 @@ class Life:
         return entry
 
     async def put_step(self, number: int) -> None:
-        """Bring the files to where they were at this saved call, if they changed there (P20)."""
+        """Restore the files as they were at this saved call, if they changed there (P20)."""
         async with self._putting:
             if self._steps is None or number <= self._step or number not in self._steps.states:
                 return
@@ -164,13 +178,17 @@ class Life:
             try:
                 state = self._steps.state(number, contents)
                 await self._setting.sandbox.put(self.name, state, contents)
-            except Exception as error:  # noqa: BLE001  a sandbox is somebody's code
-                # Only the files at the save point must be right. The memory shows the rest.
+            except Exception as error:  # noqa: BLE001  the sandbox is user code
+                # Only the files at the save point must be right. `Memory` catches the rest.
                 self._memory.same_files = False
                 log.info("%s is replayed on the files of another turn: %s", self.name, error)
 
     async def _arrive(self) -> None:
-        """A conversation waits at its open call. Cancelled if another one is heard meanwhile."""
+        """Wait for the remaining saved calls, then restore the save point's files.
+
+        This runs once a conversation waits at its open call. It is cancelled and started again each
+        time another saved call arrives.
+        """
         if self.past.left:
             await asyncio.sleep(NESTED_PATIENCE_S if self.past.may_be_over else PATIENCE_S)
             if not self.past.may_be_over:
@@ -180,13 +198,16 @@ class Life:
         await self._put()
 
     async def _put(self) -> None:
-        """P9: the program's own tools have run again, and may have changed files twice."""
+        """Restore the save point's files, and let the program continue (P9).
+
+        The program's built-in tools ran again in the replay, and may have changed files twice.
+        """
         assert self._point is not None
         try:
             async with self._putting:
                 self._steps = None
                 await self._setting.sandbox.put(self.name, self._point.state, self.saver.contents)
-        except Exception as error:  # noqa: BLE001  a sandbox is somebody's code
+        except Exception as error:  # noqa: BLE001  the sandbox is user code
             self.diverge(f"its files cannot be put back: {error}")
             return
         talk = self.run.journal
@@ -220,15 +241,16 @@ class Life:
         return outcome
 
     async def _ask(self, entry: Entry, outgoing: httpx.Request) -> Outcome:
+        """Send a call to the model, and take a save point while it generates."""
         run, saver, gate = self.run, self.saver, self.saver.gate
         saver.calls.add(entry.number)
         if self.live.is_set():
             saver.begin()
         try:
             outcome, row = await self._calls.ask_model(entry, outgoing)
-            run.move(entry.number, GATE)  # P1: no save waits for a copy
+            run.move(entry.number, GATE)  # count as parked, so that no save waits for a copy (P1)
             gate.stir()
-            await run.until_copied()  # P2: the program stands still until the copy is whole
+            await run.until_copied()  # the program must wait until the copy is complete (P2)
             while gate.holds_replies:
                 await gate.until(lambda: not gate.holds_replies)
                 await run.until_copied()

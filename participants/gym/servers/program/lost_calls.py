@@ -1,4 +1,4 @@
-"""Model calls whose reply a program never got. Unless it repeats them, it gets no reward (P15)."""
+"""Tracks model calls whose reply a program never got. It must repeat them to get a reward (P15)."""
 
 from __future__ import annotations
 
@@ -7,27 +7,32 @@ import itertools
 from quiesce.participants.gym.protocol.reply import Reply
 from quiesce.participants.gym.servers.program.requests import Request
 
-DELIBERATE_S = 60.0  # a program that hangs up any later is taken to have timed out
+DELIBERATE_S = 60.0  # a program that hangs up later than this is assumed to have timed out
 
 
 class LostCalls:
-    """A call is known by its history, so that a repeat is recognized. Each gets a sequence number
-    when it begins."""
+    """The failed and abandoned model calls of one start of a program.
+
+    A call is identified by the digest of its history (`Request.end`), so that a repeat is
+    recognized.
+    """
 
     def __init__(self) -> None:
-        self._lost: dict[str, str] = {}  # what happened, by `Request.end`
+        self._lost: dict[str, str] = {}  # what went wrong, by `Request.end`
         self._deferred: dict[str, Reply] = {}
-        self._cancelled: dict[str, int] = {}  # calls that the program may have had no more use for
-        self._probes: dict[str, tuple[str, str]] = {}  # path and failure, while that never worked
+        self._cancelled: dict[str, int] = {}  # sequence numbers of calls perhaps dropped on purpose
+        # The path and failure of each call to a route that has never worked.
+        self._probes: dict[str, tuple[str, str]] = {}
         self._working_paths = set[str]()
         self._sequence, self._last_answered = itertools.count(1), 0
         self._last_begun = ""
 
     def __bool__(self) -> bool:
-        """Return whether the program has been disturbed, and has not yet repeated that call."""
+        """Return whether there is a lost call that the program has not repeated yet."""
         return bool(self._lost)
 
     def begin(self, request: Request) -> int:
+        """Record the start of a call, which may repeat a lost one. Return its sequence number."""
         self._last_begun = request.end
         self._lost.pop(request.end, None)
         self._cancelled.pop(request.end, None)
@@ -37,6 +42,7 @@ class LostCalls:
         return next(self._sequence)
 
     def answered(self, request: Request, sequence: int) -> None:
+        """Record a reply. Its route works, so earlier failures on it now count as lost calls."""
         self._last_answered = max(self._last_answered, sequence)
         self._working_paths.add(request.path)
         for end, (path, why) in list(self._probes.items()):
@@ -45,20 +51,25 @@ class LostCalls:
                 del self._probes[end]
 
     def failed(self, request: Request, why: str, *, unsupported: bool = False) -> None:
-        """A route that is unsupported and never works is a probe or a wrong setup, as in W50."""
+        """Record a failed call.
+
+        A call to an unsupported route that never works is a probe or a configuration error, and
+        does not count as lost (W50).
+        """
         if unsupported and request.path not in self._working_paths:
             self._probes[request.end] = request.path, why
         else:
             self._lost[request.end] = why
 
     def hung_up(self, request: Request, sequence: int, waited_s: float, *, held: bool) -> None:
+        """Record a disconnect. It is a failure if the call took long or was delayed by a hold."""
         if held or waited_s >= DELIBERATE_S:
             self.failed(request, f"it hung up after {waited_s:.0f} s. Raise its HTTP timeout")
         else:
             self._cancelled[request.end] = sequence
 
     def defer(self, request: Request, error: Reply) -> None:
-        """Keep an error for the repeat of its request, because its status cannot be sent now."""
+        """Store an error for the retry of its request, because status 200 was already sent."""
         self._deferred[request.end] = error
         self.failed(request, f"status {error.status} came after the response had begun")
 
@@ -67,7 +78,7 @@ class LostCalls:
 
     @property
     def outage(self) -> str:
-        """Why a program that ends now gets no reward; empty if it gets one."""
+        """The reason why the program gets no reward if it ends now, or an empty string."""
         for end, why in self._lost.items():
             if end == self._last_begun:
                 return f"the program ended after its last model call failed: {why}"

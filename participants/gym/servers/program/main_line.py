@@ -1,7 +1,8 @@
-"""Follows the conversation that a program began with, to tell where a handoff can enter. No I/O.
+"""Follows a program's main conversation, to find the calls that allow a handoff. No I/O.
 
-A handed-off program believes that it is in its first turn. That is harmless only at a call of its
-main conversation, and only if the program has so far done nothing but answer the model (P7).
+The main conversation is the one that the program began with. A handed-off program believes that it
+is in its first turn. That is harmless only at a call of the main conversation, and only if the
+program has so far done nothing but answer the model (P7).
 """
 
 from __future__ import annotations
@@ -20,9 +21,14 @@ _SYSTEM = ("system", "developer")
 
 
 class MainLine:
-    """tip: the entry of the newest call at which a handoff can enter. summarized_at: the fewest
-    messages after which the program has replaced its history with a summary. last: the entry of the
-    newest call of any conversation."""
+    """A program's main conversation, as its journal shows it.
+
+    Attributes:
+        tip: The entry number of the newest call that allows a handoff.
+        last: The entry number of the newest call of any conversation.
+        summarized_at: The fewest messages at which the program has replaced its history with a
+            summary, or None if it never has.
+    """
 
     def __init__(self, talk: Talk) -> None:
         self._talk = talk
@@ -31,13 +37,13 @@ class MainLine:
         self.update()
 
     def update(self) -> None:
-        """Take in the calls that were made since the last update."""
+        """Process the calls that were made since the last update."""
         talk = self._talk
         for number in talk.calls_after(self.last):
             if self.last and talk.entry(self.last).committed:
                 self._last_turn = self.last
             self.last = number
-            # Calls without tools that come first, such as for a title, are beside the conversation.
+            # Early calls without tools, such as for a title, are not the main conversation.
             if not self.tip or (talk.tools(number) and not talk.tools(self.tip)):
                 self.tip = number
             elif talk.tools(number) != talk.tools(self.tip):
@@ -53,8 +59,11 @@ class MainLine:
         return outcome if isinstance(outcome, Reply) and outcome.good else None
 
     def _only_answers(self, number: int) -> bool:
-        """A program that continues after a final answer, or adds an instruction of its own, has
-        moved to a phase that a new start would not be in."""
+        """Return whether this call adds nothing but results to the main conversation.
+
+        A program that continues after a final answer, or adds an instruction of its own, has
+        entered a phase that a new start would not be in.
+        """
         talk, reply = self._talk, self._reply(self.tip)
         if talk.tools(number) and reply is not None and not replies.calls_tools(reply):
             return False
@@ -63,7 +72,7 @@ class MainLine:
         return not adds_an_instruction(items)
 
     def _follows_a_summary(self, number: int) -> bool:
-        """Return whether this call is the same agent, told a summary of the main conversation."""
+        """Return whether this call continues the main conversation from a summary of it."""
         talk, summary = self._talk, self._reply(self._last_turn)
         if self._last_turn <= self.tip or summary is None or replies.calls_tools(summary):
             return False
@@ -85,6 +94,9 @@ def _system(head: dict[str, Any], items: Sequence[Any]) -> str:
 
 
 def _last_line(text: str) -> str:
-    """Programs strip the tags around a summary. An empty text gives a line that nothing quotes."""
+    """Return the last non-empty line, ignoring tags, which programs strip from a summary.
+
+    For an empty text, return a null character, which no request quotes.
+    """
     lines = [line.strip() for line in re.split(r"<[^<>]*>|\n", text)]
     return next(filter(None, reversed(lines)), "\0")

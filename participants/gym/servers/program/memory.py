@@ -1,4 +1,7 @@
-"""Keeps what a restored program remembers wrongly from reaching the model (P17). No I/O."""
+"""Stops a restored program from showing the model a history that differs from the saved one.
+
+This module does no I/O (P17).
+"""
 
 from __future__ import annotations
 
@@ -21,12 +24,17 @@ from quiesce.participants.replay.journal import ReplayMismatch
 
 _WORD = re.compile(r"\w+(?:\.\d+)?|\W+")
 _DIGIT = re.compile(r"\d")
-SHORT_WORD = 5  # characters of a word that also occurs inside others by chance
+SHORT_WORD = 5  # words up to this length also occur inside others by chance
 
 
 @frozen
 class _Known:
-    """head: as the program sent it. number: of the entry that has what the model saw instead."""
+    """A request that the program has sent since it started.
+
+    Attributes:
+        head: The request's `head`, as the program sent it.
+        number: The journal entry that holds what the model saw in its place.
+    """
 
     head: dict[str, Any]
     number: int
@@ -35,27 +43,30 @@ class _Known:
 class Memory:
     """Compares a restored program's requests with the saved ones.
 
-    While they are equal, the program is as it would have been, and all its requests pass. Once they
-    differ, a request passes only if it cannot depend on the difference.
+    While they are equal, the restore has not affected the program, and all its requests pass. Once
+    they differ, a request passes only if it cannot depend on the difference.
 
-    talk: the run's journal. saved: the journal in the snapshot, which is longer if the run has
-    fallen back. same_files: the replay shows the program each turn's files, so that words with
-    digits in them differ only as ids and durations do.
+    Args:
+        talk: The run's journal.
+        saved: The journal in the snapshot, which is longer if the run has fallen back.
+        same_files: Whether the replay shows the program each turn's files. If so, differing words
+            that contain digits can only be noise, such as ids and durations.
     """
 
     def __init__(self, talk: Talk, saved: Talk, *, same_files: bool) -> None:
         self._talk, self._saved, self.same_files = talk, saved, same_files
         self._known: dict[str, _Known] = {}  # by `Request.end`
-        self._tips = set[str]()  # known requests whose reply no later request has answered
+        self._tips = set[str]()  # the newest request of each conversation
         self._differs = False
-        self._noise: set[str] | None = set()  # the differing words; None if more than that differs
-        # How long a handed-off history may grow: at all, and until the program has repeated what
-        # the saved run did after the entry at which it left its main conversation.
+        self._noise: set[str] | None = set()  # the differing words; None if more than noise differs
+        # Limits on the length of a handed-off history. The first always applies. The second applies
+        # until the program repeats the detour, which is what the saved run did after it left its
+        # main conversation at entry `_detour_after`.
         self._max_items = self._detour_items = math.inf
         self._detour_after = 0
 
     def recalled(self, request: Request, number: int) -> None:
-        """Note that this request of the restored program stands for that saved call."""
+        """Record that this request matches saved call `number`, and how the two differ."""
         talk = self._talk
         if (request.end, request.head) != (talk.end(number), talk.head(number)):
             self._differs, count = True, self._longest_known(request)
@@ -66,15 +77,18 @@ class Memory:
         self.sent(request, number)
 
     def hand_off(self) -> None:
-        """A handed-off program counts too few messages. Where the saved run shows that it acts on
-        their number, it must do so again before its history grows past that point."""
+        """Limit the history's length, because a handed-off program counts too few messages.
+
+        If the saved run shows that the program acts at a certain number of messages, it must do so
+        again before its history grows past that number.
+        """
         line = MainLine(self._saved)
         self._max_items = line.summarized_at or math.inf
         if self._saved is not self._talk and line.tip != line.last:
             self._detour_after, self._detour_items = line.tip, self._saved.length(line.tip)
 
     def sent(self, request: Request, number: int) -> None:
-        """Note that this entry has what the model saw of the request."""
+        """Record that entry `number` holds what the model saw for this request."""
         count = self._longest_known(request)
         if count and request.turns_after(count):
             self._tips.discard(request.prefixes[count - 1])
@@ -93,7 +107,7 @@ class Memory:
         if count and self._is_next_turn(request, count):
             if self._was_sent(spliced):
                 return spliced
-            # A retry adds nothing, and a conversation that needs no splice is remembered correctly.
+            # A retry adds nothing, and a conversation that needs no splice equals the saved one.
             is_exact = count == len(request.items) or spliced.end == request.end
             if is_exact or not adds_an_instruction(spliced.items):
                 self._check_length(request, spliced)
@@ -108,11 +122,12 @@ class Memory:
         )
 
     def _longest_known(self, request: Request) -> int:
+        """Return the length of the longest earlier request that this one begins with, or 0."""
         counts = range(len(request.items), 0, -1)
         return next((count for count in counts if request.prefixes[count - 1] in self._known), 0)
 
     def _spliced(self, request: Request, count: int) -> Request:
-        """Return it with what the model saw in place of its first `count` items."""
+        """Return the request with its first `count` items replaced by what the model saw."""
         if not count:
             return request
         known = self._known[request.prefixes[count - 1]]
@@ -126,7 +141,7 @@ class Memory:
         return is_newest and request.goes_on_from(count) and request.turns_after(count) <= 1
 
     def _was_sent(self, request: Request) -> bool:
-        """Return whether the saved run sent the same, which may end the detour."""
+        """Return whether the saved run sent the same request, which may lift the detour's limit."""
         number = self._saved.find(request)
         if number > self._detour_after:
             self._detour_items = math.inf

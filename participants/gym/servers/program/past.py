@@ -1,4 +1,4 @@
-"""How a restored program gets back to its save point. No I/O."""
+"""Matches a restored program's calls and commands to those in its saved journal. No I/O."""
 
 from __future__ import annotations
 
@@ -16,8 +16,16 @@ Way = Literal["replay", "handoff"]
 
 
 class Past:
-    """What a new start has yet to hear. entries: as they were saved. open_calls: the numbers of
-    those at which the program waited. last_command: the entry of the command last answered."""
+    """The recorded history that a restored program has yet to repeat.
+
+    Args:
+        entries: The journal's entries, as they were saved.
+        open_calls: The entry numbers of the calls that were open at the save point.
+
+    Attributes:
+        left: The saved model calls that have not been repeated yet.
+        last_command: The entry number of the last command that was answered from the record.
+    """
 
     def __init__(self, talk: Talk, entries: Sequence[Entry], open_calls: Collection[int]) -> None:
         self._talk, self._open_calls = talk, open_calls
@@ -34,22 +42,23 @@ class Past:
 
     @property
     def may_be_over(self) -> bool:
-        """Commands may have made all calls that are left, and commands do not run again."""
+        """Whether shell commands may have made all remaining calls. Commands do not run again."""
         left = [entry.number for entry in self.left]
         return all(self._talk.is_nested(at) and at not in self._open_calls for at in left)
 
     def command(self, digest: str) -> bytes | None:
-        """What the command printed, the next time that the saved run ran it."""
+        """Consume and return the next recorded output of this command, or None if none is left."""
         if not self._commands.get(digest):
             return None
         self.last_command, printed = self._commands[digest].popleft()
         return printed
 
     def replay(self, request: Request) -> Entry:
-        """P6: the saved call that this request is. Raises ReplayMismatch."""
+        """Consume and return the saved call that matches, or raise ReplayMismatch (P6)."""
         key, talk = request.key, self._talk
         alike = [entry for entry in self.left if entry.digest == key]
-        if len({talk.end(entry.number) for entry in alike}) > 1:  # sub-agents begin alike
+        # The first requests of sub-agents have the same key, so compare their contents too.
+        if len({talk.end(entry.number) for entry in alike}) > 1:
             last = without_cache_marks(request.items[-1])
             same = [entry for entry in alike if talk.end(entry.number) == request.end]
             alike = same or [entry for entry in alike if talk.items(entry.number)[-1] == last]
@@ -59,8 +68,10 @@ class Past:
         return alike[0]
 
     def hand_off(self, request: Request) -> Entry | None:
-        """P7: the one open call, for the first request of the new conversation. None for one
-        without tools beside it, such as for a title. Raises ReplayMismatch."""
+        """Return the single open call, whose reply answers the new program's first request (P7).
+
+        Return None for a side request without tools, such as for a title. Raises ReplayMismatch.
+        """
         [entry] = [entry for entry in self.left if entry.number in self._open_calls]
         talk, tools = self._talk, self._talk.tools(entry.number)
         if tools and not request.tools and not request.turns_after(0):
@@ -76,8 +87,10 @@ class Past:
         return entry
 
     def side_call(self, request: Request) -> Entry | None:
-        """Return the saved call that a handed-off program repeats beside its conversation, such as
-        for a title. Asking the model again would add a turn."""
+        """Return the saved side call, such as for a title, that a handed-off program repeats.
+
+        Sending it to the model again would add a turn.
+        """
         talk = self._talk
         if not request.tools and all(map(talk.tools, self._open_calls)):
             for entry in self._side_calls:
@@ -87,7 +100,7 @@ class Past:
         return None
 
     def _difference(self, request: Request) -> str:
-        """Without the text of any message: logs are not for prompts (W29)."""
+        """Describe a mismatch without quoting messages, since logs must hold no prompts (W29)."""
         entry = self.left[0]
         then = len(self._talk.items(entry.number)), self._talk.tools(entry.number)
         now = len(request.items), request.tools

@@ -1,4 +1,4 @@
-"""What the user tells the server about a program's shell commands, so that it can be replayed."""
+"""The user's regular expressions that help to replay a program's shell commands."""
 
 from __future__ import annotations
 
@@ -10,7 +10,10 @@ from attrs import frozen
 
 @frozen
 class CommandPatterns:
-    """Both kinds are searched in a shell's last argument, which is the command after `-c` (P5)."""
+    """The compiled `random_names` and `helper_commands` arguments of `ProgramServer`.
+
+    Both are searched for in a shell's last argument, which is the command after `-c` (P5).
+    """
 
     random_names: Sequence[re.Pattern[bytes]]
     helper_commands: Sequence[re.Pattern[bytes]]
@@ -19,7 +22,7 @@ class CommandPatterns:
     def of(
         cls, random_names: str | Sequence[str], helper_commands: str | Sequence[str]
     ) -> CommandPatterns:
-        """Raises ValueError."""
+        """Compile the patterns. Raises ValueError if one is invalid or matches an empty command."""
         return cls(
             _compiled("random_names", random_names), _compiled("helper_commands", helper_commands)
         )

@@ -1,6 +1,6 @@
-"""What a model's reply says, in any API, streamed or not. No I/O.
+"""Extracts tool calls, ids, text and usage from a reply of any API, streamed or not. No I/O.
 
-The patterns cannot match inside a text of the model, because its quotes are escaped.
+The patterns cannot match inside generated text, because JSON escapes its quotes.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""A model request as a history of items, whichever API it speaks. No I/O."""
+"""Represents a model request of any API as a list of history items. No I/O."""
 
 from __future__ import annotations
 
@@ -13,14 +13,19 @@ from attrs import frozen
 from quiesce.participants.gym.protocol.loose_json import mapping, mappings
 from quiesce.participants.gym.servers.policy.formats import format_of
 
-# What a model sees besides the items.
+# The request fields that the model sees in addition to the items.
 HEAD = ("system", "instructions", "previous_response_id")
 _OF_THE_MODEL = ("function_call", "custom_tool_call", "local_shell_call", "reasoning")
 
 
 @frozen
 class Request:
-    """items: its messages. prefixes: a digest of the first item, of the first two, and so on."""
+    """A program's model request.
+
+    Attributes:
+        items: Its messages.
+        prefixes: The digests of the first item, of the first two items, and so on.
+    """
 
     path: str
     body: Mapping[str, Any]
@@ -37,15 +42,17 @@ class Request:
 
     @property
     def end(self) -> str:
+        """The digest of all items, which identifies the request's history."""
         return self.prefixes[-1]
 
     @property
     def head(self) -> dict[str, Any]:
+        """The fields that the model sees besides the items, such as the system prompt."""
         return {name: self.body[name] for name in HEAD if name in self.body}
 
     @property
     def has_history(self) -> bool:
-        """False for a prompt that is one text."""
+        """Whether the API takes a list of messages, rather than a single prompt."""
         return format_of(self.path, self.body).prompt in ("messages", "input")
 
     @property
@@ -56,24 +63,27 @@ class Request:
 
     @property
     def key(self) -> str:
-        """P6: a request is known by what the model said in it, never by what tools printed."""
+        """The digest by which a replay matches the request (P6).
+
+        It covers the path, the tool names and the model's replies, but not the tools' output.
+        """
         said = [_said(mapping(item)) for item in self.items]
         return digest([self.path, self.tools, self.body.get("previous_response_id"), said])
 
     @property
     def last_ids(self) -> set[str]:
-        """Of the last reply that it answers: of its tool calls, or its own."""
+        """The ids that identify the last reply in its history: its tool calls' ids, or its own."""
         said = (_said(mapping(item)) for item in reversed(self.items))
         last = next(filter(None, said), None) or self.body.get("previous_response_id")
         return {one for one in (last if isinstance(last, list) else [last]) if isinstance(one, str)}
 
     def turns_after(self, count: int) -> int:
-        """Replies of a model among the items after the first `count`."""
+        """Count the model's replies among the items after the first `count`."""
         ours = (_is_of_the_model(mapping(item)) for item in self.items[count:])
         return sum(is_ours for is_ours, _ in groupby(ours))
 
     def goes_on_from(self, count: int) -> bool:
-        """Is it its first `count` items, or does a reply follow them?"""
+        """Return whether the first `count` items are followed by a model reply, or by nothing."""
         return all(_is_of_the_model(mapping(item)) for item in self.items[count : count + 1])
 
     def with_history(self, head: Mapping[str, Any], items: Sequence[Any]) -> Request:
@@ -87,12 +97,16 @@ def digest(value: Any) -> str:
 
 
 def prefixes_of(items: Iterable[Any], before: str = "") -> tuple[str, ...]:
+    """Return a chained digest for each prefix of the items, continuing from digest `before`."""
     chain = accumulate(items, lambda last, item: digest([last, settled(item)]), initial=before)
     return tuple(chain)[1:]
 
 
 def without_cache_marks(item: Any) -> Any:
-    """Clients move `cache_control` to the newest message, and an API takes only a few."""
+    """Return the item without `cache_control`.
+
+    Clients move that mark to the newest message, and an API accepts only a few of them.
+    """
     if not isinstance(item, dict):
         return item
     plain = {name: value for name, value in item.items() if name != "cache_control"}
@@ -102,7 +116,10 @@ def without_cache_marks(item: Any) -> Any:
 
 
 def settled(item: Any) -> Any:
-    """To mark a text, a client wraps it in a list."""
+    """Normalize an item: drop cache marks, and unwrap content that is a single text block.
+
+    Clients wrap a text in a list in order to put a cache mark on it.
+    """
     plain = without_cache_marks(item)
     match plain:
         case {"content": [{"type": "text", "text": text}]}:
@@ -122,15 +139,20 @@ def texts_in(value: Any) -> Iterator[str]:
 
 
 def adds_an_instruction(items: Sequence[Any]) -> bool:
-    """Return whether the program has put a text of its own after the results of the last turn,
-    other than the one that it put after the turn before."""
+    """Return whether the program added text of its own after the last turn's results.
+
+    Text that it also added after the previous turn does not count.
+    """
     groups = [list(group) for _, group in groupby(map(mapping, items), _is_of_the_model)]
     turns = [_instructions(group) for group in groups[1:] if not _is_of_the_model(group[0])]
     return bool(turns and turns[-1]) and turns[-1:] != turns[-2:-1]
 
 
 def _instructions(answers: Sequence[Mapping[str, Any]]) -> list[str]:
-    """The first answer to a reply counts as its result, even if it is a message of the user."""
+    """Return the texts that follow a reply and are not tool results.
+
+    The first part after a reply always counts as its result, even if it is a user message.
+    """
     parts: list[Mapping[str, Any]] = []
     for item in answers:
         blocks = mappings(item.get("content"))
@@ -147,6 +169,7 @@ def _is_of_the_model(item: Mapping[str, Any]) -> bool:
 
 
 def _said(item: Mapping[str, Any]) -> Any:
+    """Return what identifies an item of the model (ids, or else content), or None for others."""
     if not _is_of_the_model(item):
         return None
     calls = (*mappings(item.get("tool_calls")), *mappings(item.get("content")))

@@ -1,4 +1,4 @@
-"""One run of a program, and the save point that snapshots hold of it."""
+"""One run of a program, and its last save point, which is what snapshots contain."""
 
 from __future__ import annotations
 
@@ -22,9 +22,15 @@ _NOTHING = Record(Beginning("", 0, 0))  # a program has its own clock and random
 
 
 class ProgramRun(Run):
-    """saved: a copy that is replaced and never changed, so that a save need not stop the program
-    (P1). newest: the last state that its sandbox gave, saved or not. copying: takes its next
-    save point. restored: the journal that it was continued with, which stays if it falls back."""
+    """One run of a rollout whose agent is a program.
+
+    Attributes:
+        saved: The run as of its last save point. It is replaced but never mutated, so that a save
+            need not stop the program (P1).
+        newest: The last state that the sandbox returned, whether or not it became a save point.
+        copying: The task that takes the next save point.
+        restored: The journal that the run was restored with. Falling back does not change it.
+    """
 
     journal: Talk
 
@@ -55,11 +61,14 @@ class ProgramRun(Run):
             await asyncio.wait([self.copying])
 
     def reach(self, point: SavePoint) -> None:
-        """The program has not moved since this point."""
+        """Make `point` the save point. The journal must not have changed since it was taken."""
         self._stand(self.journal.record(), point)
 
     def answered(self, number: int) -> None:
-        """A good reply to an open call is saved too. After an error, a restore asks again."""
+        """Add a good reply to an open call to the save point.
+
+        An error is not added, so a restored program sends that call again.
+        """
         point, entry = self.saved.point, self.journal.entry(number)
         if point is not None and number in point.open_calls and entry.committed:
             record = self.saved.record()
@@ -68,7 +77,7 @@ class ProgramRun(Run):
             self._stand(evolve(record, entries=entries), point)
 
     def fall_back(self, fallback: SavePoint) -> None:
-        """Give up the save point for one of its fallbacks, and the turns between them (P18)."""
+        """Go back to an earlier save point, and drop the turns after it (P18)."""
         assert self.saved.point is not None
         point, record = evolve(fallback, contents=self.saved.point.contents), self.saved.record()
         entries = tuple(
@@ -78,12 +87,13 @@ class ProgramRun(Run):
             for entry in record.entries[: point.entries]
         )
         record = evolve(record, entries=entries)
-        # Call ids are used again, which the policy server allows in a recovery.
+        # Call ids will be reused, which the policy server allows in a recovery.
         whole, self.journal, self.recovering = self.journal, Talk(record), True
         self.journal.note_going_back(whole)
         self._stand(record, point)
 
     def _stand(self, record: Record, point: SavePoint | None) -> None:
+        """Replace what snapshots contain of this run."""
         self.saved = SavedProgram(
             self.rollout_id, self.run, self.lineage, self.task_digest, Journal(record), point
         )
@@ -91,11 +101,11 @@ class ProgramRun(Run):
 
     @property
     def unsaved_turns(self) -> int:
-        """Those that a restore would make again."""
+        """The number of turns that a restore would repeat."""
         return len(self.journal.committed()) - len(self.saved.journal.committed())
 
     def warn(self, topic: str, message: str) -> bool:
-        """Once for each topic. Returns whether this was the first time."""
+        """Log a warning once per topic, and return whether it was logged."""
         if first := topic not in self._warned:
             self._warned.add(topic)
             log.warning("%s: %s", self.rollout_id, message)

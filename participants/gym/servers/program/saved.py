@@ -1,8 +1,8 @@
-"""A program server's part of a snapshot: that of an agent server, and the sandboxes' files.
+"""A program server's part of a snapshot: the files of an agent server, and three more.
 
-save_points.jsonl   where each program stands, and its sandbox's state
-contents.jsonl      the bytes that those states need, by rollout and digest
-external.jsonl      the states that are stored elsewhere, for whoever forgets them
+save_points.jsonl   each program's save point, with its sandbox's state
+contents.jsonl      the file contents that those states need, by rollout and digest
+external.jsonl      the states that are stored outside the snapshot, for garbage collection
 """
 
 from __future__ import annotations
@@ -32,10 +32,16 @@ SAVE_POINTS, CONTENTS, EXTERNAL = "save_points", "contents", "external"
 
 @frozen(eq=False)
 class SavePoint:
-    """An instant at which the whole program waited (P2). open_calls: numbers of the entries that it
-    waited for. ways: by which a new start can get here. entries: how many the journal had.
-    fallback: an earlier save point that allows a way which this one does not (P18). contents: also
-    has those of the steps and the fallback."""
+    """An instant at which the whole program was waiting for the model (P2).
+
+    Attributes:
+        contents: The file contents of `state`, and also those of `steps` and `fallback`.
+        open_calls: The entry numbers of the calls that the program was waiting for.
+        ways: The methods by which a restored program can get back to this point.
+        entries: The length of the journal at that instant.
+        steps: The files of earlier turns, if they were retained.
+        fallback: An earlier save point that allows a method which this one does not (P18).
+    """
 
     state: State
     contents: Contents
@@ -57,7 +63,7 @@ class SavePoint:
 
 @define(eq=False)
 class SavedProgram(SavedRun):
-    """point: None before the first one; the program then starts from its image."""
+    """A saved run of a program. If `point` is None, the program starts from its image."""
 
     point: SavePoint | None = field(default=None)
 
@@ -71,7 +77,7 @@ class _Steps:
 
 @frozen(kw_only=True)
 class _Place:
-    """What a save point and its fallbacks each have in save_points.jsonl."""
+    """The fields that save_points.jsonl stores for a save point and for each of its fallbacks."""
 
     state: Any
     external: bool
@@ -84,7 +90,7 @@ class _Place:
 
 @frozen
 class _Fallback:
-    """more, fewer: the digests by which its state's contents differ from the newest state's."""
+    """A stored fallback, whose state has the newest one's digests plus `more`, minus `fewer`."""
 
     place: _Place
     more: tuple[str, ...]
@@ -93,7 +99,7 @@ class _Fallback:
 
 @frozen(kw_only=True)
 class _Point(_Place):
-    """A line of save_points.jsonl. contents: how many records it has in contents.jsonl."""
+    """A line of save_points.jsonl. `contents` is the number of its records in contents.jsonl."""
 
     rollout_id: str
     contents: int
@@ -108,12 +114,12 @@ class _Content:
 
 
 class ProgramPart(of_runs.AgentPart):
-    """What a program server hands out."""
+    """Builds a program server's part of a snapshot."""
 
     def __init__(self, known: TrackedDict[Known]) -> None:
         super().__init__(known, saves_runs=True)
         self.points = TrackedDict[SavePoint]()
-        self._contents = TrackedDict[None]()  # by `<rollout>/<digest>`: they never change
+        self._contents = TrackedDict[None]()  # by `<rollout>/<digest>`; contents never change
 
     def _stand(self, run: Run | SavedRun) -> None:
         super()._stand(run)
@@ -125,6 +131,7 @@ class ProgramPart(of_runs.AgentPart):
         self._move(name, None)
 
     def _move(self, name: str, point: SavePoint | None) -> None:
+        """Replace a rollout's save point, and update the set of contents to store."""
         before = self.points.entries.get(name)
         if point is before:
             return
@@ -193,8 +200,10 @@ def _place(point: SavePoint) -> _Place:
 def checked(
     read: Read, new_contents: Callable[[], Contents] | None = None
 ) -> tuple[dict[str, SavedRun | KeptResult], wire.Report]:
-    """A saved part, as a whole, and what is said of it. Without `new_contents`, files are checked
-    and not kept. Raises ValueError."""
+    """Read and validate a saved part, and return its rollouts and a report. Raises ValueError.
+
+    Without `new_contents`, file contents are verified but not retained.
+    """
     known, report = of_runs.checked(read)
     points = dict(_points(read, new_contents))
     for name, saved in known.items():
@@ -244,7 +253,10 @@ def _points(
 
 
 def _save_point(place: _Place, digests: frozenset[str], contents: Contents) -> SavePoint:
-    """Snapshots do not say which of the digests belong to the steps, so each state gets all."""
+    """Build a save point from its stored form.
+
+    Snapshots do not record which digests belong to the steps, so each state gets all of them.
+    """
     state, steps = State(place.state, digests, place.external), None
     if place.steps is not None:
         home = State(place.steps.home, digests, external=False)

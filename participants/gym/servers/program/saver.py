@@ -24,13 +24,13 @@ from quiesce.participants.gym.servers.runs.neighbours import Neighbours
 from quiesce.participants.sandbox.contents import Contents
 from quiesce.participants.sandbox.port import IncompleteState, Sandbox, State
 
-SAVE_TIMEOUT_S = 900.0  # a reply waits for the save, so one that hangs must end
-UNSAVED_TURNS = 10  # before a warning
+SAVE_TIMEOUT_S = 900.0  # a reply waits for the copy, so a copy that hangs must time out
+UNSAVED_TURNS = 10  # turns without a save point before a warning is logged
 
 
 @frozen
 class Setting:
-    """What the programs of one server share. saved: told of every state that a sandbox gives."""
+    """What all programs of one server share. `saved` is called with each state of a sandbox."""
 
     sandbox: Sandbox
     gate: Gate
@@ -43,8 +43,14 @@ class Setting:
 
 
 class Saver:
-    """calls: the open ones. commands: those that run, by number; without the program's own helpers,
-    which it started before its first call. replayable: all its commands are in the journal."""
+    """Takes a save point whenever the whole program is waiting for the model.
+
+    Attributes:
+        calls: The entry numbers of the open model calls.
+        commands: The running commands, by entry number. The program's helpers, which it started
+            before its first model call, are not included.
+        replayable: Whether all of the program's commands are in the journal.
+    """
 
     def __init__(self, run: ProgramRun, name: str, setting: Setting, contents: Contents) -> None:
         self._run, self._name, self._setting, self.contents = run, name, setting, contents
@@ -56,13 +62,13 @@ class Saver:
         self._main_line, self._failure = MainLine(run.journal), ""
 
     def _all_wait(self) -> bool:
-        # The journal shows neither of these, so a restored program would not meet them again.
+        # The journal records neither condition, so a restored program would escape it.
         if self.lost_calls or self.budget.reached:
             return False
         return bool(self.calls) and not self.commands and not self.conversations.working
 
     def begin(self) -> None:
-        """A call has opened. The copy is made while the model generates."""
+        """Start taking a save point for a new call, so that the copy overlaps the generation."""
         if self._run.copying is None or self._run.copying.done():
             self._run.copying = asyncio.create_task(self._save())
 
@@ -73,8 +79,9 @@ class Saver:
             version = run.journal.version
             try:
                 point = await self._point()
-                await gate.until(lambda: not gate.still)  # H9
-                if run.journal.version == version:  # P2: no call or command has begun or ended
+                # No save point may change while the server is held (H9).
+                await gate.until(lambda: not gate.still)
+                if run.journal.version == version:  # no call or command has begun or ended (P2)
                     run.reach(self._with_fallback(point))
                     self._failure = ""
                     counts["save_points"] += 1
@@ -85,7 +92,7 @@ class Saver:
                 counts["incomplete_states"] += 1
                 run.warn("incomplete", f"{error}. It keeps its last complete save point")
                 return
-            except Exception as error:  # noqa: BLE001  a sandbox is somebody's code
+            except Exception as error:  # noqa: BLE001  the sandbox is user code
                 self._failure = f"its files cannot be saved: {str(error) or type(error).__name__}"
                 counts["failed_saves"] += 1
                 run.warn("files", f"{self._failure}. It keeps its last save point")
@@ -106,7 +113,7 @@ class Saver:
         return state
 
     async def _steps(self, number: int) -> steps.Steps | None:
-        """Return the files of all turns so far, or None once a turn's files were not kept (P20)."""
+        """Return the files of all turns so far, or None if any turn's were not retained (P20)."""
         sandbox, last = self._setting.sandbox, self._run.saved.point
         is_of_use = self.replayable and "replay" in self._setting.resume
         if not (is_of_use and isinstance(sandbox, steps.Splitting)) or (last and not last.steps):
@@ -125,6 +132,7 @@ class Saver:
         return None
 
     def _with_fallback(self, point: SavePoint) -> SavePoint:
+        """Fill in the ways to resume from this save point, and fallbacks for the missing ones."""
         self._main_line.update()
         can_hand_off = point.open_calls == (self._main_line.tip,)
         possible: dict[Way, bool] = {"replay": self.replayable, "handoff": can_hand_off}
@@ -133,7 +141,7 @@ class Saver:
         return evolve(point, ways=ways, fallback=_newest_with(missing, self._run.saved.point))
 
     def tell_if_behind(self) -> None:
-        """After each turn."""
+        """Warn if the save point is many turns old. Call this after each turn."""
         turns, counts = self._run.unsaved_turns, self._setting.counts
         counts["most_unsaved_turns"] = max(counts["most_unsaved_turns"], turns)
         if turns >= UNSAVED_TURNS:

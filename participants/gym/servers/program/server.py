@@ -1,4 +1,4 @@
-"""The program server: runs agents that are programs, and can save and continue them."""
+"""The program server, which runs command-line agents and can save and resume them."""
 
 from __future__ import annotations
 
@@ -43,17 +43,17 @@ from quiesce.participants.sandbox.contents import Contents
 from quiesce.participants.sandbox.port import Exit, Launch, Program, Sandbox, SandboxError, State
 from quiesce.storage.folder.location import root_path
 
-SHOWN = 500  # letters of a program's output in an error
-STILL_RUNNING = Exit(124, "")  # of a program that does not end at a limit; the code of `timeout`
+SHOWN = 500  # characters of a program's output that an error or a result shows
+STILL_RUNNING = Exit(124, "")  # for a program that runs on after a limit; `timeout`'s exit code
 CHECK_LIMITS_S = 0.5
 
 
 class _Unfaithful(Exception):
-    """A program has passed its save point, and cannot continue as it would have undisturbed."""
+    """A restored program has passed its save point, but cannot continue as it would have."""
 
 
 class _NoTurn(Exception):
-    """A program is set up wrongly: waiting, as for an outage, would not help."""
+    """A program ended without a turn. It is misconfigured, so this is not treated as an outage."""
 
 
 @frozen
@@ -74,7 +74,14 @@ class Finished:
     limit: Limit | None = None
 
     async def run(self, command: Command) -> Exit:
-        """Run a command in the workspace, such as the tests. A string is run with `sh -c`."""
+        """Run a command in the workspace, such as the tests.
+
+        Args:
+            command: A list of arguments, or a string to run with `sh -c`.
+
+        Returns:
+            The command's exit code and output.
+        """
         words = ["sh", "-c", command] if isinstance(command, str) else arguments_of(command)
         return await self._program.run(words)
 
@@ -163,7 +170,7 @@ class ProgramServer(RunServer[ProgramRun]):
         )  # fmt: skip
         self._door, self._door_address = Door(self._neighbours), (door_port, door_host)
         self._door_url, self._listening = "", contextlib.AsyncExitStack()
-        self._busy = set[asyncio.Task[Any]]()  # tasks that have a sandbox
+        self._busy = set[asyncio.Task[Any]]()  # tasks that own a sandbox
         self.app.routes[f"{wire.CHECKPOINT}/status"] = Route(wire.Control, self._status)
         self._warned = set[str]()
         self._holding: asyncio.Task[None] | None = None
@@ -232,13 +239,16 @@ class ProgramServer(RunServer[ProgramRun]):
             return None, str(error)
         except SandboxError as error:
             return None, str(Outage(SANDBOX, str(error)))
-        except Exception as error:  # noqa: BLE001  sandbox and reward are somebody's code
+        except Exception as error:  # noqa: BLE001  sandbox and reward are user code
             if not isinstance(error, Outage):
                 log_raised(log, f"the sandbox or the reward of {run.rollout_id}", error)
             return None, outages.raised(error) or f"{type(error).__name__}: {error}"
 
     async def _resume(self, run: ProgramRun) -> Any:
-        """P7: each way in a new sandbox, so that no workspace is ever mixed."""
+        """Try each way to resume, then the fallbacks, and finally make the rollout start over.
+
+        Each attempt gets a new sandbox, so that their files never mix (P7).
+        """
         newest = run.saved.point
         assert newest is not None
         why = f"its save point allows {list(newest.ways)}, and resume is {list(self._ways)}"
@@ -262,7 +272,8 @@ class ProgramServer(RunServer[ProgramRun]):
         return None
 
     async def _fall_back(self, run: ProgramRun, point: saved.SavePoint, why: str) -> None:
-        await self.gate.until(lambda: not self.gate.still)  # H9
+        # No save point may change while the server is held (H9).
+        await self.gate.until(lambda: not self.gate.still)
         turns = len(run.saved.journal.committed())
         run.fall_back(point)
         self.counts["fell_back"] += 1
@@ -270,7 +281,7 @@ class ProgramServer(RunServer[ProgramRun]):
         log.warning("%s falls back from turn %d to turn %d: %s", run.rollout_id, turns, kept, why)
 
     async def _live(self, run: ProgramRun, way: Way | None) -> Any:
-        """One start of the program, to its result. Raises ReplayMismatch and _Unfaithful."""
+        """Start the program once and return its result. Raises ReplayMismatch or _Unfaithful."""
         point, own = run.saved.point, OwnLimits.of(self._command_line, run.task)
         contents = point.contents if point else self._new_contents()
         life = Life(run, way, self._setting, contents, own)
@@ -287,14 +298,14 @@ class ProgramServer(RunServer[ProgramRun]):
                 launch = self._command_line.launch(life.name, run.task, f"{self._door_url}/{key}")
                 program = await self._start_program(life, launch, contents)
                 ended = await _wait(life, program)
-            # The door has closed, so the calls that it left open are known to be lost.
+            # The gateway has closed for this program, so calls left open now count as lost.
             _check_end(life, ended)
             limit = _limit_of(life, ended)
             if limit is not None:
                 self.counts[f"ended_by_{limit}"] += 1
             return await self._result(Finished(run.task, ended.code, ended.output, program, limit))
         except ReplayMismatch as mismatch:
-            if life.live.is_set():  # its journal has moved on, so no other way is left
+            if life.live.is_set():  # its journal has advanced, so no other way can be tried
                 raise _Unfaithful(f"after its {way}, {mismatch}") from None
             raise
         finally:
@@ -315,12 +326,12 @@ class ProgramServer(RunServer[ProgramRun]):
         return program
 
     async def _stop(self, name: str) -> None:
-        """To its end, even if the run is cancelled meanwhile (P12)."""
+        """Stop a sandbox, and finish doing so even if the run is cancelled meanwhile (P12)."""
 
         async def stop() -> None:
             try:
                 await self._sandbox.stop(name)
-            except Exception as error:  # noqa: BLE001  it costs no result
+            except Exception as error:  # noqa: BLE001  this must not lose the result
                 log.warning("the sandbox %s may be left behind: %r", name, error)
 
         await asyncio.shield(self._track(asyncio.create_task(stop())))
@@ -361,7 +372,10 @@ class ProgramServer(RunServer[ProgramRun]):
             run.stopwatch.set(HELD, stopped=held)
 
     def blockers(self) -> list[str]:
-        """P1: only the model is waited for, so that its reply is saved too."""
+        """Return the rollouts with a model call in flight.
+
+        A save waits for these calls only, so that their replies are saved too (P1).
+        """
         if self.gate.holds_replies:
             return []
         return sorted(
@@ -386,14 +400,14 @@ class ProgramServer(RunServer[ProgramRun]):
     def activate(self, incarnation: int) -> None:
         super().activate(incarnation)
         for state in self._states():
-            with contextlib.suppress(OSError, SandboxError):  # its first server has a note too
+            with contextlib.suppress(OSError, SandboxError):  # the state's creator has a note too
                 self._forgetting.note(state, made_here=False)
 
     def _running(self) -> list[ProgramRun]:
         return [run for run in self._runs() if isinstance(run, ProgramRun) and not run.over]
 
     def _states(self) -> Iterator[State]:
-        """Those that may yet go into a snapshot."""
+        """Yield the sandbox states that may still go into a snapshot."""
         yield from (run.newest for run in self._running() if run.newest is not None)
         standing = [run.kept or run.standing() for run in self._runs() if run.kept or not run.over]
         waiting = (*self._staged.values(), *self._spares.by_rollout.values())
@@ -404,9 +418,9 @@ class ProgramServer(RunServer[ProgramRun]):
 
 
 async def _wait(life: Life, program: Program) -> Exit:
-    """Wait until it ends, or until it is overdue after a limit.
+    """Wait until the program ends, or until its grace period after a limit is over.
 
-    Raises ReplayMismatch and SandboxError.
+    Raises ReplayMismatch or SandboxError.
     """
     waiting = asyncio.ensure_future(program.wait())
     either: list[asyncio.Future[Any]] = [waiting, life.mismatch]
@@ -424,17 +438,21 @@ async def _wait(life: Life, program: Program) -> Exit:
 
 
 def _limit_of(life: Life, ended: Exit) -> Limit | None:
-    """A program with the same turn limit of its own fails before the server has to refuse it."""
+    """Return the limit that ended the program, if any.
+
+    A failure with no turns left counts as `max_turns`, because a program that has the same limit of
+    its own exits before the server refuses a call.
+    """
     stopped_itself = ended.code != 0 and not life.budget.has_turns_left
     return life.budget.reached or ("max_turns" if stopped_itself else None)
 
 
 def _check_end(life: Life, ended: Exit) -> None:
-    """Raises ReplayMismatch, and Outage or _NoTurn for an end without a reward."""
+    """Raise ReplayMismatch, Outage or _NoTurn if the program's end must not get a reward."""
     if not life.live.is_set():
         raise ReplayMismatch(f"it ended with code {ended.code} before it reached its save point")
     life.check_own_limits()
-    if outage := life.lost_calls.outage:  # P15
+    if outage := life.lost_calls.outage:  # a lost call was not repeated (P15)
         raise Outage(MODEL_SERVER, outage)
     if not life.run.journal.committed():
         life.bypassed("it ended without a reply from the door")

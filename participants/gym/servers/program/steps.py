@@ -11,24 +11,33 @@ from attrs import field, frozen
 from quiesce.participants.sandbox.contents import Contents
 from quiesce.participants.sandbox.port import State
 
-MAX_BYTES = 1 << 26  # of the replaced versions of one rollout's files
+MAX_BYTES = 1 << 26  # limit on the replaced versions of one rollout's files
 
 
 @runtime_checkable
 class Splitting(Protocol):
-    """A sandbox whose `put` also moves forward, to each later state of the same rollout."""
+    """A sandbox whose `put` can also advance the files to each later state of the same rollout."""
 
     async def split(self, name: str, contents: Contents) -> tuple[State, State] | None:
-        """Divide the state that `save` last returned into the home folder, on which a program can
-        start, and the files that `put` restores. Return None if they cannot be divided."""
+        """Split the state that `save` last returned in two, or return None if that is impossible.
+
+        The first part is the home folder, on which a program can start. The second is the other
+        files, which `put` restores.
+        """
 
 
 @frozen
 class Steps:
-    """home: the home folder at the save point. states: by the entry of an open call, the digest of
-    the value of the other files' state, wherever that changed. contents: what those states need.
-    replaced_bytes: of the contents that later turns have replaced. newest: the contents of the last
-    state, which no snapshot keeps."""
+    """The files of a rollout at each of its save points so far.
+
+    Attributes:
+        home: The home folder at the newest save point.
+        states: The state of the other files at each open call where they changed, by entry number.
+            Each value is the digest of that state's JSON.
+        contents: The digests of all contents that those states need.
+        replaced_bytes: The size of the contents that later turns have replaced.
+        newest: The digests that the last state needs. Snapshots do not store this field.
+    """
 
     home: State
     states: Mapping[int, str] = field(factory=dict)
@@ -37,7 +46,7 @@ class Steps:
     newest: frozenset[str] = frozenset()
 
     def then(self, number: int, home: State, files: State, contents: Contents) -> Steps:
-        """Return these steps and one more. It reads and writes `contents`."""
+        """Return a copy with one more step. This reads and writes `contents`, so it blocks."""
         digest, states = contents.add(json.dumps(files.value).encode()), dict(self.states)
         if not states or states[max(states)] != digest:
             states[number] = digest

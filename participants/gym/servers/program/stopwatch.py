@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from quiesce.participants.gym.servers.hold.state import now_s
 
-# Why a stopwatch is stopped.
+# The reasons for which a stopwatch can be stopped.
 STARTING, HELD, RETRYING = "starting", "held", "retrying"
 
 
 class Stopwatch:
-    """Runs while there is no reason to stop it (P16)."""
+    """Measures active time, which passes only while no reason to stop is set (P16)."""
 
     def __init__(self) -> None:
         self._reasons, self._since_s = {STARTING}, now_s()
@@ -24,7 +24,7 @@ class Stopwatch:
         return self._stopped_s + (now_s() - self._since_s if self._reasons else 0.0)
 
     def reset(self, active_s: float) -> None:
-        """Stop it for a new start of the program, which has been active for this long."""
+        """Stop the clock for a new start of the program, and set it to `active_s`."""
         self.set(STARTING, stopped=True)
         self._active_s = active_s
 

@@ -1,4 +1,4 @@
-"""The journal of a program: its model calls, each with what was new in it, and its commands."""
+"""A program's journal: its shell commands, and its model calls with requests stored as deltas."""
 
 from __future__ import annotations
 
@@ -17,13 +17,21 @@ from quiesce.participants.gym.servers.program.requests import (
 )
 from quiesce.participants.replay.journal import Entry, Journal, Record
 
-SHELL = "shell"  # the server of entries that are commands
+SHELL = "shell"  # the `server` of entries that are shell commands
 
 
 @frozen
 class Asked:
-    """`Entry.asked`. The request had the first `kept` items of the one in entry `after`, then
-    `items`. head: None where it is that one's. nested: a command ran, and may have made it."""
+    """A request, stored in `Entry.asked` as its difference from an earlier one.
+
+    Attributes:
+        after: The number of the earlier entry, or 0.
+        kept: How many leading items the request shares with that entry's request.
+        items: The items that follow those.
+        head: The request's `head`, or None if it equals that of the earlier request.
+        tools: The names of the request's tools.
+        nested: Whether a shell command was running, and so may have made the call.
+    """
 
     after: int
     kept: int
@@ -34,26 +42,29 @@ class Asked:
 
 
 class Talk(Journal):
-    """A replay is not in step with this journal, as a loop's is: `Past` looks calls up. Raises
-    ValueError for a record whose requests do not fit together."""
+    """The journal of a program.
+
+    Unlike an agent loop, a program need not repeat its calls in order, so `Past` looks them up. The
+    constructor raises ValueError if the record's requests do not fit together.
+    """
 
     def __init__(self, record: Record) -> None:
-        # A call without a reply is made again as a new one, under the same id where that is free.
+        # A call without a reply is repeated as a new entry, with the same call id if that is free.
         entries = [evolve(e, abandoned=True) if e.outcome is None else e for e in record.entries]
         super().__init__(evolve(record, entries=tuple(entries)))
         self.left = 0
         answered = [call_number(e.call) for e in entries if e.call and e.outcome is not None]
         self._calls = max(answered, default=0)
         self._asked: dict[int, Asked] = {}
-        self._prefixes: dict[int, tuple[str, ...]] = {}  # by entry, of its new items
-        self._first: dict[str, int] = {}  # by prefix: the entry that brought it
+        self._prefixes: dict[int, tuple[str, ...]] = {}  # digests of the new items, by entry
+        self._first: dict[str, int] = {}  # the entry that introduced each prefix digest
         for entry in entries:
             if entry.call is not None:
                 where = f"the request of {entry.call}"
                 self._note(entry.number, strict.read(Asked, json.loads(entry.asked), where))
 
     def ask(self, policy: str, request: Request, *, nested: bool) -> Entry:
-        """A new model call."""
+        """Add an entry for a new model call."""
         kept = len(request.items)
         while kept and request.prefixes[kept - 1] not in self._first:
             kept -= 1
@@ -74,7 +85,7 @@ class Talk(Journal):
         self._first |= dict.fromkeys(self._prefixes[number], number)
 
     def _prefix(self, number: int, count: int) -> str:
-        """Of the first `count` items, the last of which this entry brought."""
+        """Return the digest of the first `count` items, the last of which this entry introduced."""
         if not number and not count:
             return ""
         at = count - self._asked[number].kept if number in self._asked else 0
@@ -85,7 +96,7 @@ class Talk(Journal):
         return self._prefixes[number][at - 1]
 
     def end(self, number: int) -> str:
-        """As `Request.end`."""
+        """Return `Request.end` of this entry's request."""
         asked, new = self._asked[number], self._prefixes[number]
         return new[-1] if new else self._prefix(asked.after, asked.kept)
 
@@ -103,7 +114,7 @@ class Talk(Journal):
         return self._prefix(number, count) == self.end(earlier)
 
     def find(self, request: Request) -> int:
-        """Return the last entry that showed the model the same as this request, or 0."""
+        """Return the last entry with the same items, head and tools as this request, or 0."""
         same = (number for number in reversed(self._asked) if self.end(number) == request.end)
         rest = request.head, request.tools
         return next((at for at in same if (self.head(at), self.tools(at)) == rest), 0)
