@@ -1,1 +1,1 @@
-"""Tools and environments with their sessions."""
+"""The resource server, which wraps a tool or an environment and saves its sessions."""

@@ -1,4 +1,4 @@
-"""What a rollout's call asks of a session, and the answer that goes back."""
+"""Helpers for a rollout's request to a resource server, and for the response to it."""
 
 from __future__ import annotations
 
@@ -32,7 +32,13 @@ def headers_in(scope: Mapping[str, Any]) -> dict[str, str]:
 
 @frozen
 class Asking:
-    """revision, chain: of the session that it is meant for; None and "" where it does not say."""
+    """Identifies a request, and the session state that it expects.
+
+    Attributes:
+        digest: The digest of the method, path, query and body.
+        revision: The expected revision of the session, or None if the request names none.
+        chain: The expected chain digest of the session, or "" if the request names none.
+    """
 
     request_id: str
     digest: str
@@ -51,6 +57,7 @@ class Asking:
         )
 
     def on(self, session: Session) -> Asking:
+        """Return a copy with the session's current revision and chain."""
         return Asking(self.request_id, self.digest, session.revision, session.chain)
 
     def __str__(self) -> str:
@@ -60,7 +67,10 @@ class Asking:
 def named_apart(
     request: ToolRequest, rollout_id: str, session: Session, life: int
 ) -> dict[str, Any]:
-    """Its scope, with a name for the rollout that no other history or life of it has had."""
+    """Return the ASGI scope, with a rollout header that is unique to this session.
+
+    The name changes with each history of the rollout, each restore (`life`) and each rewind.
+    """
     name = f"{rollout_id}.{session.log.name}" + f".{life}" * bool(life)
     name += f".r{session.rewind}" * bool(session.rewind)
     marked = wire.ROLLOUT.encode()

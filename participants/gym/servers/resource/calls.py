@@ -1,4 +1,4 @@
-"""Calls of rollouts to a resource server: of each one at a time, also across a restore."""
+"""Runs each rollout's calls to a resource server one at a time, even across a restore."""
 
 from __future__ import annotations
 
@@ -17,11 +17,15 @@ T = TypeVar("T")
 
 
 class Outlived(Exception):
-    """The call has ended, and its run before it."""
+    """A call has ended, but its run was ended first, as by a restore."""
 
 
 class Calls:
-    """under_way: calls of the present runs, by rollout."""
+    """Tracks the calls in flight.
+
+    Attributes:
+        under_way: The cancel scope of each current run's call, by rollout.
+    """
 
     def __init__(self) -> None:
         thread_pools.install()
@@ -29,15 +33,18 @@ class Calls:
         self._turns = WeakValueDictionary[str, asyncio.Lock]()
 
     def turn_of(self, rollout_id: str) -> asyncio.Lock:
-        """To be held during `run`."""
+        """Return the rollout's lock, which the caller must hold during `run`."""
         return self._turns.setdefault(rollout_id, asyncio.Lock())
 
     async def run(self, rollout_id: str, work: Coroutine[Any, Any, T]) -> T:
-        """Raises Outlived, once nothing of it runs any more, if `end_runs` came meanwhile."""
+        """Await a call, so that `end_runs` can cancel it.
+
+        In that case it raises Outlived, once all of the call's work in threads has ended too.
+        """
         under_way, in_pools = self.under_way, set[Future[Any]]()
         IN_POOLS.set(in_pools)
         try:
-            # Unlike a cancelled task it waits for the thread that a blocking handler runs in.
+            # Unlike cancelling a task, this waits for the thread of a blocking handler.
             with CancelScope() as under_way[rollout_id]:
                 result = await work
         finally:
@@ -49,11 +56,11 @@ class Calls:
         return result
 
     def running(self) -> set[str]:
-        """Rollouts of which a call runs, of whatever run."""
+        """Return the rollouts with a call in flight, including calls of ended runs."""
         return {rollout_id for rollout_id, turn in self._turns.items() if turn.locked()}
 
     def end_runs(self) -> None:
-        """All runs are over: cancel their calls."""
+        """Cancel all calls in flight, because their runs have ended."""
         over, self.under_way = self.under_way, {}
         for call in over.values():
             call.cancel()

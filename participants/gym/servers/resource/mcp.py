@@ -1,4 +1,4 @@
-"""What a resource server has to know of MCP over streamable HTTP."""
+"""A resource server's support for MCP over streamable HTTP."""
 
 from __future__ import annotations
 
@@ -20,22 +20,24 @@ _NOBODY = {"code": -32601, "message": "in a rollout nobody answers a tool while 
 
 
 def is_handshake(body: bytes) -> bool:
-    """Does it open a session of the protocol? Such a session is in no codec's hands."""
+    """Return whether the request is part of MCP's handshake, whose state no codec saves."""
     if b"initialize" not in body:
         return False
     return mapping(json_of(body)).get("method") in _HANDSHAKE
 
 
 def refusing_questions(app: App) -> App:
-    """The app, for calls of rollouts. A tool may ask its client something while it works (sampling,
-    elicitation, roots). The loop's answer would come in the middle of a turn, where nothing can be
-    saved: the tool is told at once that nobody answers, and the loop hears nothing of it."""
+    """Wrap an app so that its MCP requests to the client get an error at once.
+
+    A tool may send its client a request while it works (sampling, elicitation, roots). The agent
+    loop would respond in the middle of a call, where nothing can be saved, so it never sees one.
+    """
 
     async def asked(scope: Any, receive: Any, send: Any) -> None:
         if scope["method"] != "POST" or SESSION_ID not in dict(scope["headers"]):
             await app(scope, receive, send)
             return
-        # Questions come in the answer, or in the stream beside all answers.
+        # Such requests arrive in the response, or in the session's separate GET stream.
         there, over = asyncio.Event(), asyncio.Event()
         beside = asyncio.create_task(_listen(app, scope, there, over))
         await there.wait()
@@ -49,6 +51,7 @@ def refusing_questions(app: App) -> App:
 
 
 async def _listen(app: App, scope: Any, there: asyncio.Event, over: asyncio.Event) -> None:
+    """Refuse requests on the session's GET stream until `over`. Set `there` once it is open."""
     begins = iter([{"type": "http.request", "body": b"", "more_body": False}])
 
     async def receive() -> Any:
@@ -63,14 +66,14 @@ async def _listen(app: App, scope: Any, there: asyncio.Event, over: asyncio.Even
     listens = {**scope, "method": "GET", "headers": _headers(scope, b"text/event-stream")}
     try:
         await app(listens, receive, _RefusingSend(app, scope, send))
-    except Exception:  # an app that has no such stream asks nothing there
+    except Exception:  # an app without such a stream sends no requests there
         log.debug("no stream beside the answers", exc_info=True)
     finally:
         there.set()
 
 
 class _RefusingSend:
-    """An ASGI `send` that keeps questions back, and refuses them."""
+    """An ASGI `send` that filters out MCP requests to the client, and responds with an error."""
 
     def __init__(self, app: App, scope: Any, send: Any) -> None:
         self._app, self._scope, self._send = app, scope, send
@@ -90,6 +93,7 @@ class _RefusingSend:
         await self._send(message)
 
     async def _hands_on(self, event: bytes) -> bool:
+        """Return whether to forward the event. If it is a request, refuse it instead."""
         message = mapping(sse.data_of(event))
         if "method" not in message or "id" not in message:
             return True
@@ -101,6 +105,6 @@ class _RefusingSend:
 
 
 def _headers(scope: Any, accept: bytes) -> list[tuple[bytes, bytes]]:
-    """Of a request beside the present one, with another body."""
+    """Return the current request's headers, adapted for an extra request with another body."""
     kept = [pair for pair in scope["headers"] if pair[0] not in _OF_THE_BODY]
     return [*kept, (b"accept", accept)]

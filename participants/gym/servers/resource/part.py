@@ -1,4 +1,4 @@
-"""The sessions of a resource server, as a hold, a restore and the trainer see them."""
+"""The side of a resource server that handles holds, saves, restores and control messages."""
 
 from __future__ import annotations
 
@@ -31,10 +31,12 @@ LOOKUP_PATIENCE_S = 5.0
 
 
 class HeldSessions(Part[Session]):
-    """The `Part` of a resource server."""
+    """The base class of `ResourceServer`, which implements `Part` for its sessions."""
 
     kind: wire.Kind = "resource"
-    _lives = itertools.count()  # of sessions in this process: a restore leaves the others behind
+    # Numbers the generations of sessions in this process. A restore starts a new one, so that an
+    # app without a codec does not find the old sessions.
+    _lives = itertools.count()
 
     def __init__(
         self, name: str, root: Path | str, states: States, mode: Mode, *, forkable: bool
@@ -44,10 +46,10 @@ class HeldSessions(Part[Session]):
         self._sessions = TrackedDict[Session]()
         shared = self.isolation == "shared"
         self._part = saved.SessionsPart(self._sessions, states.codec, mode, shared=shared)
-        self._left_out: dict[str, object] = {}  # rollouts, and for which calls
+        self._left_out: dict[str, object] = {}  # the call that each left-out rollout is stuck in
         self._staged = {}
         self._calls, self._kept = Calls(), KeptReplies()
-        self._unmarked = 0  # calls under way of callers without a rollout
+        self._unmarked = 0  # number of calls in flight that belong to no rollout
         self._retiring: dict[str, asyncio.Task[None]] = {}
         self._frozen = False
         self._oldest_incarnation = 0
@@ -57,7 +59,7 @@ class HeldSessions(Part[Session]):
 
     @property
     def _shared(self) -> bool:
-        """Is what is saved one state of all sessions, which any call may change?"""
+        """Whether the sessions are saved as one shared state, which any call may change."""
         return (self.isolation, self.mode) == ("shared", "export")
 
     async def _retire(self, message: wire.Retire) -> wire.Report:
@@ -72,7 +74,7 @@ class HeldSessions(Part[Session]):
         return self.gate.status()
 
     async def _retire_after_calls(self, rollout_id: str, incarnation: int) -> None:
-        """A call in flight would write to the session again after the codec has dropped it."""
+        """Drop a session after its call in flight, which would otherwise write to it again."""
         try:
             while True:
                 await self.gate.until_open()
@@ -80,7 +82,7 @@ class HeldSessions(Part[Session]):
                     if not self.gate.closed:
                         self._forget_if_over(rollout_id, incarnation)
                         return
-        except Exception as error:  # noqa: BLE001  a codec is somebody's code
+        except Exception as error:  # noqa: BLE001  the codec is user code
             log_raised(log, f"drop_session({rollout_id!r})", error)
         finally:
             del self._retiring[rollout_id]
@@ -95,8 +97,11 @@ class HeldSessions(Part[Session]):
         return [name for name, session in sessions if session.run.incarnation <= incarnation]
 
     def _check_forkable(self) -> None:
-        """B4: a fork sends what its parent sent. An app that finds sessions by anything in those
-        requests would apply the fork's calls to its parent."""
+        """Raise Refused(not_forkable) unless sessions can be forked safely (B4).
+
+        A fork sends what its parent sent. An app that finds sessions by anything in those requests
+        would apply the fork's calls to the parent.
+        """
         if self.mode == "restart_only":
             why = "it has no state to copy: give it a codec"
         elif self.isolation == "shared":
@@ -108,18 +113,22 @@ class HeldSessions(Part[Session]):
         raise Refused(branching.NOT_FORKABLE, f"{self.name} cannot fork a session: {why}")
 
     async def _lookup(self, message: branching.Lookup) -> branching.Copy:
-        """A fork can do without: so a long call, or a codec that fails, is no error."""
+        """Return a copy of a rollout's session for a fork.
+
+        A fork can do without one, so a long call or a failing codec gives an empty copy.
+        """
         rollout_id = message.rollout_id
         with contextlib.suppress(TimeoutError, Refused):
             async with asyncio.timeout(LOOKUP_PATIENCE_S), self._calls.turn_of(rollout_id):
                 session = self._sessions.entries.get(rollout_id)
-                # One that the last hold left out is whole again, now that its call has ended.
+                # A session that the last hold left out is consistent again, as its call has ended.
                 whole = session is not None and not session.uncertain and session.state is None
                 if whole and self._forkable and not self._shared:
                     return branching.Copy(session=self._part.record(rollout_id))
         return branching.Copy()
 
     async def _offer(self, message: branching.Offer) -> wire.Report:
+        """Store the copy of a parent's session, from which a fork's session is built (B4)."""
         self._check_forkable()
         if message.session is not None:
             own = message.session | {"rollout_id": message.rollout_id, "lineage": message.lineage}
@@ -130,13 +139,14 @@ class HeldSessions(Part[Session]):
             if self.mode == "export" and spares[message.rollout_id].log.behind:
                 why = "its clients know it by the id that its handshake gave them"
                 raise Refused(branching.NOT_FORKABLE, f"{self.name} cannot fork a session: {why}")
-            # What a recall has read is the fork's own, and later than its parent's.
+            # A session read by a `recall` is the fork's own, and newer than the parent's.
             known = self._spares.by_rollout.get(message.rollout_id)
             if known is None or known.lineage != message.lineage:
                 self._spares.add(spares)
         return self.gate.status()
 
     def _heed(self, message: recovery.Recall) -> None:
+        """Drop all sessions if a `recall` message says to forget everything (L7)."""
         if message.forget:
             self._staged = {}
             self.activate(self._oldest_incarnation)
@@ -150,7 +160,7 @@ class HeldSessions(Part[Session]):
     def begin(self) -> None:
         self._frozen = False
         for rollout_id, call in list(self._left_out.items()):
-            # Nobody waits for one call in two saves (H8).
+            # A call that one save stopped waiting for does not delay the next (H8).
             if not self.gate.gives_up or self._calls.under_way.get(rollout_id) is not call:
                 del self._left_out[rollout_id]
                 self._leave_out(rollout_id, left_out=False)
@@ -159,7 +169,7 @@ class HeldSessions(Part[Session]):
         self._frozen = True
 
     def blockers(self) -> list[str]:
-        """Calls that may change what is saved."""
+        """Return the rollouts whose calls in flight may change what is saved."""
         if self._shared:
             others = ["calls without a rollout"] * bool(self._unmarked)
             return [*sorted(self._calls.under_way), *others]
@@ -171,7 +181,7 @@ class HeldSessions(Part[Session]):
 
     def give_up(self) -> None:
         if self._shared:
-            return  # its effects are in everybody's state: nothing can be left out
+            return  # a call affects the shared state, so no session can be left out
         for rollout_id in self._calls.under_way:
             self._leave_out(rollout_id, left_out=True)
         self._left_out.update(self._calls.under_way)
@@ -186,7 +196,7 @@ class HeldSessions(Part[Session]):
             torn = [name for name, known in self._sessions.entries.items() if known.uncertain]
             if torn:
                 raise Refused(wire.UNCERTAIN, f"shared state after: {', '.join(torn[:100])}")
-        self._part.others += bool(self._unmarked)  # it may have changed any of them by now
+        self._part.others += bool(self._unmarked)  # such a call may have changed any session
         self._part.look()
         return self._part.export()
 
@@ -194,7 +204,7 @@ class HeldSessions(Part[Session]):
         yield from self._part.look_at_all(self._stands_still)
 
     def ahead(self, _: wire.Precopy) -> Export:
-        """Sessions that nobody calls at this instant; none where a call may change any of them."""
+        """Export the idle sessions, or none if a call might change any session."""
         self._part.look(self._stands_still)
         return evolve(self._part.export(), still=self._stands_still)
 
@@ -206,8 +216,11 @@ class HeldSessions(Part[Session]):
         return saved.checked(read)
 
     def activate(self, incarnation: int) -> None:
-        """May be repeated if a codec raised: importing replaces. Where a call of an older run does
-        not end, its rollout alone waits for it (`_undo`)."""
+        """Replace the live sessions with the staged ones.
+
+        This may be repeated if a codec raised, because an import replaces the session. If a call of
+        an older run is still running, only its own rollout waits for it (see `_undo`).
+        """
         running = self._calls.running()
         for rollout_id in self._sessions.entries.keys() - running:
             self._states.clear_away(rollout_id)
@@ -233,8 +246,7 @@ class HeldSessions(Part[Session]):
         return self._part.share(restored)
 
     def _undo(self, rollout_id: str) -> None:
-        """A call has ended that outlived a restore: what is saved of its rollout takes the place of
-        what it left."""
+        """Replace a session with its saved state, after a call that outlived a restore."""
         self._states.clear_away(rollout_id)
         session = self._sessions.entries.get(rollout_id)
         if session is not None and self._states.puts(rollout_id, session.state):

@@ -1,9 +1,9 @@
-"""The requests that made a session: sent to a new process again, they make the same session there.
+"""Logs the requests of a session, so that sending them to a new process rebuilds the session.
 
-Right for an app that is a function of what it is asked: a simulator, a game, the handshake of a
-protocol. While it handles such a request it sees a clock and randomness of the session, as the loop
-of an agent does, so that the ids, seeds and times which it draws are the same again. Each answer is
-compared with the first one (specs/adr/0018).
+This works for an app whose state depends only on its requests, such as a simulator, a game or a
+protocol handshake. While it handles a logged request, the app sees the session's own clock and
+random numbers, as an agent loop does. So the ids, seeds and times that it draws are the same in a
+replay. Each response is compared with the original (specs/adr/0018).
 """
 
 from __future__ import annotations
@@ -33,17 +33,20 @@ from quiesce.participants.replay.patches import clocks
 if TYPE_CHECKING:
     from quiesce.participants.gym.servers.http.asgi import App
 
-# Not remembered: the call for which a session is made again brings its own. So it is with the
-# values of other credentials, whose names stay. What a session needs as it was is in the snapshot:
-# cookies, queries and bodies.
+# These headers are not logged, and a replay takes them from the live call that triggers it. The
+# same goes for the values of other credentials, whose names are logged. Cookies, queries and bodies
+# are in the snapshot, because a session needs them unchanged.
 _OF_THE_CALL = frozenset(
     {"authorization", "proxy-authorization", wire.ROLLOUT, recovery.EXPECT_CHAIN}
 )
 
 
 class AnsweredOtherwise(Exception):
-    """The app is no function of its requests: the session can't be made again. body: of the answer,
-    which may quote a prompt."""
+    """The app responded differently in a replay, so the session cannot be rebuilt.
+
+    Attributes:
+        body: The body of the new response, which may quote a prompt.
+    """
 
     def __init__(self, why: str, body: bytes) -> None:
         super().__init__(why)
@@ -52,8 +55,14 @@ class AnsweredOtherwise(Exception):
 
 @frozen
 class LoggedRequest:
-    """One request. body: bytes that are no text as `surrogateescape` has them. at_us, wall_us: of
-    the clocks when it came. answer: digest of what the app answered."""
+    """One request of a session.
+
+    Attributes:
+        body: The body, decoded with `surrogateescape`.
+        at_us: The session's monotonic clock when the request arrived.
+        wall_us: The session's wall clock at that moment.
+        answer: The digest of the app's response.
+    """
 
     method: str
     path: str
@@ -67,7 +76,7 @@ class LoggedRequest:
 
 @frozen
 class SavedLog:
-    """What is saved of a log."""
+    """The form in which a snapshot stores a `RequestLog`."""
 
     beginning: Beginning
     asked: tuple[LoggedRequest, ...] = ()
@@ -80,25 +89,29 @@ NOTHING_ASKED = SavedLog(Beginning("", 0, 0))
 
 @frozen
 class Asked(History[LoggedRequest]):
-    """Of a log, what has grown or a part of that."""
+    """An immutable copy of a request log, or of the part that was added since an earlier copy."""
 
     @classmethod
     def of(cls, log: SavedLog, kept: tuple[int, int] = (0, 0)) -> Asked:
-        reads = {"": log.reads} if log.reads.looks else {}  # or they are as they were
+        reads = {"": log.reads} if log.reads.looks else {}  # otherwise the reads are unchanged
         return cls(log.beginning, log.asked, reads=reads, kept=kept)
 
     def saved(self) -> SavedLog:
         return SavedLog(self.beginning, self.entries, self.reads.get("", Reads()))
 
     def record(self) -> dict[str, Any]:
-        """A `SavedLog` for `own_line`."""
+        """Return the fields of a `SavedLog`, for `own_line` to encode."""
         reads = self.reads.get("", _NO_READS)
         return {"beginning": self.beginning, "asked": self.entries, "reads": reads}
 
 
 class RequestLog:
-    """Of one session. saved: of an earlier process, whose session the app does not have yet.
-    seed: of another log, whose randomness a new one is to have."""
+    """The logged requests of one session.
+
+    Args:
+        saved: The log of an earlier process, whose session the app does not have yet.
+        seed: Another log's seed, so that this one draws the same random numbers.
+    """
 
     def __init__(self, saved: SavedLog | None = None, *, seed: str = "") -> None:
         self._saved = saved if saved is not None and saved.asked else None
@@ -108,16 +121,17 @@ class RequestLog:
             self._beginning = evolve(self._beginning, seed=seed)
         self._asked: list[LoggedRequest] = []
         self._sources: ClockAndRandom | None = None
-        # Of the session's clock, before this process's; None: it goes on when it is asked next.
+        # The offset of the session's clock from this process's. If it is None, the next request
+        # sets it so that the clock continues from where it stopped.
         self._ahead_us: int | None = 0
         self._handles = False
-        # Of the request that is handled.
+        # When the current request arrived, by the session's clock and by the real one.
         self._came: LoggedRequest | Beginning = self._beginning
         self._began_us: int | None = None
 
     @property
     def name(self) -> str:
-        """Of this history: another one of the same rollout has another name."""
+        """A short id that differs between histories of the same rollout."""
         return self._beginning.seed[:8]
 
     @property
@@ -126,7 +140,7 @@ class RequestLog:
 
     @property
     def behind(self) -> bool:
-        """Does the app not have this session yet?"""
+        """Whether saved requests have yet to be replayed to the app."""
         return self._saved is not None
 
     def record(self) -> Asked:
@@ -136,13 +150,13 @@ class RequestLog:
         return Asked(self._beginning, tuple(self._asked), reads=reads)
 
     def clock_and_random_here(self) -> ClockAndRandom | None:
-        """For the patches: of the code that handles a request of this log."""
+        """Return the sources for the patched clock and random functions, while a request runs."""
         return self._sources if self._handles else None
 
     async def ask(
         self, app: App, scope: MutableMapping[str, Any], body: bytes
     ) -> tuple[Reply, bool]:
-        """As `buffered`, and remembered."""
+        """Call the app as `buffered` does, and log the request."""
         if self._sources is None:
             self._sources = self._made(Reads())
         stood_at_us, calendar_us = self._sources.stands_at
@@ -156,9 +170,9 @@ class RequestLog:
         return reply, whole
 
     async def make_again(self, app: App, scope: Mapping[str, Any]) -> None:
-        """Ask what was asked of an earlier process; nothing if there was none, or it is done.
+        """Replay the saved requests to the app, if any are pending. Raises AnsweredOtherwise.
 
-        scope: of the present call. Raises AnsweredOtherwise.
+        `scope` is that of the live call, which supplies the credentials.
         """
         if self._saved is None:
             return
@@ -181,7 +195,7 @@ class RequestLog:
         return ClockAndRandom(self._beginning, "session", self._now, reads)
 
     def _now(self) -> tuple[int, int]:
-        """While a request is handled: when it came, and since then. In a test time stands still."""
+        """Return the request's arrival time plus the time since. In a test, no time passes."""
         since_us = 0 if self._began_us is None else monotonic_ns() // 1000 - self._began_us
         return self._came.at_us + since_us, self._came.wall_us + since_us
 
@@ -192,7 +206,7 @@ class RequestLog:
         self._began_us = monotonic_ns() // 1000 if SESSION.get() is None else None
         token, self._handles = SESSION.set(self), True
         from quiesce.participants.gym.servers.http.asgi import (
-            buffered,  # here: `verify` runs without a server
+            buffered,  # imported here, because `verify` runs without a server
         )
 
         try:
@@ -203,12 +217,12 @@ class RequestLog:
 
 
 def is_made_again() -> bool:
-    """Is the present request one that an earlier process had answered?"""
+    """Return whether the current request is being replayed to rebuild a session."""
     log: RequestLog | None = SESSION.get()
     return isinstance(log, RequestLog) and log.behind
 
 
-# When a request comes; by the clock that a test gives to each life, if it is one.
+# Arrival times go through `time`, so that a test can give each attempt its own clock.
 
 
 def _now_us() -> int:
@@ -237,6 +251,7 @@ def _asked(scope: Mapping[str, Any], body: bytes, at_us: int, wall_us: int) -> L
 
 
 def _scope(present: Mapping[str, Any], asked: LoggedRequest) -> dict[str, Any]:
+    """Return the ASGI scope of a logged request, with the credentials of the live call."""
     given = [pair for pair in present["headers"] if pair[0].decode("latin-1") in _OF_THE_CALL]
     brought = {
         name: value for name, value in present["headers"] if is_credential(name.decode("latin-1"))
@@ -255,7 +270,10 @@ def _scope(present: Mapping[str, Any], asked: LoggedRequest) -> dict[str, Any]:
 
 
 def _is_as_before(reply: Reply, present: Mapping[str, Any], asked: LoggedRequest) -> bool:
-    """But for its own address, which an app may know from its configuration (W38)."""
+    """Return whether the response equals the original, apart from the app's address (W38).
+
+    An app may know its address from its configuration, and that may have changed.
+    """
     if _digest(reply) == asked.answer:
         return True
     now, then = dict(present["headers"]).get(b"host", b""), dict(asked.headers).get("host", "")
@@ -271,7 +289,7 @@ def _why(present: Mapping[str, Any], asked: LoggedRequest) -> str:
 
 
 def _digest(reply: Reply) -> str:
-    """Of a stream only what its events say: pings in it come by the clock."""
+    """Hash a response. In a stream only event data counts, because pings depend on timing."""
     kind = dict(reply.headers).get("content-type", "")
     content = reply.body
     if kind.startswith("text/event-stream"):

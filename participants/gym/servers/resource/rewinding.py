@@ -1,4 +1,4 @@
-"""Puts a session back to a point from which its agent can ask the rest again (L5)."""
+"""Rewinds a session to a point from which its agent can send the later calls again (L5)."""
 
 from __future__ import annotations
 
@@ -16,8 +16,10 @@ _OF_THE_MOMENT = frozenset({"date", "content-length", recovery.CHAIN})
 
 
 def chained(before: str, asked: str, reply: Reply) -> Reply:
-    """The reply to a mutation, with the session's next chain. Two histories can reach the same
-    revision; only the chain tells them apart."""
+    """Return the reply to a mutation, with the session's next chain digest in a header.
+
+    Two histories can reach the same revision, and only the chain tells them apart.
+    """
     headers = [pair for pair in reply.headers if pair[0] not in _OF_THE_MOMENT]
     digest = hashlib.sha256(repr((before, asked, reply.status, headers)).encode())
     digest.update(reply.body)
@@ -32,8 +34,10 @@ def with_chain(reply: Reply, chain: str) -> Reply:
 def rewind(
     rollout_id: str, session: Session, spare: Session | None, limit: int, states: States
 ) -> bool:
-    """To the latest that is at most at revision `limit`: as it is, as it was saved, or empty.
-    Returns whether it has changed."""
+    """Rewind the session to revision `limit` or earlier, and return whether it changed.
+
+    It gets the newest state that qualifies: its current one, the saved `spare`, or an empty one.
+    """
     if spare is not None and (spare.lineage != session.lineage or spare.revision > limit):
         spare = None
     if (spare.revision if spare else 0) <= session.revision <= limit and not session.uncertain:

@@ -1,7 +1,7 @@
-"""The resource server: any ASGI app of tools or environments, with its sessions kept safe.
+"""The resource server, which wraps the ASGI app of a tool or environment and saves its sessions.
 
-Each rollout's calls run one at a time, a repeated call gets the recorded answer, and a call that
-depends on another state than the session has is refused.
+Each rollout's calls run one at a time. A repeated call gets the recorded response, and a call that
+expects a different session state is refused.
 """
 
 from __future__ import annotations
@@ -114,7 +114,7 @@ class ResourceServer(HeldSessions):
 
     @property
     def _app(self) -> App:
-        """For the calls of rollouts."""
+        """The wrapped app, as the calls of rollouts reach it."""
         return refusing_questions(self.inner)
 
     def capabilities(self) -> wire.Capabilities:
@@ -125,7 +125,7 @@ class ResourceServer(HeldSessions):
         if scope["type"] == "lifespan":
             await self.inner(scope, receive, send)
             return
-        if scope["type"] != "http":  # a web socket: it counts as long as it is open
+        if scope["type"] != "http":  # a WebSocket counts as a call in flight while it is open
             await self._pass_on(scope, receive, send)
             return
         request, headers = Request(scope, receive), headers_in(scope)
@@ -139,8 +139,11 @@ class ResourceServer(HeldSessions):
             await response(scope, receive, send)
 
     async def _pass_on(self, scope: Any, receive: Any, send: Any) -> None:
-        """For anybody, or a tool that asks for a turn under way, which ends after this call: a hold
-        concerns it only where it may change what is saved of all (H7)."""
+        """Forward a call that belongs to no rollout.
+
+        It may come from a tool that needs it to finish a turn, so a hold delays it only if it may
+        change shared state (H7).
+        """
         if self._shared:
             await self.gate.until(partial(self._lets_turns, self.gate))
         self._unmarked += 1
@@ -152,16 +155,17 @@ class ResourceServer(HeldSessions):
             self.gate.stir()
 
     def _lets_turns(self, gate: GateView) -> bool:
-        """Calls on behalf of a turn under way pass until the server freezes (H7)."""
+        """Return whether calls may pass. In a hold they may until its first drain (H7)."""
         return not (gate.still or (gate.closed and self._frozen))
 
     # -- a rollout's call ----------------------------------------------------------------------
 
     async def _marked(self, request: Request, headers: dict[str, str]) -> Response:
+        """Serve a call that carries a rollout's headers."""
         caller, body = caller_of(headers), await body_of(request, limits.CALL_BYTES)
         if branching.FORK in headers:
             self._check_forkable()
-        # In a task of its own: a caller that goes away must not cut a mutation off.
+        # Use a separate task, so that a disconnecting caller cannot interrupt a mutation.
         task = asyncio.create_task(self._in_turn(caller, ToolRequest(request.scope, headers, body)))
         self._tasks.add(task)
         task.add_done_callback(self._ended)
@@ -173,12 +177,13 @@ class ResourceServer(HeldSessions):
             task.exception()  # Its caller may be gone, and asyncio would log it.
 
     async def _in_turn(self, caller: Caller, request: ToolRequest) -> Response:
+        """Wait for the gate and for the rollout's lock, then serve the call."""
         turn = self._calls.turn_of(caller.rollout_id)
         may_pass = partial(self._lets_turns, self.gate.seen_by(caller.during_pause))
         while True:
             await self.gate.until(may_pass)
             async with turn:
-                if may_pass():  # it may have frozen while this call waited
+                if may_pass():  # the server may have frozen while this call waited for the lock
                     return await self._alone(caller, request)
 
     async def _alone(self, caller: Caller, request: ToolRequest) -> Response:
@@ -201,7 +206,7 @@ class ResourceServer(HeldSessions):
         if stale or (known and caller.is_behind(known.run, known.lineage)):
             raise Refused(wire.STALE_ATTEMPT, f"{caller.rollout_id}: run {caller.run} is over")
         if known is None:
-            self._states.drop(caller.rollout_id)  # what a process before this one left on a disk
+            self._states.drop(caller.rollout_id)  # an earlier process may have left state on disk
             known = Session(caller.run, caller.lineage)
             self._sessions.put(caller.rollout_id, known)
         return known
@@ -217,14 +222,15 @@ class ResourceServer(HeldSessions):
             if (limit := number_in(request.headers, recovery.REWIND)) is not None:
                 is_branch = branching.BRANCH in request.headers
                 return self._rewind(rollout_id, session, limit, branch=is_branch)
-            if kept := self._kept.get(rollout_id, asking.request_id, str(asking)):  # L4
+            # A recovered run gets the cached response (L4).
+            if kept := self._kept.get(rollout_id, asking.request_id, str(asking)):
                 return answer_of(kept)
             session.must_be_at(asking.revision, asking.chain)
             session.answers.pop(asking.request_id, None)  # the lost run may have used this id
         scope = self._scope(rollout_id, session, request)
         await self._make_again(rollout_id, session, scope)
         if request.scope["path"] in self._reads:
-            # A server that was started anew must not answer from an empty session.
+            # A restarted server must not respond from an empty session.
             session.must_be_at(asking.revision, asking.chain)
             reply, _ = await buffered(self._app, scope, body)
             reply = at_revision(with_chain(reply, session.chain), session.revision)
@@ -233,14 +239,16 @@ class ResourceServer(HeldSessions):
         return answer_of(await self._mutate(rollout_id, session, asking, scope, body))
 
     def _rewind(self, rollout_id: str, session: Session, limit: int, *, branch: bool) -> Response:
-        """L5, B3: says where the session is then. After a loss, not before the trainer has named
-        the snapshot."""
+        """Rewind a session, and respond with its resulting revision and chain (L5, B3).
+
+        Except for a branch, nothing is rewound until the trainer's `recall` has named the snapshot.
+        """
         if self.mode == "restart_only" or self.isolation == "shared":
             raise Refused(wire.RESTART_ONLY, f"{self.name} cannot put one session back")
         response = error_answer(Refused(wire.REVISION_MISMATCH, "ask again what came since"))
         if self._spares.told or branch:
             spare = self._spares.by_rollout.get(rollout_id)
-            # What the app drew is in its answers, which have to come out the same.
+            # Reuse the seed, because responses contain random draws and must come out the same.
             seed = (spare or session).log.seed if branch or self.mode == "replay" else ""
             if rewind(rollout_id, session, spare, limit, self._states):
                 self._kept.drop(rollout_id)
@@ -253,15 +261,18 @@ class ResourceServer(HeldSessions):
         return response
 
     def _scope(self, rollout_id: str, session: Session, request: ToolRequest) -> Any:
-        """For the app. Without a codec nobody drops what it keeps, so each history of a rollout has
-        a name of its own there, and finds nothing that another one left."""
+        """Return the ASGI scope for the app.
+
+        Without a codec, the app's old sessions cannot be dropped. So each history of a rollout gets
+        its own name, and does not find the state of another.
+        """
         self._used = True
         if self._codec is not None:
             return request.scope
         return named_apart(request, rollout_id, session, self._life)
 
     async def _make_again(self, rollout_id: str, session: Session, scope: Any) -> None:
-        """What the app does not know of a restored session."""
+        """Replay a restored session's logged requests. If that fails, drop the session."""
         try:
             await session.log.make_again(self._app, scope)
         except AnsweredOtherwise as problem:

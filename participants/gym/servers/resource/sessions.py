@@ -1,4 +1,4 @@
-"""What a resource server knows of each rollout's session, and how it is saved."""
+"""A resource server's record of each rollout's session, and its form in a snapshot."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ from quiesce.participants.gym.servers.resource.request_log import (
     SavedLog,
 )
 
-MAX_ANSWERS = 1024  # recorded answers of one session
+MAX_ANSWERS = 1024  # recorded responses per session
 _REWINDS = itertools.count(1)
 
 Mode = Literal["export", "replay", "stateless", "restart_only"]
@@ -62,7 +62,7 @@ class SessionCodec(Protocol):
 
 @frozen
 class Answer:
-    """H2 for tools: what a request id was answered, so that a repeat has no second effect."""
+    """The recorded response to a request id, so that a repeat has no second effect (H2)."""
 
     digest: str
     revision: int
@@ -71,11 +71,17 @@ class Answer:
 
 @define(eq=False)
 class Session:
-    """One rollout's session, of one lineage. uncertain: a mutation raised or was cut off, so
-    nobody knows what state it left. left_out: not in the present snapshot. log: the requests that
-    make it again. state: as its codec saved it, until it is activated. chain: digest of its
-    mutations and their answers; "" before the first. rewind: identifies the last time that it
-    was put back, or 0. lines: in the snapshot that it was read from."""
+    """The session of one lineage of a rollout.
+
+    Attributes:
+        uncertain: Whether a mutation raised or was interrupted, which leaves the state unknown.
+        left_out: Whether the session is missing from the current snapshot.
+        log: The requests that rebuild it.
+        state: What its codec exported, until a restore has imported it.
+        chain: A digest of its mutations and their responses, or "" before the first.
+        rewind: Identifies its last rewind, or is 0.
+        lines: Its records in the snapshot that it was read from.
+    """
 
     run: wire.RunId
     lineage: int
@@ -92,7 +98,7 @@ class Session:
 
     @property
     def version(self) -> Any:
-        """Another one whenever its record is."""
+        """A value that changes whenever the session's saved record does."""
         return self.number, self.run, self.lineage, self.revision, self.rewind
 
     def record(self, request_id: str, answer: Answer) -> None:
@@ -102,24 +108,24 @@ class Session:
             self.answers.popitem(last=False)
 
     def forget_answers(self, revision: int) -> None:
-        """The caller has the answers up to this revision: it will not ask for them again."""
+        """Drop the responses up to this revision, which the caller will not request again."""
         for request_id in [k for k, v in self.answers.items() if v.revision <= revision]:
             del self.answers[request_id]
 
     def must_be_at(self, revision: int | None, chain: str = "") -> None:
-        """Raises Refused when the caller knows another state than this. None: it knows of none."""
+        """Raise Refused if the caller expects a different state. None and "" match any state."""
         if revision not in (None, self.revision) or chain not in ("", self.chain):
             detail = f"the session is at {self.revision}, the caller expects {revision}"
             raise Refused(wire.REVISION_MISMATCH, detail)
 
     def begin_anew(self, run: wire.RunId, lineage: int) -> None:
-        """Another history begins: nothing of the old one stays."""
+        """Reset the session for a new history."""
         self.run, self.lineage, self.revision = run, lineage, 0
         self.answers.clear()
         self.uncertain, self.log, self.chain = False, RequestLog(), ""
 
     def note_rewind(self) -> None:
-        """Give it a new name in an app without a codec, which keeps whatever it was ever told.
+        """Give the session a new name, because an app without a codec never forgets the old one.
 
         The number is unique in this process, because a session that was dropped may have had the
         same rollout and seed.
@@ -156,8 +162,14 @@ class _SavedSession:
 
 
 class SessionsPart(LastSeen):
-    """What a resource server hands out. others: counts the calls that may have changed any. shared:
-    each session has part of everybody's state, and none can be left out."""
+    """Builds a resource server's part of a snapshot.
+
+    Args:
+        shared: Whether sessions share their state, so that none can be left out.
+
+    Attributes:
+        others: Counts the calls that may have changed any session.
+    """
 
     def __init__(
         self,
@@ -196,9 +208,10 @@ class SessionsPart(LastSeen):
         self._revisions.drop(name)
 
     def share(self, restored: Mapping[str, Session]) -> dict[str, Any]:
-        """As `Part.share`. A line stays until its session changes, though it names an earlier run.
+        """Implement `Part.share`, keeping each saved line until its session changes.
 
-        That is harmless, because a session accepts every later run of its history.
+        The line names an earlier run. That is harmless, because a session accepts every later run
+        of its history.
         """
         versions: dict[str, Any] = {}
         for name, session in restored.items():
@@ -216,7 +229,7 @@ class SessionsPart(LastSeen):
         return Export(records, report, {"revisions": self._revisions}, without=without)
 
     def record(self, rollout_id: str) -> dict[str, Any]:
-        """One session as a snapshot would have it."""
+        """Return one session's record, as a snapshot would contain it."""
         record: dict[str, Any] = json.loads(self._line(rollout_id, self._asked(rollout_id)[1], 0))
         return record
 
@@ -231,7 +244,7 @@ class SessionsPart(LastSeen):
 
 
 def _exported(codec: SessionCodec, rollout_id: str) -> str:
-    """As text: the environment may go on changing what it handed out."""
+    """Export a session as JSON text, since the app may later mutate the object it returned."""
     try:
         return strict.encoded(codec.export_session(rollout_id), "state")
     except Exception as error:
@@ -240,7 +253,7 @@ def _exported(codec: SessionCodec, rollout_id: str) -> str:
 
 
 def _line(rollout_id: str, session: Session, asked: Asked, number: int, state: str) -> bytes:
-    """A `_SavedSession`, or part `number` of one. state: JSON already, and the last key."""
+    """Encode a `_SavedSession`, or part `number` of one. `state` is JSON text, and goes last."""
     record = {
         "rollout_id": rollout_id,
         "attempt_index": session.run.attempt_index,
@@ -271,7 +284,7 @@ def _counts(sessions: Sized, restarts: Sized) -> dict[str, int]:
 
 
 def checked(read: Read) -> tuple[dict[str, Session], wire.Report]:
-    """A saved part, as a whole, and what is said of it. Raises ValueError."""
+    """Read and validate a saved part, and return its sessions and a report. Raises ValueError."""
     sessions = dict(_sessions(read("sessions")))
     revisions = {name: session.revision for name, session in sessions.items()}
     return sessions, wire.Report("", counts=_counts(sessions, ()), revisions=revisions)

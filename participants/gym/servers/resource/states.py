@@ -1,4 +1,4 @@
-"""What an environment keeps of its sessions, by way of its codec."""
+"""Drops and imports an environment's sessions through its codec."""
 
 from __future__ import annotations
 
@@ -16,6 +16,8 @@ log = logger("quiesce.gym.resource")
 
 @frozen
 class States:
+    """Wraps an optional codec, and limits its errors to one session unless state is shared."""
+
     codec: SessionCodec | None
     isolation: wire.Isolation
 
@@ -24,8 +26,11 @@ class States:
             self.codec.drop_session(rollout_id)
 
     def clear_away(self, rollout_id: str) -> None:
-        """What is over. A codec that fails at it costs nobody else a restore; it is asked again
-        before another history of this rollout begins. Shared state has to be whole."""
+        """Drop a finished session, and only log a codec error unless state is shared.
+
+        The error must not fail the restore of other sessions. The codec is called again before
+        another history of this rollout begins.
+        """
         try:
             self.drop(rollout_id)
         except Exception as error:
@@ -34,8 +39,11 @@ class States:
             log.warning("drop_session(%r): %s: %s", rollout_id, type(error).__name__, error)
 
     def puts(self, rollout_id: str, state: Any) -> bool:
-        """One session that its codec refuses does not cost the others their restore: its rollout
-        asks for a revision that is not here, and starts over. Shared state has to be whole."""
+        """Import a session, and return whether that succeeded.
+
+        A failure does not affect other sessions: this rollout expects a revision that is missing,
+        and starts over. Shared state must be complete, so there a failure raises Refused.
+        """
         if self.codec is None or state is None:
             return True
         try:
