@@ -1,6 +1,6 @@
 """Wraps unmodified NVIDIA NeMo Gym servers: `checkpointed(StockClass)`.
 
-Tested with nemo-gym 0.4.0 and 0.7.0, and uses what they share: `setup_webserver()`,
+It is tested with nemo-gym 0.4.0 and 0.7.0, and uses only what both have: `setup_webserver()`,
 `run_webserver()`, `server_client`, and the session of a request.
 """
 

@@ -1,4 +1,4 @@
-"""Which of a server's state belongs to which session, and which belongs to none (W40)."""
+"""Finds which of a server's state belongs to a session, and which belongs to none (W40)."""
 
 from __future__ import annotations
 
@@ -17,9 +17,10 @@ Keyed = MutableMapping[str, Any] | MutableSet[str]
 
 
 class Inventory:
-    """Compares a server with what it was before its first call.
+    """Compares a server's state with what it was before the first call.
 
-    session_ids: of the sessions that it may have state of.
+    Attributes:
+        session_ids: The sessions for which the server may hold state.
     """
 
     def __init__(self, server: Any, app: Any = None) -> None:
@@ -35,8 +36,11 @@ class Inventory:
 
     @contextlib.contextmanager
     def call(self) -> Iterator[None]:
-        """Around each call. While none begins or ends, as in a pause, one walk serves all."""
-        if self._at_start is None:  # not earlier: the app's lifespan may load data
+        """Wrap a call, and invalidate the cached walk over the server's state.
+
+        While no call begins or ends, as in a pause, one walk serves all sessions.
+        """
+        if self._at_start is None:  # only now, because the app's lifespan may load data
             self._look()
         self._stale = True
         try:
@@ -45,7 +49,7 @@ class Inventory:
             self._stale = True
 
     def keyed(self) -> dict[str, Keyed]:
-        """All dictionaries and sets, by name."""
+        """Return all of the server's dictionaries and sets, by name."""
         self._look()
         return self._keyed
 
@@ -53,17 +57,20 @@ class Inventory:
         return {name: held for name, held in self.keyed().items() if _has(held, session_id)}
 
     def forget_unless_held(self, session_id: str) -> None:
-        """For the sessions of other callers than rollouts, which nobody drops."""
+        """Forget a session id that no known collection contains.
+
+        This is for sessions that belong to no rollout, which are never dropped.
+        """
         if not any(_has(held, session_id) for held in self._keyed.values()):
             self.session_ids.discard(session_id)
 
     def strays(self) -> list[str]:
-        """Collections that have grown or shrunk by anything but entries under session ids."""
+        """Return the collections whose size changed other than by entries keyed by session id."""
         self._look()
         return self._strays
 
     def counters(self) -> list[str]:
-        """Numbers outside of sessions that have changed."""
+        """Return the names of the numbers outside sessions that have changed."""
         self._look()
         return self._counters
 
@@ -88,7 +95,8 @@ class Inventory:
             self._at_start = sizes
 
     def _sort(self, name: str, value: Any, growth: float) -> None:
-        if not abs(growth) > 0:  # NaN is no growth
+        """Classify a value whose size changed as a counter, a stray or session state."""
+        if not abs(growth) > 0:  # NaN counts as unchanged
             return
         if any(name.startswith((f"{outer}[", f"{outer}.")) for outer in self._strays):
             return
@@ -98,7 +106,7 @@ class Inventory:
             self._strays.append(name)
 
     def _by_session(self, held: Keyed, added: int) -> bool:
-        """Judged by the newest keys: a server may have millions."""
+        """Return whether the newest keys are session ids. There may be too many to check all."""
         keys = reversed(held) if isinstance(held, dict) else held
         return self.session_ids.issuperset(list(islice(keys, min(added, MAX_ITEMS))))
 
@@ -106,15 +114,15 @@ class Inventory:
 def _has(held: Keyed, session_id: str) -> bool:
     try:
         return session_id in held
-    except Exception:  # noqa: BLE001  a library's mapping may take no text as a key
+    except Exception:  # noqa: BLE001  a library's mapping may reject string keys
         return False
 
 
 def _size(value: Any) -> float:
-    """A number that changes when something is added to it."""
+    """Return a number that changes when something is added to the value."""
     if type(value) in (int, float):
         return value  # type: ignore[no-any-return]
-    with contextlib.suppress(Exception):  # an array without dimensions, a closed database
+    with contextlib.suppress(Exception):  # such as a 0-dimensional array or a closed database
         if type(value).__module__ == "sqlite3":
             return int(value.total_changes)
         if issubclass(type(value), Sized):

@@ -1,7 +1,7 @@
-"""How the sessions of the package's own resources servers are saved, by name.
+"""How the sessions of NeMo Gym's own resources servers are saved, by server name.
 
-A name says only in which way: users edit these servers, so what they keep is found by looking.
-What is not here is "restart_only", unless `checkpointed` is told.
+A name selects only the method. Users edit these servers, so the state itself is found by
+inspection. An unlisted server is "restart_only", unless `checkpointed` is told otherwise.
 """
 
 from __future__ import annotations
@@ -10,12 +10,12 @@ from typing import Any, Literal
 
 from quiesce.participants.gym.servers.nemo.places import reads_sessions
 
-# Or the names of the dictionaries by session id that hold them; (): it keeps nothing.
+# Alternatively, a tuple names the dictionaries that are keyed by session id. `()` means stateless.
 Sessions = Literal["dictionaries", "replay", "restart_only"]
 DICTIONARIES: Sessions = "dictionaries"
 RESTART_ONLY: Sessions = "restart_only"
 
-# Tried by `make survey-nemo-gym`, with each supported release.
+# `make survey-nemo-gym` tests these lists with each supported release.
 KEEP_NOTHING = """
     aalcr abstention aegis_v4_safety agentif arc_agi arena_judge asr_with_pc bbq
     bunsenbench_chemistry_mcq calendar circle_click circle_count citation_if deepsearchqa
@@ -45,12 +45,15 @@ KNOWN: dict[str, Sessions | tuple[str, ...]] = {
     **dict.fromkeys(MADE_AGAIN.split(), "replay"),
     **dict.fromkeys(KEEP_DICTIONARIES.split(), DICTIONARIES),
 }
-# Attributes of the two search servers that change, and that no rollout depends on.
+# Attributes of the two search servers that change, but that no rollout depends on.
 DISPENSABLE = ("_num_requests", "_page_cache")
 
 
 def sessions_of(stock: type[Any]) -> Sessions | tuple[str, ...]:
-    """A subclass of somebody else may keep more than its base: it is not known."""
+    """Return how a server class's sessions are saved by default.
+
+    A third-party subclass may hold more state than its base class, so it counts as unlisted.
+    """
     package, _, module = stock.__module__.partition(".")
     ours = package == "resources_servers" and module.endswith(".app")
     known = KNOWN.get(module.removesuffix(".app"), RESTART_ONLY) if ours else RESTART_ONLY

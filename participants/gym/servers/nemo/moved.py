@@ -1,4 +1,4 @@
-"""Pickles of earlier releases name our classes by modules that have moved since."""
+"""Loads pickles of earlier releases, which refer to quiesce's classes by their old modules."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import contextlib
 import pickle
 from typing import Any
 
-# Before they were parts of this package; the rest of each name is as it was, or stands in `MOVED`.
+# These were top-level packages. The rest of each module name is unchanged, or listed in `MOVED`.
 TOPS = ("fsm", "participants", "storage")
 MOVED = {
     "fsm.declared.config": "fsm.ports.config",
@@ -44,10 +44,10 @@ MOVED = {
 
 
 class Unpickler(pickle.Unpickler):
-    """Finds them where they are now."""
+    """An unpickler that finds moved classes in their current modules."""
 
     def find_class(self, module: str, name: str) -> Any:
         if module.partition(".")[0] in TOPS:
-            with contextlib.suppress(ImportError, AttributeError):  # or it is somebody's `storage`
+            with contextlib.suppress(ImportError, AttributeError):  # or it is the user's own module
                 return super().find_class(f"quiesce.{MOVED.get(module, module)}", name)
         return super().find_class(module, name)

@@ -1,4 +1,4 @@
-"""A session's values as text, and back. The server that they refer to is not copied."""
+"""Pickles a session's values to text and back, without copying the server that they refer to."""
 
 from __future__ import annotations
 
@@ -11,11 +11,14 @@ from typing import Any
 from quiesce.participants.gym.servers.nemo.moved import Unpickler
 from quiesce.participants.gym.servers.nemo.places import attributes, items
 
-MAX_STEPS = 16  # of the path in an error
+MAX_STEPS = 16  # maximum depth of the path in an error message
 
 
 def pickled(values: dict[str, Any], server: Any) -> str:
-    """values: by the name of their dictionary. Raises ValueError naming what can't be pickled."""
+    """Return a session's values, keyed by their dictionary's name, as a base64 pickle.
+
+    Raises ValueError, which names the value that cannot be pickled.
+    """
     try:
         return base64.b64encode(_dumps(values, [server])).decode()
     except Exception as error:
@@ -58,11 +61,14 @@ def _dumps(value: Any, left_out: list[Any]) -> bytes:
 
 
 def _path_to_fault(parts: dict[str, Any], passed: list[Any]) -> str:
-    """To the innermost part that fails. passed: what it is inside of, and may refer back to."""
+    """Return the path to the innermost part that cannot be pickled.
+
+    `passed` lists the enclosing objects, which are skipped because a part may refer back to them.
+    """
     for step, part in parts.items():
         try:
             _dumps(part, passed)
-        except Exception:  # noqa: BLE001  whatever its class raises
+        except Exception:  # noqa: BLE001  the part's class may raise anything
             inner = _parts(part) if len(passed) < MAX_STEPS else {}
             return step + _path_to_fault(inner, [*passed, part])
     return ""

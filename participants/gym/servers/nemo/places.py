@@ -1,4 +1,4 @@
-"""Where a server can keep state: a walk over its attributes, its code's variables and its app."""
+"""Walks the places where a server can hold state: attributes, globals, closures and its app."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from itertools import chain
 from types import CodeType, FunctionType, ModuleType, SimpleNamespace
 from typing import Any, NamedTuple
 
-# The walk is repeated for saves, so it stays out of data sets.
+# The walk is repeated for each save, so these limits keep it out of data sets.
 MAX_DEPTH, MAX_ITEMS = 4, 64
 MAX_IMPORT_HOPS = 2
 _FRAMEWORKS = {*sys.stdlib_module_names, "fastapi", "nemo_gym", "pydantic", "quiesce", "starlette"}
@@ -20,7 +20,12 @@ Named = Iterator[tuple[str, Any]]
 
 
 class Place(NamedTuple):
-    """name: the same in every process. own: not inside an object of a library."""
+    """A value that the walk has found.
+
+    Attributes:
+        name: Its path, which is the same in every process.
+        own: Whether it is outside all objects of third-party libraries.
+    """
 
     name: str
     value: Any
@@ -28,7 +33,7 @@ class Place(NamedTuple):
 
 
 class Places:
-    """Of one server. app: its FastAPI app."""
+    """Walks the state of one server, whose FastAPI app is `app`."""
 
     def __init__(self, server: Any, app: Any = None) -> None:
         self._server, self._app = server, app
@@ -36,7 +41,7 @@ class Places:
         self._modules = _modules_of(self._classes)
 
     def walk(self, session_ids: Container[str]) -> Iterator[Place]:
-        """Each object once, by its shortest name. It does not enter these sessions."""
+        """Yield each object once, under its shortest path, skipping entries of these sessions."""
         seen = {id(self._server): self._server}
         queue = deque((name, value, True, 1) for name, value in self._roots())
         while queue:
@@ -63,7 +68,7 @@ class Places:
             yield getattr(route, "path", ""), getattr(route, "endpoint", None)
 
     def _parts(self, value: Any, session_ids: Container[str]) -> Named:
-        kind = type(value)  # `isinstance` would wake up lazy proxies
+        kind = type(value)  # `isinstance` would trigger lazy proxies
         if issubclass(kind, dict | list | tuple):
             if len(value) <= MAX_ITEMS:
                 yield from ((f"[{k!r}]", item) for k, item in items(value) if k not in session_ids)
@@ -76,12 +81,12 @@ class Places:
 
 
 def items(held: dict[Any, Any] | list[Any] | tuple[Any, ...]) -> list[tuple[Any, Any]]:
-    """A copy: tools may run in threads."""
+    """Return a copy of the items, because tools in other threads may change the collection."""
     return list(held.items() if isinstance(held, dict) else enumerate(held))
 
 
 def attributes(thing: Any) -> Named:
-    """What is stored in it, in slots and pydantic's private attributes too. No property is run."""
+    """Yield stored attributes, including slots and pydantic's private ones. No property runs."""
     found: dict[str, Any] = {}
     for name in ("__dict__", "__pydantic_private__", "__pydantic_extra__"):
         with contextlib.suppress(AttributeError, TypeError):
@@ -94,7 +99,7 @@ def attributes(thing: Any) -> Named:
 
 
 def reads_sessions(server_class: type[Any]) -> bool:
-    """Does its code ask for `request.session`? Nothing else tells it a session's id."""
+    """Return whether the server's code uses `request.session`, its only source of session ids."""
     classes = _classes_of(server_class)
     modules = _modules_of(classes)
     defined = [
@@ -103,7 +108,7 @@ def reads_sessions(server_class: type[Any]) -> bool:
         for _, value in attributes(module)
         if _module_name(value) in modules
     ]
-    # The attributes of a decorated function have what it wraps.
+    # Search two levels, because a decorated function has the wrapped one as an attribute.
     for _ in range(2):
         defined += [part for holder in (*classes, *defined) for part in _functions_in(holder)]
     functions = (value for value in defined if type(value) is FunctionType)
@@ -133,7 +138,7 @@ def _classes_of(server_class: type[Any]) -> list[type[Any]]:
 
 
 def _modules_of(classes: list[type[Any]]) -> dict[str, ModuleType]:
-    """Of these classes, and those that they import from their own package or project."""
+    """Return these classes' modules, and those they import from the same package or project."""
     names = {kind.__module__ for kind in classes} & sys.modules.keys()
     packages = {name.partition(".")[0] for name in names}
 
@@ -150,7 +155,7 @@ def _modules_of(classes: list[type[Any]]) -> dict[str, ModuleType]:
 
 
 def _module_name(value: Any) -> str:
-    """Of a module, or of where a function or class is defined."""
+    """Return the name of a module, or of the module that defines a function or class."""
     if type(value) is ModuleType:
         return value.__name__
     return str(value.__module__) if issubclass(type(value), FunctionType | type) else ""

@@ -1,8 +1,8 @@
-"""The sessions of a stock resources server: which of them is whose, and what is in them.
+"""Maps rollouts to the sessions of a stock resources server, and saves those sessions.
 
-NeMo Gym gives each rollout a session id in a signed cookie, and servers keep their state in
-dictionaries by that id. The id stays the same when a session is restored, so the agent's cookie,
-which is in its journal, finds it.
+NeMo Gym gives each rollout a session id in a signed cookie, and servers hold their state in
+dictionaries keyed by that id. A restored session keeps its id, so the cookie in the agent's journal
+still finds it.
 """
 
 from __future__ import annotations
@@ -20,12 +20,14 @@ from quiesce.participants.gym.servers.resource.sessions import SessionCodec
 
 SESSION_ID = "session_id"  # nemo_gym.server_utils.SESSION_ID_KEY
 _MARK = wire.ROLLOUT.encode()
-_REPORT = "quiesce.report_session"  # in the scope of a call
+_REPORT = "quiesce.report_session"  # key of a callback in a request's ASGI scope
 
 
 def report_sessions(app: Any) -> None:
-    """Let the router of a FastAPI app tell `StockSessions` the session of each call. From outside
-    it is not visible behind middleware that copies the scope, as that of NeMo Gym 0.7 does."""
+    """Make a FastAPI app's router report each call's session to `StockSessions`.
+
+    An outer wrapper cannot see the session if middleware copies the scope, as in NeMo Gym 0.7.
+    """
     routes = app.router.middleware_stack
 
     async def reporting(scope: Any, receive: Any, send: Any) -> None:
@@ -34,13 +36,13 @@ def report_sessions(app: Any) -> None:
         try:
             await routes(scope, receive, send)
         finally:
-            report(scope)  # a tool may have given it another id
+            report(scope)  # a tool may have changed the session id
 
     app.router.middleware_stack = reporting
 
 
 def expecting_no_state(app: App, inventory: Inventory) -> App:
-    """Warns if a server that is said to keep nothing keeps something."""
+    """Wrap an app that is declared stateless, and warn if its state changes."""
     numbers = itertools.count(1)
 
     async def watched(scope: Any, receive: Any, send: Any) -> None:
@@ -49,7 +51,7 @@ def expecting_no_state(app: App, inventory: Inventory) -> App:
             return
         with inventory.call():
             await app(scope, receive, send)
-        if next(numbers).bit_count() == 1:  # after 1, 2, 4, ... calls: it costs next to nothing
+        if next(numbers).bit_count() == 1:  # check after 1, 2, 4, ... calls, to keep the cost low
             inventory.warn_once(
                 inventory.strays(),
                 "changes between calls, and nothing of this server is saved. If rollouts depend "
@@ -60,10 +62,13 @@ def expecting_no_state(app: App, inventory: Inventory) -> App:
 
 
 class StockSessions:
-    """ASGI app around a stock one, and the `SessionCodec` of the sessions in it. It remembers which
-    session ids a rollout's calls had: there may be several.
+    """An ASGI wrapper around a stock app, which is also the `SessionCodec` for its sessions.
 
-    codec: by session id. inventory: of the codec, if it has one.
+    It records the session ids that each rollout's calls have used. There may be several.
+
+    Args:
+        codec: A codec that takes session ids instead of rollout ids.
+        inventory: That codec's inventory, if it has one.
     """
 
     def __init__(self, app: App, codec: SessionCodec, inventory: Inventory | None = None) -> None:
@@ -110,11 +115,15 @@ class StockSessions:
 
 
 class Dictionaries:
-    """The codec, by session id, of a server whose state is in dictionaries or sets by session id.
+    """A codec, by session id, for a server whose state is in dictionaries or sets keyed by that id.
 
-    names: of those that are saved; None: all that are found. app: the server's FastAPI app. Values
-    are Python objects and are pickled: attrs, dataclasses, pydantic models, random generators, data
-    frames. What they have in common they have in common again; the server itself is not copied.
+    Values are pickled, so they may be attrs classes, dataclasses, pydantic models, random
+    generators or data frames. Objects that a session's values share are still shared after an
+    import. The server itself is not copied.
+
+    Args:
+        names: The collections to save, or None for all that are found.
+        app: The server's FastAPI app.
     """
 
     def __init__(self, server: Any, names: Iterable[str] | None = None, app: Any = None) -> None:

@@ -1,5 +1,7 @@
-"""What all servers of one job share, from the environment: a list of processes does not show it,
-and the Gym's own configuration is readable by everybody."""
+"""Reads the settings that all servers of a job share from environment variables.
+
+Command lines show up in process lists, and NeMo Gym's own configuration is readable by anyone.
+"""
 
 from __future__ import annotations
 
@@ -16,9 +18,14 @@ ROOT, CAPTURE = "QUIESCE_ROOT", "QUIESCE_CAPTURE"
 
 @frozen
 class Settings:
-    """root: the snapshot root, as this server sees it. token: of the control routes. run_token: of
-    POST /run; None: only processes of this host may start rollouts. capture: URL of the trainer's
-    `quiesce.gym.receiving`, for model servers."""
+    """The settings of a checkpointed NeMo Gym server.
+
+    Attributes:
+        root: The snapshot root, as this server sees it.
+        token: The bearer token of the control routes.
+        run_token: The bearer token of POST /run. If None, only local processes may start rollouts.
+        capture: The URL of the trainer's `quiesce.gym.receiving`, for model servers.
+    """
 
     root: Path
     token: str = field(repr=False)
@@ -27,7 +34,7 @@ class Settings:
 
     @classmethod
     def read(cls) -> Settings:
-        """Raises ValueError, naming what is not set, or can't be sent."""
+        """Read the settings. Raises ValueError, naming a variable that is missing or invalid."""
         given = environment()
         if missing := [name for name in (ROOT, TOKEN) if not given.get(name)]:
             raise ValueError(

@@ -1,4 +1,4 @@
-"""A stock class of NeMo Gym, with our server around what it serves. Nothing of it is changed."""
+"""Subclasses a stock NeMo Gym server class, to wrap its unmodified app in a quiesce server."""
 
 from __future__ import annotations
 
@@ -103,9 +103,11 @@ def checkpointed(
         return app
 
     def run_webserver(cls: Any) -> Any:
-        """On asyncio's own event loop: the timers of another one could not be replayed. Heads of
-        requests have the limits that they have everywhere. What the server starts, beginning with
-        its own setup, finds no token; `Settings` does."""
+        """Run the stock server with quiesce's event loop and limits on request heads.
+
+        The loop is based on asyncio's own, because the timers of another could not be replayed. The
+        tokens are hidden from the server's setup and its child processes, but not from `Settings`.
+        """
         from nemo_gym.server_utils import uvicorn
 
         real = uvicorn.run
@@ -130,7 +132,7 @@ def checkpointed(
 def _checked(sessions: Iterable[str]) -> str | tuple[str, ...]:
     if not isinstance(sessions, str):
         return tuple(sessions)
-    if sessions not in (*get_args(Sessions), "stateless"):  # ResourceServer's word for ()
+    if sessions not in (*get_args(Sessions), "stateless"):  # ResourceServer's name for ()
         raise ValueError(
             f"sessions={sessions!r} is none of {', '.join(get_args(Sessions))}: for an attribute "
             f"of that name, write sessions=({sessions!r},)"
@@ -139,7 +141,7 @@ def _checked(sessions: Iterable[str]) -> str | tuple[str, ...]:
 
 
 def _with_limits(protocol: Any) -> Any:
-    """Our HTTP protocol. NeMo Gym 0.7 has one of its own, for TCP keepalive: then both."""
+    """Return quiesce's HTTP protocol, combined with NeMo Gym 0.7's own for TCP keepalive."""
     from quiesce.participants.gym.servers.http.heads import PROTOCOL
 
     if not isinstance(protocol, functools.partial):
@@ -150,8 +152,10 @@ def _with_limits(protocol: Any) -> Any:
 
 
 def surround(app: Any, front: Callable[[App], App]) -> None:
-    """Put an app around a FastAPI one, outside of all its middleware, also of what is added later.
-    `front` is called at once: what it raises should end the start of the server."""
+    """Wrap a FastAPI app outside all of its middleware, including any that is added later.
+
+    `front` is called at once, so that an error in it stops the server from starting.
+    """
     build = app.build_middleware_stack
     whole: list[App] = []
 
@@ -177,13 +181,14 @@ def _front(
     sink: CaptureSink | None,
     records: bool,
 ) -> App:
+    """Return the app of the quiesce server that fits this kind of stock server."""
     if workers := (server.config.num_workers or 1) - 1:
         raise ValueError(
             f"{server.config.name}: num_workers is {workers + 1}, and a snapshot would see one of "
             "them: leave it out, and run more servers instead"
         )
     settings = Settings.read()
-    # Not by the classes themselves: to import all three takes a server a second more to start.
+    # Compare module names, because importing all three classes would add a second to startup.
     bases = {base.__module__ for base in type(server).__mro__}
     if "nemo_gym.base_responses_api_agent" in bases:
         return _agent(server, app, settings, records=records)
@@ -206,7 +211,8 @@ def _agent(server: Any, app: App, settings: Settings, *, records: bool) -> App:
     name = server.config.name
 
     async def loop(task: dict[str, Any], http: httpx.AsyncClient) -> Any:
-        outside().run(get_global_aiohttp_client)  # the first use makes it: not as part of a run
+        # The first use creates the client, which must not happen as part of a run.
+        outside().run(get_global_aiohttp_client)
         reply = await http.post(f"http://{name}/run", json=task)
         if reply.is_error:
             raise RuntimeError(f"/run answered {reply.status_code}: {reply.text[:2000]}")
@@ -227,8 +233,8 @@ def _model(server: Any, app: App, settings: Settings, sink: CaptureSink | None) 
                 "of the trainer's quiesce.gym.receiving, or give `checkpointed` a sink"
             )
         sink = HttpSink(settings.capture, settings.token)
-    # Its configuration says whether it gives token ids; what is asked besides may be refused by
-    # the model behind it, and a stock server makes a 500 of that.
+    # Add no capture fields. The stock server's configuration decides whether it returns token ids,
+    # and it responds with 500 if the model behind it rejects an extra field.
     ours = PolicyServer(
         server.config.name, "http://stock", sink, settings.root, settings.token,
         tokens="given", inner=httpx.ASGITransport(app),
@@ -239,8 +245,13 @@ def _model(server: Any, app: App, settings: Settings, sink: CaptureSink | None) 
 def resource_server(
     server: Any, app: App, settings: Settings, saves: Any, codec: Any = None, *, fastapi: Any = None
 ) -> ResourceServer:
-    """Around the app of a stock resources server; saves, codec: as `checkpointed` has them.
-    fastapi: the app that has its routes, if `app` only leads there."""
+    """Return a `ResourceServer` that wraps the app of a stock resources server.
+
+    Args:
+        saves: The `sessions` argument of `checkpointed`.
+        codec: The `codec` argument of `checkpointed`.
+        fastapi: The app that has the routes, if `app` is only a wrapper around it.
+    """
     name, fastapi = server.config.name, fastapi or app
     around = functools.partial(ResourceServer, name, root=settings.root, token=settings.token)
     if codec is not None:
@@ -263,7 +274,7 @@ def resource_server(
 
 
 def _with_lifespan_of(stock: App, ours: App, close: Callable[[], Awaitable[None]]) -> App:
-    """Ours for requests; what the stock server does at its start and end, it does."""
+    """Return an app that sends requests to `ours`, and lifespan events to the stock app."""
 
     async def both(scope: Any, receive: Any, send: Any) -> None:
         if scope["type"] != "lifespan":
