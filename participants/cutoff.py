@@ -1,4 +1,4 @@
-"""Ends all waits for one server at once, for example because it was declared lost."""
+"""Interrupts all waits for one server at once, for example because it was declared lost."""
 
 from __future__ import annotations
 
@@ -9,11 +9,14 @@ from contextlib import asynccontextmanager
 
 
 class Cutoff:
+    """Tracks the calls in flight to each server, so that they can be timed out on demand."""
+
     def __init__(self) -> None:
         self._limits = defaultdict[str, dict[asyncio.Timeout, None]](dict)  # oldest first
 
     @property
     def under_way(self) -> bool:
+        """Whether any call is in flight."""
         return any(self._limits.values())
 
     def called(self) -> set[str]:
@@ -22,7 +25,7 @@ class Cutoff:
 
     @asynccontextmanager
     async def calling(self, server: str) -> AsyncIterator[None]:
-        """Raises TimeoutError when `cut` ends the block."""
+        """Run the block as a call to `server`. It raises TimeoutError if `cut` interrupts it."""
         async with asyncio.timeout(None) as limit:
             self._limits[server][limit] = None
             try:
@@ -31,9 +34,11 @@ class Cutoff:
                 self._limits[server].pop(limit, None)
 
     def cut_all(self) -> None:
+        """Interrupt the calls in flight to every server."""
         for server in list(self._limits):
             self.cut(server)
 
     def cut(self, server: str) -> None:
+        """Make every call in flight to this server raise TimeoutError."""
         for limit in self._limits.pop(server, ()):
             limit.reschedule(0.0)

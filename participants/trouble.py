@@ -1,4 +1,4 @@
-"""What fails again and again, for a night if need be: the log has it once."""
+"""Logs a repeating error once, so that a long outage does not fill the log."""
 
 from __future__ import annotations
 
@@ -8,25 +8,40 @@ from functools import partial
 
 
 class Trouble:
-    """count: how many times in a row it was met."""
+    """Logs only the first of a series of consecutive errors.
+
+    Attributes:
+        count: The number of errors since the last success.
+    """
 
     def __init__(self, log: logging.Logger) -> None:
         self._log, self.count = log, 0
 
     def met(self, what: str, error: Exception, then: str = "Retrying.") -> None:
-        """Log the first error of a series. `then` says what happens next, or what to do."""
+        """Count an error, and log it if it is the first of a series.
+
+        Args:
+            what: What failed.
+            error: The cause.
+            then: What happens next, or what the user should do.
+        """
         if not self.count:
             why = str(error) or type(error).__name__
             self._log.warning("%s (%s). %s Repeats of this error are not logged.", what, why, then)
         self.count += 1
 
     def over(self) -> None:
+        """End the series after a success, so that the next error is logged again."""
         self.count = 0
 
 
 class Troubles:
-    """Of servers that many ask. Each kind is said once, until one who had to ask again is answered,
-    or nobody has to: one odd request among thousands does not fill the log."""
+    """Logs each kind of error once per server, for servers that many callers use.
+
+    A server's series ends only when a caller that had failed gets a response, or when no such
+    caller is left. The successes of other callers do not end it, so one request that keeps failing
+    among thousands does not fill the log.
+    """
 
     def __init__(self, log: logging.Logger) -> None:
         self._kinds: dict[str, dict[str, Trouble]] = defaultdict(
@@ -35,24 +50,26 @@ class Troubles:
         self._asking: dict[str, set[str]] = defaultdict(set)
 
     def counts(self) -> dict[str, int]:
-        """By server, how often it was met."""
+        """Return the number of errors in each server's current series."""
         return {
             server: sum(trouble.count for trouble in kinds.values())
             for server, kinds in self._kinds.items()
         }
 
     def met(self, server: str, who: str, kind: str, error: Exception) -> None:
+        """Record that a request of the caller `who` to this server failed."""
         self._asking[server].add(who)
         self._kinds[server][kind].met(f"{server} returned no result for {who}", error)
 
     def answered(self, server: str, who: str) -> None:
+        """Record that the caller `who` got a response, which may end the server's series."""
         helped = who in self._asking.get(server, ())
         self.gone(server, who)
         if helped or server not in self._asking:
             self._kinds.pop(server, None)
 
     def gone(self, server: str, who: str) -> None:
-        """It asks this server no more."""
+        """Record that the caller `who` is no longer retrying this server."""
         if (asking := self._asking.get(server)) is not None:
             asking.discard(who)
             if not asking:

@@ -1,8 +1,8 @@
-"""The ACK outbox: tells Gym which results are durable here, so that it may drop them.
+"""Acknowledges results that the controller has stored, so that Gym can delete its copies.
 
-The ledger holds what is owed; a result is owed from the mutation in which its training row is
-put and sealed, so an ACK never goes out before. While dispatch is stopped the outbox stands
-still: an unflushed ACK is saved as owed.
+The ledger lists the pending acknowledgements. One becomes pending in the mutation that stores and
+seals the training row, so it is never sent earlier. While dispatch is stopped, the outbox sends
+nothing on its own, and a snapshot saves unsent acknowledgements as pending.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from quiesce.participants.controller.keeper import BookKeeper
 
 _log = logger("quiesce.acks")
-BATCH = 256  # results in one message
+BATCH = 256  # results per message
 SEND_TIMEOUT_S = 10.0
 
 
@@ -27,10 +27,10 @@ class AckOutbox:
     def __init__(self, rl: BookKeeper) -> None:
         self._rl = rl
         self.trouble = Trouble(_log)
-        self._busy = asyncio.Lock()  # one sender at a time: results go out once
+        self._busy = asyncio.Lock()  # One sender at a time, so that no result is sent twice.
 
     async def flush(self, limit_s: float) -> int:
-        """Send what is owed, for at most `limit_s` seconds. Returns how many stay owed."""
+        """Send pending acknowledgements for at most `limit_s` seconds. Return how many remain."""
         try:
             async with asyncio.timeout(limit_s):
                 await self._all(limit_s)
@@ -42,12 +42,16 @@ class AckOutbox:
         return len(self._rl.ledger.owed())
 
     async def flush_while_open(self) -> None:
+        """Flush if dispatch is open, and stop as soon as it closes."""
         if not self._rl.gate.closed:
             await self._rl.gate.while_open(self.flush(SEND_TIMEOUT_S))
 
     async def _all(self, limit_s: float) -> None:
-        """The newest first, and past refusals: while one server is away, the others still hear of
-        each result once, and drop it."""
+        """Send all pending acknowledgements, newest first, then raise the first refusal if any.
+
+        Continuing after a refusal lets the other servers receive each acknowledgement once, and
+        delete the result, while one server is unreachable.
+        """
         async with self._busy:
             incarnation, refusals = self._rl.incarnation, list[Refused]()
             owed = self._rl.ledger.owed()[::-1]

@@ -28,8 +28,10 @@ class AnchorCheck:
             self._anchor, self._claimed_before = anchor, frozenset(replay.claims)
 
     def late_steps(self, replay: ReplayIndex) -> tuple[int, ...]:
-        """Return the steps that the anchor's number covers, but its checkpoint cannot contain,
-        because they claimed their rows after it was written."""
+        """Return the steps that claimed their rows after the anchor's checkpoint was written.
+
+        Only steps that the anchor's number covers are included. The checkpoint cannot contain them.
+        """
         if self._anchor is None:
             return ()
         later = map(int, replay.claims.keys() - self._claimed_before)

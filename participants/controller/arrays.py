@@ -33,7 +33,7 @@ _PER_TOKEN = {
 
 
 class HasRow(Protocol):
-    """A `Rollout`."""
+    """An object that has a training row, such as a `quiesce.Rollout`."""
 
     @property
     def packed_row(self) -> PackedRow: ...

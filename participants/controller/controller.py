@@ -1,8 +1,15 @@
-"""Our own `RlState`: ledger, loader, replay index, dispatch gate and ACK outbox over a data plane.
+"""`RlController`, the built-in implementation of `RlState`.
 
-Each public change is one barrier mutation, never split:
-{prompt drawn + group reserved}, {training row put + ledger sealed + ACK owed + capture rows
-cleared}, {claim}, {optimizer commit}, {group dropped + cleared}.
+It combines a ledger, a loader, a replay index, a dispatch gate and an acknowledgement outbox on top
+of a data plane. Each of these changes is one barrier mutation, so a snapshot never contains half of
+it:
+
+- Drawing a prompt and reserving its group.
+- Storing a training row, sealing its ledger entry, queuing its acknowledgement and clearing its
+  capture rows.
+- Claiming groups for a step.
+- Committing an optimizer step.
+- Dropping a group. Its rows are cleared in a second mutation, after the servers are notified.
 """
 
 from __future__ import annotations
@@ -37,7 +44,8 @@ from quiesce.participants.gym.protocol.wire import RunReply, RunRequest, capture
 
 _log = logger("quiesce.controller")
 RETIRE_TIMEOUT_S = 30.0
-POLL_S, CALM_POLLS = 0.1, 3  # between two tries of a run, a single poll may find nobody adrift
+# A run is briefly not `adrift` during each retry, so several polls in a row must find none.
+POLL_S, CALM_POLLS = 0.1, 3
 
 
 class RlController(Forking):
@@ -67,7 +75,8 @@ class RlController(Forking):
             ROOT/rollouts.
     """
 
-    keeps_errors = False  # a loop that raises is finished, with the row that `assemble` makes of it
+    # If True, a rollout whose loop raises counts as finished, and `assemble` builds its row.
+    keeps_errors = False
 
     def __init__(
         self,
@@ -101,13 +110,13 @@ class RlController(Forking):
             max_start_overs=max_start_overs, turns=turns, keep_rollouts=keep_rollouts,
         )  # fmt: skip
         self._assemble, self._route = assemble, route
-        self.dropping = list[str]()  # groups
+        self.dropping = list[str]()  # the groups that are being dropped
         self._losses_settled, self._unsaved = 0, cast("Collection[str]", ())
-        self._missed = set[tuple[str, int]]()  # runs that the last cut found on none
-        self.avoided = frozenset[str]()  # servers that are given up
+        self._missed = set[tuple[str, int]]()  # runs that no server had in the last snapshot
+        self.avoided = frozenset[str]()  # servers that were declared lost
         self.max_masked, self.max_outages = max_masked, max_outages
         self.rollbacks: Rollbacks = ()  # the restores that lost weights (U13)
-        self._masking = asyncio.Lock()  # siblings fail at the same time
+        self._masking = asyncio.Lock()  # Siblings can fail at the same time.
 
     # -- rollouts ------------------------------------------------------------------------------
 
@@ -129,7 +138,7 @@ class RlController(Forking):
             return group
 
     def _group_name(self, number: int, prompt: int) -> str:  # noqa: ARG002
-        """Return the name of the group that is drawn as this number, for this prompt."""
+        """Return a group's name, given its position in the draw order and its prompt."""
         return f"p{number}"
 
     async def send(self, rollout_id: str) -> RunRequest | None:
@@ -151,7 +160,11 @@ class RlController(Forking):
             return request
 
     async def candidates(self, entry: Rollout) -> Sequence[str]:
-        """Where its next run may go, best first."""
+        """Return the agent servers that may take the rollout's next run, best first.
+
+        Servers that were declared lost are passed over if the best one is among them and another is
+        left.
+        """
         servers = candidates(entry, await self.agents(), self._route, self.loader)
         if servers[0] not in self.avoided:
             return servers
@@ -159,7 +172,16 @@ class RlController(Forking):
         return [home(entry.rollout_id, others), *others] if others else servers
 
     async def until_recovered(self, limit_s: float) -> bool:
-        """L13: a snapshot without them would replace the one that has them."""
+        """Wait until the runs that lost their agent server have been sent to one again.
+
+        Otherwise a snapshot without those runs would replace the one that has them (L13).
+
+        Args:
+            limit_s: The longest time to wait.
+
+        Returns:
+            False if the time ran out or the Gym actor failed.
+        """
         if not hasattr(self.gym, "recover"):
             return True
         gym = cast("Recovers", self.gym)
@@ -169,7 +191,7 @@ class RlController(Forking):
                 if outlook.loss_count == self._losses_settled and not self._any_adrift():
                     return True
                 if outlook.silent or (outlook := await answer_of(gym.recover())).silent:
-                    return True  # The save fails, or `check_recovered` has the last word.
+                    return True  # The save either fails, or `check_recovered` decides.
                 calm = 0
                 while calm < CALM_POLLS:
                     self.backoffs.cut_all()
@@ -185,10 +207,11 @@ class RlController(Forking):
     async def unsaved(
         self, runs: Mapping[str, tuple[str, int] | None], *, after_loss: bool
     ) -> dict[str, str]:
-        """Return the rollouts whose turns Gym's part neither has nor names, with the reasons (S20).
+        """Return the started rollouts that Gym's part silently lacks, with the reasons (S20).
 
         Args:
-            runs: The server and the run of each saved rollout, and None for each that is left out.
+            runs: The server and run number of each saved rollout, and None for each that Gym
+                reports as left out.
             after_loss: Whether a server may have lost runs.
         """
         reasons, fresh = {}, []
@@ -202,7 +225,7 @@ class RlController(Forking):
                 reasons[entry.rollout_id] = NOT_IN_GYM
             elif after_loss:
                 fresh.append(entry)
-        if fresh:  # One without a turn was sent as the save began, and waits at its server.
+        if fresh:  # A run without turns was sent as the save began, and is waiting at its server.
             with_turns = {key.partition("/")[0] for key in await self.plane.keys(CAPTURE)}
             for entry in fresh:
                 if capture_key(entry.rollout_id, entry.attempt_index) in with_turns:
@@ -211,8 +234,17 @@ class RlController(Forking):
         return reasons
 
     def check_recovered(self, runs: Collection[str]) -> None:
-        """L13: a loss may be news since the wait, and a run that was sent may not have arrived.
-        Each run costs at most one save in a row."""
+        """Abort the save if a run that is being recovered is missing from Gym's part.
+
+        A server may have been lost since `until_recovered`, or a run that was sent may not have
+        arrived yet. The same run never aborts two saves in a row (L13).
+
+        Args:
+            runs: The rollouts that Gym's part accounts for.
+
+        Raises:
+            Unavailable: Such a run is missing.
+        """
         before = self._missed
         self._missed = {
             (entry.rollout_id, entry.attempt_index)
@@ -227,7 +259,10 @@ class RlController(Forking):
         return (entry := self.ledger.get(rollout_id)) is not None and entry.unfinished
 
     def sent(self, rollout_id: str) -> RunRequest | None:
-        """The request of a run that is in flight, for whoever waits for its answer once more."""
+        """Return the request of the rollout's run in flight, or None if there is none.
+
+        Send it again to resume waiting for that run's result.
+        """
         entry = self.ledger.get(rollout_id)
         return self._request(entry) if entry is not None and entry.state == "dispatched" else None
 
@@ -265,6 +300,7 @@ class RlController(Forking):
             return masked < self.max_masked and await self._seal(request, reply)
 
     async def _seal(self, request: RunRequest, reply: RunReply) -> bool:
+        """Store the run's training row and mark it finished. Return False if it is stale."""
         async with self.mutation("finish") as slot:
             entry = self.in_flight(request)
             if entry is None:
@@ -274,7 +310,8 @@ class RlController(Forking):
                 self.plane, entry, reply, self._assemble, more=more, rollbacks=self.rollbacks
             )
             if self.in_flight(request) is None:
-                await self.plane.clear(TRAIN, [entry.rollout_id])  # its group was dropped meanwhile
+                # Its group was dropped meanwhile.
+                await self.plane.clear(TRAIN, [entry.rollout_id])
                 return False
             self.ledger.seal(slot, entry.rollout_id, reply.result_digest, row, reply.rows)
             self.costs.ended_turns += len(self._generated(reply.rows, [entry]))
@@ -308,7 +345,7 @@ class RlController(Forking):
         async with self.mutation("start_over") as slot:
             name = entry.rollout_id
             rows = owned(await self.plane.keys(CAPTURE), [name])[name]
-            # Earlier histories are counted already, and a fork begins with its shared turns again.
+            # Earlier histories are already counted, and a fork reuses its shared turns.
             lost = set(rows).difference(entry.rows, self.forks.shared_rows([entry], rows))
             tokens = await tokens_in(self.plane, lost)
             if self.in_flight(request) is not None:
@@ -334,7 +371,7 @@ class RlController(Forking):
 
     @contextlib.contextmanager
     def giving_up(self, group: str) -> Iterator[None]:
-        """Meanwhile the pump begins no run of this group."""
+        """Keep the pump from starting runs of this group while the block runs."""
         self.dropping.append(group)
         try:
             yield
@@ -343,12 +380,16 @@ class RlController(Forking):
             self.bell.ring()
 
     async def _drop(self, group: str, reason: str, *, put_back: bool) -> None:
-        """The ledger goes first, so that no snapshot has a rollout that its server has ended."""
+        """Drop the group in the ledger, then on the servers, and then clear its rows.
+
+        The ledger changes first, so that no snapshot has a rollout that its server has ended.
+        """
         incarnation = self.incarnation
         await self.gate.opened()
         async with self.change("drop", incarnation) as slot:
             keys = await self.plane.keys(CAPTURE)
-            members = self.ledger.group(group)  # Only now: siblings give up at the same time.
+            # Read after the await, because a sibling may have dropped the group meanwhile.
+            members = self.ledger.group(group)
             if slot is None or not members or members[0].over:
                 return
             rows = owned(keys, [entry.rollout_id for entry in members])
@@ -366,7 +407,7 @@ class RlController(Forking):
         try:
             if incarnation == self.incarnation:
                 await answer_of(self.gym.retire(unfinished, RETIRE_TIMEOUT_S, incarnation))
-        except Refused as error:  # The next reconciliation tells that server.
+        except Refused as error:  # The next reconciliation notifies that server.
             _log.warning(
                 "Could not tell every server that %s was dropped (%s). Retrying later.",
                 group,
@@ -376,7 +417,7 @@ class RlController(Forking):
             await self._clear(slot)
 
     def _note_drop(self, prompt: int, reason: str) -> None:
-        """Called once for each dropped group, inside the mutation that drops it."""
+        """Let a subclass record a drop. It is called once per group, inside the mutation."""
 
     # -- training ------------------------------------------------------------------------------
 
@@ -418,14 +459,14 @@ class RlController(Forking):
         return {name: convert(row) for name, row in (await self.packed_rows(step)).items()}
 
     async def packed_rows(self, step: int) -> dict[str, PackedRow]:
-        """Like `rows`, but return them as the data plane holds them. They must not be changed."""
+        """Return a step's rows like `rows`, but packed as in the data plane. Do not modify them."""
         incarnation = self.incarnation
         groups = self.replay.of_step(step) or ()
         keys = [entry.row_key for group in groups for entry in self.ledger.group(group)]
         rows = await get_packed(self.plane, TRAIN, keys)
         if incarnation != self.incarnation:
             raise restoring.too_late(step)
-        # A row that was finished before a restore does not know of that restore yet.
+        # Recompute `rolled_back`, because a row may be older than the latest restore.
         return {name: marked(row, self.rollbacks) for name, row in rows.items()}
 
     async def commit(self, step: int, write_anchor: Callable[[], Awaitable[object]]) -> None:

@@ -1,7 +1,7 @@
-"""What crashes, outages and pauses have cost a run (docs/reference/metrics.md).
+"""Counts what crashes, outages and pauses have cost a job (docs/reference/metrics.md).
 
-Counts only grow, and a restore does not take them back: two copies, such as a snapshot's and a
-later note, merge to the larger of each (W52).
+Counters only grow, and a restore does not reset them. Two copies, such as one in a snapshot and a
+later `Note`, are merged by taking the larger value of each counter (W52).
 """
 
 from __future__ import annotations
@@ -27,8 +27,8 @@ MEANINGS: Mapping[Name, str] = {
     "held_s": "Seconds for which rollouts were held",
 }
 RESTORE = "restore"
-STEP_MISMATCH = "step_mismatch"  # a restore took a step as trained, and the trainer repeats it
-UNUSED = "unused"  # captured, and in no history
+STEP_MISMATCH = "step_mismatch"  # A restore treated a step as trained, but the trainer repeats it.
+UNUSED = "unused"  # A model call was captured, but is in no history.
 MAX_COUNT = 2.0**63
 
 
@@ -40,7 +40,13 @@ def _check(_: object, __: object, value: float | Mapping[str, float]) -> None:
 
 @frozen
 class Note:
-    """counts: by `name/cause`. turns: how far the run had come. tokens_per_turn: of late."""
+    """A serializable copy of `Costs`.
+
+    Attributes:
+        counts: The counters, keyed by `name/cause`.
+        turns: How many turns the job had played. In a snapshot, only those of ended rollouts.
+        tokens_per_turn: A recent average, used to estimate the tokens of lost turns.
+    """
 
     counts: dict[str, float] = field(factory=dict, validator=_check)
     turns: int = field(default=0, validator=_check)
@@ -48,7 +54,12 @@ class Note:
 
 
 class Costs:
-    """ended_turns: of all rollouts that are finished or dropped; a restore takes this back."""
+    """The cost counters of a job.
+
+    Attributes:
+        ended_turns: The turns of all finished or dropped rollouts. Unlike the counters, a restore
+            resets it to the saved value.
+    """
 
     def __init__(self) -> None:
         self._counts = dict[str, float]()
@@ -56,8 +67,8 @@ class Costs:
         self._seen_turns, self._tokens_per_turn = 0, 0.0
 
     def totals(self) -> dict[str, float]:
-        """One flat dict for a logger: the total of each name, and `name/cause` for its parts."""
-        counts = dict(self._counts)  # a scraper's thread may ask
+        """Return a flat dict for a logger, with each name's total and each `name/cause`."""
+        counts = dict(self._counts)  # Copy it, because a metrics thread may call this.
         totals = defaultdict[str, float](int, dict.fromkeys(MEANINGS, 0))
         for key, count in counts.items():
             totals[key.partition("/")[0]] += count
@@ -70,13 +81,14 @@ class Costs:
             self._counts[key] = self._counts.get(key, 0) + amount
 
     def recovered(self, cause: str) -> None:
-        """A rollout has continued from an earlier point, without a start-over."""
+        """Count a rollout that continued from an earlier point without starting over."""
         self.count("rollouts_recovered", cause)
 
     def started_over(self, cause: str, turns: int, tokens: int) -> None:
         self.count("start_overs", cause)
         self.redone(cause, turns, tokens)
-        self._seen_turns = max(0, self._seen_turns - turns)  # or a crash would count them again
+        # Otherwise a restore after a crash would count these turns again.
+        self._seen_turns = max(0, self._seen_turns - turns)
 
     def redone(self, cause: str, turns: int, tokens: int) -> None:
         self.count("turns_redone", cause, turns)
@@ -85,16 +97,17 @@ class Costs:
     # -- outside the snapshots -----------------------------------------------------------------
 
     def see(self, live_turns: int, tokens_per_turn: float | None) -> None:
-        """How far the run has come. live_turns: of unfinished rollouts."""
+        """Record the job's progress. `live_turns` counts the turns of unfinished rollouts."""
         self._seen_turns = self.ended_turns + live_turns
         self._tokens_per_turn = tokens_per_turn or self._tokens_per_turn
 
     def note(self) -> Note:
+        """Return the counters and the latest progress, to be stored outside the snapshots."""
         turns = max(self._seen_turns, self.ended_turns)
         return Note(dict(self._counts), turns, self._tokens_per_turn)
 
     def take_over(self, note: Note) -> None:
-        """From the process before this one."""
+        """Merge in the note that the previous process left."""
         self._merge(note)
         self._seen_turns = note.turns
 
@@ -108,7 +121,7 @@ class Costs:
         self.ended_turns = saved.turns
 
     def restored(self, live_turns: int) -> int:
-        """Count and return the turns that the run was last seen to have and the snapshot lacks."""
+        """Count and return the turns that the job was last seen to have but the snapshot lacks."""
         lost = max(0, self._seen_turns - self.ended_turns - live_turns)
         self.redone(RESTORE, lost, round(lost * self._tokens_per_turn))
         self.see(live_turns, None)
@@ -121,5 +134,5 @@ class Costs:
 
 
 def _plain(count: float) -> float:
-    """A whole number stays one after it was read as a float."""
+    """Return a whole number as an int, even if it was read as a float. Round any other."""
     return int(count) if count == int(count) else round(count, 6)

@@ -1,4 +1,4 @@
-"""What tells one data set from another, without reading all of it (R11)."""
+"""Fingerprints a data set from a sample of its rows (R11)."""
 
 from __future__ import annotations
 
@@ -12,18 +12,20 @@ from quiesce.participants.controller.training_rows import digest
 from quiesce.participants.gym.protocol.values import to_builtins
 
 _log = logger("quiesce.controller")
-SAMPLE_ROWS = 100  # snapshots hold digests of these rows: another number would refuse them all
+# Snapshots hold digests of the sample, so changing this number would invalidate them all.
+SAMPLE_ROWS = 100
 
 
 def column_digests(rows: Sequence[Any]) -> dict[str, str]:
-    """By column, a digest of rows that are spread evenly from the first to the last.
+    """Return a digest of each column, over rows spread evenly from the first to the last.
 
-    They are read twice: a column that is drawn anew with each reading says nothing of the data set.
+    The rows are read twice. A column that differs between the reads, such as a random one, is
+    omitted because it does not identify the data set.
     """
     sample = sorted({n * (len(rows) - 1) // (SAMPLE_ROWS - 1) for n in range(SAMPLE_ROWS)})
     try:
         first, second = _digests(rows, sample), _digests(rows, sample)
-    except Exception as error:  # noqa: BLE001  a row that cannot be read costs only its own group
+    except Exception as error:  # noqa: BLE001  An unreadable row should fail only its own group.
         _log.warning(
             "a row of the data set cannot be read (%r), so a restore knows the data set only by "
             "its length: give it a name, ListLoader(..., name=...)",
@@ -34,7 +36,7 @@ def column_digests(rows: Sequence[Any]) -> dict[str, str]:
 
 
 def changed_columns(saved: Mapping[str, str], now: Mapping[str, str]) -> list[str]:
-    """Empty where columns were only added, or only taken away."""
+    """Return the columns that differ, or none if columns were only added or only removed."""
     lost, gained = saved.items() - now.items(), now.items() - saved.items()
     return sorted({column for column, _ in lost | gained}) if lost and gained else []
 
@@ -42,7 +44,7 @@ def changed_columns(saved: Mapping[str, str], now: Mapping[str, str]) -> list[st
 def _digests(rows: Sequence[Any], sample: Sequence[int]) -> dict[str, str]:
     cells = defaultdict[str, dict[int, str]](dict)
     for index in sample:
-        # What has no JSON counts as missing: its `repr` may differ from process to process.
+        # A non-JSON value counts as missing, because its `repr` may differ between processes.
         text = json.dumps(to_builtins(rows[index]), skipkeys=True, default=lambda _: None)
         row = json.loads(text, parse_constant=lambda _: None)
         for column, value in row.items() if isinstance(row, dict) else [("", row)]:

@@ -1,4 +1,4 @@
-"""The dispatch gate, and the bell that wakes whoever waits for a change of the bookkeeping."""
+"""The gate that controls sending to servers, and a notifier for changes of controller state."""
 
 from __future__ import annotations
 
@@ -8,12 +8,17 @@ from typing import Any
 
 
 class Bell:
-    """Take `heard()` before you look, wait for it after: no ring is lost in between."""
+    """Wakes all tasks that wait for a change.
+
+    Call `heard()` before checking the state, and wait on its event afterwards. That way no
+    notification in between is lost.
+    """
 
     def __init__(self) -> None:
         self._event = asyncio.Event()
 
     def heard(self) -> asyncio.Event:
+        """Return the event that the next `ring` sets."""
         return self._event
 
     def ring(self) -> None:
@@ -22,7 +27,10 @@ class Bell:
 
 
 class DispatchGate:
-    """Closed, or open but for some servers. Waiting holds nothing, so it may be cancelled."""
+    """Controls whether work may be sent. An open gate can still exclude some servers.
+
+    Waiting on it holds no resource, so a wait can be cancelled safely.
+    """
 
     def __init__(self) -> None:
         self._bell = Bell()
@@ -43,30 +51,36 @@ class DispatchGate:
         return frozenset() if self.closed else self._unavailable
 
     async def until_excluding(self) -> None:
+        """Wait until the gate is open and excludes at least one server."""
         while not self.excluded:
             await self._bell.heard().wait()
 
     def admit(self, server: str) -> None:
+        """Stop excluding this server."""
         if server in self._unavailable:
             self._unavailable -= {server}
             self._bell.ring()
 
     def lets(self, server: str) -> bool:
+        """Return whether work may be sent to this server now."""
         return not self.closed and server not in self._unavailable
 
     async def passed(self, *servers: str) -> str:
-        """Until work may be sent to one of these servers: the first that it may be sent to. True at
-        the moment it returns: send at once."""
+        """Wait until work may be sent to one of these servers, and return the first such server.
+
+        The result holds only at the moment of return, so send immediately.
+        """
         while not (let := [server for server in servers if self.lets(server)]):
             await self._bell.heard().wait()
         return let[0]
 
     async def opened(self) -> None:
+        """Wait until the gate is open."""
         while self.closed:
             await self._bell.heard().wait()
 
     async def while_open(self, work: Coroutine[Any, Any, object]) -> None:
-        """Do this work, but cancel it when dispatch stops: nothing may move on Gym then (S4)."""
+        """Run `work`, but cancel it when dispatch stops, because Gym must not change then (S4)."""
         working, stopped = asyncio.create_task(work), asyncio.create_task(self.stopped())
         try:
             await asyncio.wait({working, stopped}, return_when=asyncio.FIRST_COMPLETED)
@@ -76,5 +90,6 @@ class DispatchGate:
             await asyncio.gather(working, stopped, return_exceptions=True)
 
     async def stopped(self) -> None:
+        """Wait until the gate is closed."""
         while not self.closed:
             await self._bell.heard().wait()

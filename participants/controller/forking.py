@@ -1,4 +1,4 @@
-"""The runs of a controller as histories: what each begins with, and what is kept or forked."""
+"""Builds the requests of runs, and reads, archives and forks their histories."""
 
 from __future__ import annotations
 
@@ -37,17 +37,21 @@ _log = logger("quiesce.controller")
 
 
 class Forking(BookKeeper):
-    """The base of `RlController`."""
+    """The base class of `RlController` that deals with histories and forks."""
 
     max_masked: int
 
     def __init__(self, *common: Any, keep_rollouts: Path | str | None, **options: Any) -> None:
         super().__init__(*common, **options)
         self._kept = None if keep_rollouts is None else KeptRollouts(keep_rollouts)
-        self._forking = asyncio.Lock()  # the next group's name is taken when its rows are there
+        # One fork at a time, because a group's name is reserved only after its rows are stored.
+        self._forking = asyncio.Lock()
 
     def in_flight(self, request: RunRequest) -> Rollout | None:
-        """The entry of this run; None when the run is closed: dropped, replaced, restored."""
+        """Return the ledger entry of this request's run, or None if it is no longer in flight.
+
+        That is so once the run has finished, or was dropped, replaced or ended by a restore.
+        """
         entry = self.ledger.get(request.rollout_id)
         if entry is None or entry.state != "dispatched":
             return None
@@ -72,8 +76,11 @@ class Forking(BookKeeper):
         return {**self.loader.task(prompt), "generation": generation}
 
     async def keep(self, request: RunRequest, reply: RunReply) -> None:
-        """With `keep_rollouts`, add a run that has ended to them; before `finish`, which clears its
-        capture rows. What goes wrong costs a warning, and no rollout."""
+        """Archive the history of a run that has ended, if `keep_rollouts` is set.
+
+        Call it before `finish`, which clears the capture rows. A failure only logs a warning, and
+        does not affect the rollout.
+        """
         if self._kept is None or (entry := self.in_flight(request)) is None:
             return
         try:
@@ -136,7 +143,8 @@ class Forking(BookKeeper):
                 rollout_id=names[0], attempt_index=0, incarnation=incarnation, lineage=0,
                 expect="fresh", past={"sessions": point.sessions},
             )  # fmt: skip
-            await cast("Forks", self.gym).offer(first, TIMEOUT_S)  # a server may refuse: say so now
+            # Fail now if a server refuses the fork.
+            await cast("Forks", self.gym).offer(first, TIMEOUT_S)
             async with self.change("draw", incarnation) as slot:
                 if slot is None:
                     raise Refused(RESTORED, f"{point.parent} is not forked: the job was restored")
@@ -149,7 +157,7 @@ class Forking(BookKeeper):
         return group
 
     def _prompt_of(self, parent: History, point: ForkPoint) -> int:
-        """Raises Refused(not_forkable) if its forks could not be trained on."""
+        """Return the parent's prompt index, or raise `Refused` if forks could not be trained on."""
         prompt, generation = parent.prompt, point.task.get("generation")
         if prompt is None or as_json(self._task(prompt, generation), "task") != point.task:
             why = "its task is not in this controller's loader. Fork it with a Runner."

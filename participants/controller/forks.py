@@ -1,4 +1,4 @@
-"""The groups that were forked from other rollouts, as the books have them (B7)."""
+"""The controller's record of the groups that were forked from other rollouts (B7)."""
 
 from __future__ import annotations
 
@@ -26,7 +26,12 @@ class _Saved:
 
 @define
 class ForkedGroups:
-    """made: how many there ever were. points: by group, while a member may have to begin."""
+    """The forked groups of a job.
+
+    Attributes:
+        made: How many have ever been created.
+        points: The fork point of each group, retained while a member may still have to start.
+    """
 
     made: int = 0
     points: dict[str, ForkPoint] = field(factory=dict)
@@ -36,24 +41,28 @@ class ForkedGroups:
 
     @staticmethod
     def has(member: Rollout) -> bool:
+        """Return whether this rollout belongs to a forked group."""
         return member.group.startswith(f"p{member.prompt}f")
 
     def add(self, group: str, point: ForkPoint) -> None:
         self.points[group], self.made = point, self.made + 1
 
     def release(self, group: str, ledger: Ledger) -> None:
-        """Forget its point if all its members have ended."""
+        """Forget the group's fork point if all of its members have ended."""
         if not any(entry.unfinished for entry in ledger.group(group)):
             self.points.pop(group, None)
 
     def shared_rows(self, entries: Iterable[Rollout], there: Collection[str]) -> Iterator[str]:
-        """A fork that starts over needs them again, though no server names them."""
+        """Yield the capture row keys in `there` that unfinished forks copied from their parents.
+
+        A fork that starts over needs these rows again, although no server names them.
+        """
         for entry in entries:
             if entry.unfinished and (point := self.points.get(entry.group)):
                 yield from filter(there.__contains__, point.keys(entry.rollout_id))
 
     def columns(self, entry: Rollout, rows: Iterable[str]) -> dict[str, Any]:
-        """What the training row of a fork has besides. rows: keys of its capture rows."""
+        """Return the extra columns of a fork's training row, given its capture row keys."""
         if (point := self.points.get(entry.group)) is None:
             return {}
         shared = set(point.keys(entry.rollout_id))
@@ -65,7 +74,7 @@ class ForkedGroups:
 
     @classmethod
     def read(cls, records: Sequence[Any]) -> ForkedGroups:
-        """Raises ValueError."""
+        """Parse the output of `records`. Raise ValueError if it is invalid."""
         if not records:
             return cls()
         saved = (strict.read(_Saved, record, "a forked group") for record in records[1:])

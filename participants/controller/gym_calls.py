@@ -1,4 +1,4 @@
-"""What the controller asks of Gym."""
+"""The protocols through which the controller calls Gym."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ T = TypeVar("T")
 
 
 class GymCalls(Protocol):
-    """The NemoGym actor, for the controller. Raises Refused(code) and Unavailable."""
+    """The `NemoGymActor` methods that the controller needs. They raise Refused or Unavailable."""
 
     async def agents(self) -> Sequence[str]: ...
     async def run_rollout(self, server_name: str, request: RunRequest) -> RunReply: ...
@@ -24,14 +24,14 @@ class GymCalls(Protocol):
 
 
 class Recovers(Protocol):
-    """What the actor has besides. Whatever stands in for it may leave these out."""
+    """Optional actor methods for recovery from lost servers. A substitute may omit them."""
 
     async def recover(self) -> Outlook: ...
     async def outlook(self) -> Outlook: ...
 
 
 class Reconciles(Protocol):
-    """Optional too. Without these, what a server was not told to forget stays there."""
+    """Optional actor methods for cleanup. Without them, a missed `retire` leaks server state."""
 
     async def inventory(self, timeout_s: float, incarnation: int) -> dict[str, tuple[str, ...]]: ...
     async def retire_on(
@@ -40,7 +40,10 @@ class Reconciles(Protocol):
 
 
 async def answer_of(call: Awaitable[T]) -> T:
-    """Raises Refused whatever went wrong: an odd answer to one call is no bug of the job."""
+    """Await a call to Gym, and convert any error to `Refused`.
+
+    An unexpected response to one call must not be treated as a bug that ends the job.
+    """
     try:
         return await call
     except Refused:

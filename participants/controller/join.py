@@ -1,17 +1,17 @@
-"""The join: what becomes of every rollout at a restore. One pure function.
+"""Decides what happens to each rollout in a restore, by joining the ledger with Gym's part.
 
-The ledger in the cut is the authority; Gym's part says how far each rollout came:
+The saved ledger is the source of truth, and Gym's part says how far each rollout got:
 
-    ledger      Gym's part              then
+    ledger      Gym's part              outcome
     not started anything                starts as run n+1
-    finished    anything                kept; dropped in Gym
-    unfinished  finished result *       answered at once, as run n+1
+    finished    anything                retained here, and dropped in Gym
+    unfinished  finished result *       gets its result at once, as run n+1
     unfinished  continuation *          continues as run n+1
     unfinished  anything else, nothing  starts over as run n+1
     unknown     anything                discarded on every server
 
-    * of the same run and of the same server or a replica of it (R10), with all its capture rows in
-      the data plane
+    * It must be from the same run, and from the same server or one of its replicas, and all of its
+    capture rows must be in the data plane (R10).
 """
 
 from __future__ import annotations
@@ -27,24 +27,26 @@ from quiesce.participants.gym.protocol.placement import service_of
 
 # The reason of a rollout that had not started at the cut. Saved ledgers hold this text.
 BEGAN_AFTER = "began after the snapshot"
-# Why a rollout starts over, in words for people. Others come from Gym, as codes of its restarts.
+# Human-readable reasons for starting over. Gym supplies further reasons as codes.
 NOT_IN_GYM = "Gym has no part of it"
 OTHER_RUN = "Gym's part is of another run"
 OTHER_SERVER = "Gym's part is on another server"
 CAPTURE_MISSING = "its token-capture rows are missing"
 TRAIN_MISSING = "its training row is missing"
-OTHER_PROMPTS = "other_prompts"  # why a group was dropped: its prompt does not come again
+OTHER_PROMPTS = "other_prompts"  # A group was dropped because its prompt will not be used again.
 ROWS_MISSING = (CAPTURE_MISSING, TRAIN_MISSING)
 
 
 @frozen
 class GymPart:
-    """What all Gym servers staged, by rollout: facts of the Gym participant's `restore`
-    (gym/merge.py).
+    """What the Gym servers staged, by rollout, as reported by the Gym participant's `restore`.
 
-    continuations, finished: the agent server, the run, and the last model call. restarts: the
-    reasons of those that Gym left out. rows: the token-capture rows that a history names. recover:
-    continuations whose sessions have to be rebuilt (L13).
+    Attributes:
+        continuations: The agent server, run number and last model call of each unfinished rollout.
+        finished: The same for each finished rollout.
+        restarts: The reason for each rollout that Gym left out.
+        rows: The keys of the capture rows that each history refers to.
+        recover: The continuations whose sessions have to be rebuilt (L13).
     """
 
     continuations: Mapping[str, Mapping[str, Any]] = field(factory=dict)
@@ -59,28 +61,28 @@ class GymPart:
         return cls(*(facts.get(name, {}) for name in names))
 
     def of(self, rollout_id: str) -> Mapping[str, Any] | None:
-        """Where it stands. One that has finished does not stand anywhere any more."""
+        """Return the rollout's staged result if it has one, or else its continuation, or None."""
         return self.finished.get(rollout_id) or self.continuations.get(rollout_id)
 
     def rollouts(self) -> set[str]:
-        """Everything that some server has staged."""
+        """Return every rollout for which some server has staged anything."""
         return {*self.continuations, *self.finished, *self.restarts, *self.rows}
 
 
 def join(entry: Rollout, gym: GymPart, capture: Collection[str], train: Collection[str]) -> Rollout:
-    """The entry as it goes on: finished, or as run n+1, whose `expect` says from what. capture,
-    train: keys of the rows that exist.
+    """Return the entry after the restore, either finished or set up for its next run.
 
-    Claims of steps that the anchor does not contain must have been rolled back before (R6).
+    `expect` says what that run starts from. `capture` and `train` are the keys of the rows that
+    exist. The caller must already have undone the claims of steps after the anchor (R6).
     """
     name, part = entry.rollout_id, gym.of(entry.rollout_id)
     if entry.held and entry.row_key not in train:
         return entry.anew(TRAIN_MISSING)
     if not entry.unfinished:
-        # Rows that are not kept are cleared by the data plane's own reconcile.
+        # The data plane's own `reconcile` clears the rows that are not retained.
         return evolve(entry, rows=(), row_key=entry.row_key if entry.held else "")
     if entry.begins_anew:
-        # Whatever Gym has of it belongs to a history that was discarded, and counted, before.
+        # Anything that Gym has belongs to a history that was already discarded and counted.
         return entry.anew(BEGAN_AFTER, counted=False)
     if name in gym.restarts:
         return entry.anew(gym.restarts[name])
@@ -100,13 +102,13 @@ def mismatch(entry: Rollout, server: str, attempt_index: int) -> str:
     """Return why this saved run is not the entry's history, or "" if it is."""
     if server != entry.server and service_of(server) != service_of(entry.server):
         return OTHER_SERVER
-    # A run that is to be recovered, and has not begun yet, has its history in the one before.
+    # Until a recovery run has started, its history is saved under the previous run.
     earliest = entry.attempt_index - (entry.expect == "recovery")
     return "" if earliest <= attempt_index <= entry.attempt_index else OTHER_RUN
 
 
 def sentence(before: Rollout, after: Rollout) -> str:
-    """What became of a ledger entry, for people."""
+    """Return a human-readable description of what the restore did with a ledger entry."""
     return f"{before.rollout_id}: {_what_became(before, after)}"
 
 

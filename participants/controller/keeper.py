@@ -1,4 +1,4 @@
-"""The books of a trainer: how they are changed, saved and restored."""
+"""The controller's state, and how it is changed, saved and restored."""
 
 from __future__ import annotations
 
@@ -29,11 +29,14 @@ from quiesce.participants.data_plane.plane import CAPTURE, TRAIN, Barrier, DataP
 from quiesce.participants.trouble import Trouble
 
 _log = logger("quiesce.controller")
-SAMPLE_ROWS = 16  # for the size of a turn
+SAMPLE_ROWS = 16  # rows sampled to estimate the tokens per turn
 
 
 class BookKeeper:
-    """`RlState`, `Watched` and `Anchored`. `RlController` adds rollouts and training."""
+    """Holds the controller's state, and implements `RlState`, `Watched` and `Anchored`.
+
+    `RlController` adds the methods for rollouts and training.
+    """
 
     def __init__(
         self,
@@ -49,15 +52,15 @@ class BookKeeper:
     ) -> None:
         self.plane, self.barrier, self.gym, self.loader = plane, barrier, gym, loader
         self._servers, self.max_start_overs, self._turns = tuple(servers), max_start_overs, turns
-        self._first = loader.state_dict()  # where a start from nothing begins
+        self._first = loader.state_dict()  # the position for a start without a snapshot
         self.ledger, self.replay, self.forks = Ledger(), ReplayIndex(), ForkedGroups()
         self.group_size, self.costs = group_size, Costs()
         self.losses, self.recoveries = RestoreLosses(self.costs), Recoveries(self.costs)
         self._anchors = AnchorCheck()
-        self.adrift = set[str]()  # rollouts that no agent server may have just now
-        self.backoffs = Cutoff()  # of the runs that wait to be sent again, by agent server
+        self.adrift = set[str]()  # rollouts that may currently be on no agent server
+        self.backoffs = Cutoff()  # the retry delays of those rollouts, by agent server
         self.incarnation = 0
-        self._replaced: int | None = None  # the incarnation that a restore under way replaced
+        self._replaced: int | None = None  # the incarnation before the restore in progress
         self.gate, self.bell = DispatchGate(), Bell()
         self.outbox, self.reconciler = AckOutbox(self), Reconciler(self)
         self._clearing = Trouble(_log)
@@ -76,12 +79,12 @@ class BookKeeper:
 
     @property
     def owes(self) -> bool:
-        """There are ACKs to be sent or rows to be cleared."""
+        """Whether any results remain to be acknowledged, or any rows to be cleared."""
         return bool(self.ledger.owed() or self.ledger.uncleared())
 
     @property
     def troubles(self) -> int:
-        """How many times in a row that did not work."""
+        """The number of consecutive failures to acknowledge results, plus those to clear rows."""
         return self.outbox.trouble.count + self._clearing.count
 
     # -- RlState -------------------------------------------------------------------------------
@@ -91,7 +94,7 @@ class BookKeeper:
 
     def open_dispatch(self, unavailable: frozenset[str]) -> None:
         if self._replaced is not None:
-            self.recoveries.clear()  # run numbers repeat after a restore
+            self.recoveries.clear()  # Run numbers repeat after a restore.
         self._replaced = None
         self.losses.report()
         self.gate.open(unavailable)
@@ -117,8 +120,9 @@ class BookKeeper:
         books = Books.read(state) if state is not None else Books(loader=self._first)
         loaded = Loaded()
         if found is not None:
-            # What was restored, not what is left: a row that is gone since must not look like one
-            # that the snapshot never had. It fails the restore when the data plane reconciles.
+            # Use the keys that were restored, not those that remain. A row that was deleted since
+            # then must not look like one that the snapshot never had. It fails the restore later,
+            # when the data plane reconciles.
             capture, train = found.data_plane.get("_capture"), found.data_plane.get("_train")
             books, loaded = restoring.resolve(
                 books,
@@ -131,13 +135,14 @@ class BookKeeper:
                 other_prompts=starts_anew(self.loader, books.loader),
             )
         discarded = await discarded_work(self.plane, loaded)
-        async with self.barrier.cut():  # a change under way ends in the books that it began with
+        # Let running mutations finish on the state that they began with.
+        async with self.barrier.cut():
             self._replace(books)
             self.losses.roll_back()
             if found is not None:
                 self._replaced, self.incarnation = self.incarnation, found.incarnation
                 self.losses.stage(loaded, len(self._generated(loaded.keep_capture)), discarded)
-            elif self._replaced is not None:  # rolled back: the runs of before go on
+            elif self._replaced is not None:  # After a rollback, the earlier runs continue.
                 self.incarnation, self._replaced = self._replaced, None
         return loaded
 
@@ -160,8 +165,13 @@ class BookKeeper:
     # -- costs ---------------------------------------------------------------------------------
 
     async def see_progress(self) -> None:
-        """Tell `costs` how far the run has come. Not while dispatch is stopped: a restore may be
-        replacing the rows. Raises OSError or TimeoutError of the data plane."""
+        """Record the job's progress in `costs`.
+
+        It does nothing while dispatch is stopped, because a restore may be replacing the rows.
+
+        Raises:
+            OSError: The data plane failed. It may be a TimeoutError.
+        """
         if self.gate.closed:
             return
         ledger, keys = self.ledger, list(await self.plane.keys(CAPTURE))
@@ -173,7 +183,7 @@ class BookKeeper:
             self.recoveries.see_turns(keys, ledger)
 
     def waiting(self) -> Waiting:
-        """Return what a lost or unreachable server is holding up. Safe from any thread."""
+        """Return the rollouts that wait for a lost or unreachable server. It is thread-safe."""
         entries = filter(None, map(self.ledger.get, self.adrift.copy()))
         adrift = {entry.rollout_id: entry.server for entry in entries if entry.unfinished}
         rollouts = self.recoveries.waiting(self.ledger) | adrift.keys()
@@ -190,7 +200,11 @@ class BookKeeper:
 
     @asynccontextmanager
     async def mutation(self, kind: str) -> AsyncIterator[Slot]:
-        """The proof that the ledger's methods demand, valid inside."""
+        """Enter a barrier mutation, and yield the `Slot` that the ledger's methods require.
+
+        Args:
+            kind: The mutation's label, which the ledger checks.
+        """
         async with self.barrier.mutation(kind):
             slot = Slot(kind)
             try:
@@ -201,13 +215,23 @@ class BookKeeper:
 
     @asynccontextmanager
     async def change(self, kind: str, incarnation: int) -> AsyncIterator[Slot | None]:
-        """A mutation that was asked for in this incarnation. None: a restore has replaced the books
-        since, and it has no place in them (R3)."""
+        """Enter a barrier mutation like `mutation`, unless a restore has made the change stale.
+
+        It yields None instead of a `Slot` if a restore has replaced the state since the change was
+        requested. The caller must then change nothing (R3).
+
+        Args:
+            kind: The mutation's label, which the ledger checks.
+            incarnation: The incarnation in which the change was requested.
+        """
         async with self.mutation(kind) as slot:
             yield slot if incarnation == self.incarnation else None
 
     async def tend(self) -> None:
-        """Acknowledge and clear what is owed, while dispatch is open."""
+        """Send pending acknowledgements, clear unneeded rows, and reconcile if that is due.
+
+        It does nothing while dispatch is stopped.
+        """
         await self.outbox.flush_while_open()
         if self.ledger.uncleared() and not self.gate.closed:
             async with self.mutation("clear") as slot:
@@ -225,13 +249,13 @@ class BookKeeper:
     # -- helpers -------------------------------------------------------------------------------
 
     async def agents(self) -> Sequence[str]:
-        """The agent servers that rollouts are sent to."""
+        """Return the agent servers that rollouts are sent to."""
         if not self._servers:
             self._servers = tuple(await self.gym.agents())
         return self._servers
 
     def _replace(self, books: Books) -> None:
-        """All or nothing. Raises ValueError for books that do not balance."""
+        """Replace the state. If the new one is inconsistent, raise ValueError and keep the old."""
         before = self.loader.state_dict()
         try:
             if books.loader is not None:
@@ -245,10 +269,10 @@ class BookKeeper:
         self.bell.ring()
 
     async def _clear(self, slot: Slot) -> None:
-        """Clear rows that nobody needs. What fails stays owed, and is tried with the next ones.
+        """Delete the rows that are no longer needed. After a failure, the next call retries them.
 
-        While dispatch is stopped nothing is cleared: Gym's part may name these rows, and the cut
-        has to hold every row that it names.
+        Nothing is deleted while dispatch is stopped. Gym's part may name these rows, and the
+        snapshot must contain every row that it names.
         """
         if self.gate.closed:
             return

@@ -1,4 +1,4 @@
-"""Which prompt comes next: anything with `state_dict` and `load_state_dict`."""
+"""Loaders, which choose the next prompt and can save and restore their position."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ IfOther = Literal["raise", "start", "continue"]
 
 
 class OtherDataSet(ValueError):
-    """A place is whole, and belongs to another list. The text says what to do."""
+    """A saved position is intact, but belongs to another data set. The message says what to do."""
 
 
 class Loader(Protocol):
@@ -49,8 +49,15 @@ class Loader(Protocol):
 
 @frozen
 class Place:
-    """State of a `ListLoader`. ended: after the last epoch; spare: prompts put back, which are
-    drawn first. length, and name or columns (their digests), say in which list (R11)."""
+    """The saved position of a `ListLoader`.
+
+    `length`, with either `name` or `columns`, identifies the data set (R11).
+
+    Attributes:
+        ended: Whether the last epoch has ended.
+        spare: The prompts that were put back, which are drawn first.
+        columns: A digest of each column, over a sample of the rows.
+    """
 
     length: int
     drawn: int = 0
@@ -63,12 +70,12 @@ class Place:
 
     @classmethod
     def is_one(cls, state: Mapping[str, Any]) -> bool:
-        """Has a `ListLoader` saved this, with or without saying in which list?"""
+        """Return whether a `ListLoader` saved this state, with or without `name` and `columns`."""
         return state.keys() | {"name", "columns"} == fields_dict(cls).keys()
 
     @classmethod
     def read(cls, state: Mapping[str, Any]) -> Place:
-        """Raises ValueError for what is no place in a list."""
+        """Parse a saved position. Raise ValueError if it is invalid or outside of its list."""
         place = strict.read(cls, state, "the loader's place")
         if not all(0 <= index < place.length for index in (place.next, *place.spare)):
             raise ValueError(f"the loader's place is outside of its list: {place}")
@@ -87,7 +94,7 @@ class ListLoader:
             groups. "continue" keeps the position, for the same prompts after an edit.
     """
 
-    _if_other: IfOther = "raise"  # of a subclass with an `__init__` of its own
+    _if_other: IfOther = "raise"  # the default for a subclass with its own `__init__`
 
     def __init__(
         self,
@@ -148,14 +155,18 @@ class ListLoader:
             _log.warning("another data set (%s): if_other=%r applies", difference, self._if_other)
             if self._if_other == "start":
                 place = Place(self._at.length, place.drawn)
-        ended = place.ended and self._ends_at(place.epoch)  # there may be more epochs now
+        ended = place.ended and self._ends_at(place.epoch)  # The job may have more epochs now.
         self._at = evolve(place, ended=ended, name=self._at.name, columns=self._at.columns)
 
     def _ends_at(self, epoch: int) -> bool:
         return self._epochs is not None and bool(epoch >= self._epochs)
 
     def _difference(self, place: Place) -> str:
-        """Between its list and this one; "": none. Raises OtherDataSet unless `if_other` helps."""
+        """Describe how the data set of a saved position differs from this one, or return "".
+
+        Raises:
+            OtherDataSet: They differ, and `if_other` does not allow that difference.
+        """
         here, ways = self._at, {"start": "to begin this one at its first prompt"}
         if place.length != here.length:
             found = f"it is of a list of {place.length} prompts, this list has {here.length}"
@@ -174,15 +185,17 @@ class ListLoader:
         name, columns = self._at.name, self._at.columns
         if place.name is not None:
             return "" if place.name == name else f"its name was {place.name!r}, and is {name!r}"
-        if name is not None and place.columns:  # named since: a name alone proves nothing
+        # The data set got its name after the snapshot, so compare the content.
+        if name is not None and place.columns:
             columns = column_digests(self._tasks)
         changed = changed_columns(place.columns, columns)
         return f"values or their order differ in {some(map(repr, changed))}" if changed else ""
 
 
 def starts_anew(loader: Loader, state: Mapping[str, Any] | None) -> bool:
-    """Will the indexes of the prompts drawn so far mean nothing once this state is loaded?"""
+    """Return whether loading this state switches data sets, which voids earlier prompt indexes."""
     if not isinstance(loader, ListLoader) or state is None or loader._if_other != "start":
         return False
-    ours = {key: state[key] for key in fields_dict(Place) if key in state}  # a subclass may add
+    # A subclass may have added keys.
+    ours = {key: state[key] for key in fields_dict(Place) if key in state}
     return bool(loader._difference(Place.read(ours)))

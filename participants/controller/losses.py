@@ -33,7 +33,10 @@ class _Staged:
 
 
 class RestoreLosses:
-    """A restore may be rolled back after `stage`, so only `report` counts anything."""
+    """Collects what a restore discards, and reports it once the restore has taken effect.
+
+    A restore may be rolled back after `stage`, so nothing is counted before `report`.
+    """
 
     def __init__(self, costs: Costs) -> None:
         self._costs = costs
@@ -41,7 +44,13 @@ class RestoreLosses:
         self._discarded_steps: dict[int, Work] = {}
 
     def stage(self, loaded: Loaded, live_turns: int, steps: dict[int, Work]) -> None:
-        """live_turns: of the rollouts that continue. steps: the result of `discarded_work`."""
+        """Remember a restore's decisions for `report`.
+
+        Args:
+            loaded: The decisions.
+            live_turns: The turns of the rollouts that continue.
+            steps: The result of `discarded_work`.
+        """
         self._staged = _Staged(loaded, live_turns, steps)
 
     def roll_back(self) -> None:
@@ -67,7 +76,7 @@ class RestoreLosses:
             )
 
     def step_requested(self, step: int) -> None:
-        """Discarding a step was a loss only if the trainer then asks for it."""
+        """Count a discarded step as lost work, now that the trainer has requested it again."""
         if (work := self._discarded_steps.pop(step, None)) is not None:
             self._costs.redone(STEP_MISMATCH, work.turns, work.tokens)
             _log.warning(
@@ -83,7 +92,10 @@ async def discarded_work(plane: DataPlane, loaded: Loaded) -> dict[int, Work]:
 
 
 async def _work_in(plane: DataPlane, keys: Sequence[str]) -> Work:
-    """A row that cannot be read, or lacks the column `turns`, stands for one turn."""
+    """Count the turns and tokens in these training rows.
+
+    A row without the column `turns` counts as one turn. If reading fails, every row does.
+    """
     turns = tokens = 0
     try:
         for batch in batches(keys):

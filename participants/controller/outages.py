@@ -1,4 +1,4 @@
-"""What becomes of a rollout that an outage ended (W51)."""
+"""Handles rollouts that were ended by an outage (W51)."""
 
 from __future__ import annotations
 
@@ -14,8 +14,13 @@ _log = logger("quiesce.pump")
 
 
 class Outages:
-    """back_off: waits before the try with this number. persist: makes a change of the books, also
-    if the data plane is away for a while."""
+    """Masks a rollout after an outage if its group allows that, and otherwise starts it over.
+
+    Args:
+        rl: The controller.
+        back_off: Waits before the attempt with the given number.
+        persist: Applies a change to the controller, retrying while the data plane is unreachable.
+    """
 
     def __init__(
         self,
@@ -24,10 +29,10 @@ class Outages:
         persist: Callable[[Callable[[], Awaitable[object]]], Awaitable[None]],
     ) -> None:
         self._rl, self._back_off, self._persist = rl, back_off, persist
-        self._met = Counter[str]()  # in a row, by rollout
+        self._met = Counter[str]()  # consecutive outages, by rollout
 
     async def took(self, request: RunRequest, reply: RunReply) -> bool:
-        """Count the end of a run. True: it was an outage, and is masked or has started over."""
+        """Count how a run ended. If an outage ended it, handle that and return True."""
         rl, name = self._rl, request.rollout_id
         rl.costs.count("ends", reply.end)
         if rl.in_flight(request) is not None:

@@ -1,4 +1,4 @@
-"""The controller as a participant: the first to stop, the last to open (S5)."""
+"""The controller participant, which is the first to pause and the last to resume (S5)."""
 
 from __future__ import annotations
 
@@ -56,14 +56,14 @@ class Controller(Participant):
         ack_limit_s: float = 2.0,
     ) -> None:
         self.rl, self.calls, self.ack_limit_s = rl, frozenset(calls), ack_limit_s
-        self._saved: tuple[object, ...] | None = None  # the last cut: fence, changes, anchor
+        self._saved: tuple[object, ...] | None = None  # fence, changes and anchor of the last cut
         self._before: Records | None = None  # the bookkeeping that a restore replaced
-        self._gave_up_waiting: Fence | None = None  # the last save that could not wait (L13)
+        self._gave_up_waiting: Fence | None = None  # the last save whose wait failed (L13)
 
     # -- save ----------------------------------------------------------------------------------
 
     async def preflight(self, attempt: Attempt) -> None:
-        """Nothing changed: since a snapshot that was published, not only attempted."""
+        """Skip the save during a commit, or if nothing changed since the last published one."""
         if not isinstance(self.rl, Watched):
             return
         if self.rl.committing:
@@ -83,6 +83,7 @@ class Controller(Participant):
         await self.rl.flush_acks(min(self.ack_limit_s, attempt.remaining_s()))
 
     async def _until_recovered(self, attempt: Attempt, limit_s: float) -> None:
+        """Wait for runs that are being recovered, unless that has already failed in this save."""
         may_wait = isinstance(self.rl, Recovered) and self._gave_up_waiting != attempt.fence
         if may_wait and not await cast("Recovered", self.rl).until_recovered(limit_s):
             self._gave_up_waiting = attempt.fence
@@ -94,7 +95,8 @@ class Controller(Participant):
             return {}
         if isinstance(self.rl, RlController):
             unsaved = await self.rl.unsaved(runs, after_loss=gym["_losses"])
-        # If this save aborts, the next one has them. One with a deadline may be the last.
+        # After an abort, the next save includes them. A save with a deadline may be the last one,
+        # so it never aborts here.
         may_abort = attempt.answer_timeout_s is None and self._gave_up_waiting != attempt.fence
         if may_abort and gym["_losses"] and isinstance(self.rl, Recovered):
             self.rl.check_recovered(runs.keys() - unsaved.keys())
@@ -116,8 +118,11 @@ class Controller(Participant):
         return facts | ({"restarts": unsaved} if unsaved else {})
 
     async def resume(self, attempt: Attempt | Restore) -> None:
-        """Gym has confirmed, or is named: those servers get nothing until they have. After a
-        restore this is what makes the pumps send unfinished rollouts as run n+1."""
+        """Open dispatch, except to servers that have not confirmed their release.
+
+        Those servers get no work until they are open again. After a restore, this makes the pump
+        send each unfinished rollout as its next run.
+        """
         if isinstance(attempt, Restore) and isinstance(self.rl, RlController):
             self.rl.rollbacks = attempt.facts.get("gym", {}).get("_rollbacks", ())
         if isinstance(attempt, Restore) and attempt.snapshot and isinstance(self.rl, Anchored):
@@ -128,7 +133,7 @@ class Controller(Participant):
     # -- restore -------------------------------------------------------------------------------
 
     async def fence(self, restore: Restore) -> None:
-        """A start from nothing has no further step."""
+        """Stop dispatch. Without a snapshot, also reset the state, since `restore` is skipped."""
         self.rl.stop_dispatch()
         self._saved = self._before = None
         if restore.snapshot is None:
@@ -154,12 +159,15 @@ class Controller(Participant):
         return dict(strict.write(loaded))
 
     async def _load(self, records: Records | None, found: Found) -> Loaded:
-        """What is replaced is kept for a rollback, with the results that came in until now."""
+        """Load saved records, and retain the current state, with its results, for a rollback."""
         self._before = self.rl.state().records
         return await self.rl.load(records, found)
 
     async def rollback(self, restore: Restore) -> None:  # noqa: ARG002
-        """Dispatch stays closed: the trainer decides how to go on after a failed restore (R2)."""
+        """Put back the state from before the restore.
+
+        Dispatch stays closed, because the trainer decides what follows a failed restore (R2).
+        """
         if self._before is not None:
             await self.rl.load(self._before, None)
             self._before = None
@@ -168,10 +176,13 @@ class Controller(Participant):
 
     @classmethod
     def inspect(cls, saved: SavedPart) -> Mapping[str, Any]:
-        """Where every prompt was at the cut; `_books`: what a restore would begin with. Raises
-        SnapshotRejected for records that are missing or that it would refuse.
+        """Return the number of records of each name, and of prompts in each state, in a saved part.
 
-        Books and references are those of our own ledger; another `RlState` may keep none.
+        For the built-in ledger, the result also has the state that a restore would start from
+        (`_books`) and its references to other parts. Another `RlState` may have neither.
+
+        Raises:
+            SnapshotRejected: Records are missing, or a restore would refuse them.
         """
         try:
             index, records = _read(saved)
@@ -186,14 +197,14 @@ class Controller(Participant):
 
 @frozen
 class _Index:
-    """`index.json`. records: how many of each name."""
+    """The content of `index.json`. `records` is the number of records of each name."""
 
     records: dict[str, int]
     counts: dict[str, Any]
 
 
 def check_index(facts: Facts, found: Facts) -> None:
-    """Raises ValueError where the manifest names other records than the index."""
+    """Raise ValueError if the manifest's `facts` and the index list different records."""
     said, there = (index.get("records") for index in (facts, found))
     if said is not None and said != there:
         raise ValueError(f"{INDEX}.json names {there}; the manifest says {said}")
@@ -208,7 +219,7 @@ def _write(part: PartWriter, records: Records, index: Mapping[str, Any]) -> None
 
 
 def _read(saved: SavedPart) -> tuple[_Index, dict[str, list[Any]]]:
-    """Every record that the index names. Raises ValueError when one is missing."""
+    """Return the index and all records that it lists. Raise ValueError if one is missing."""
     index = strict.read(_Index, saved.document(INDEX), f"{INDEX}.json")
     records = {name: list(saved.records(name)) for name in index.records}
     for name, count in index.records.items():

@@ -1,4 +1,4 @@
-"""The rollout pump: draws prompts, sends rollouts, takes results in, starts over what failed."""
+"""The rollout pump, which draws prompts, sends runs, stores results and restarts failed runs."""
 
 from __future__ import annotations
 
@@ -25,22 +25,22 @@ from quiesce.participants.trouble import Trouble, Troubles
 
 _log = logger("quiesce.pump")
 
-# A run that ends with one of these can never finish.
+# A run that is refused with one of these codes can never finish.
 LOST = wire.LOST | SURELY_LOST | {wire.NO_CONTINUATION, wire.REPLAY_MISMATCH, ROWS_MISSING}
 LOST |= {wire.RESTART_ONLY}
 LOOP_FAILED = "loop_failed"
 BAD_RESULT = "bad_result"
-# A tool that is broken for a second fails every loop at once, as often as they are tried: each
-# next try waits longer, or that second would use up all start-overs of every rollout.
+# Start-overs for these reasons wait longer each time. Otherwise a tool that is broken for one
+# second would fail every retry at once, and use up the start-overs of all rollouts.
 OF_THE_LOOP = frozenset({LOOP_FAILED, BAD_RESULT})
-# Asking again cannot help.
+# Sending the same request again cannot help with these.
 FINAL = LOST | OF_THE_LOOP
-NO_TASK = "no_task"  # why a group was dropped: the loader does not give its prompt
-BAD_TASK = "bad_task"  # why a group was dropped: its prompt cannot be sent
-SILENT = "silent"  # it has not confirmed the end of a save: nothing is sent to it
+NO_TASK = "no_task"  # A group was dropped because the loader did not return its prompt.
+BAD_TASK = "bad_task"  # A group was dropped because its prompt cannot be sent.
+SILENT = "silent"  # The server has not confirmed the end of a save, so nothing is sent to it.
 ADMIT_EVERY_S = 5.0
 MAX_RETRY_DELAY_S = 30.0
-MAX_BAD_TASKS = 100  # in a row: then it is the data set, and not a prompt
+MAX_BAD_TASKS = 100  # So many in a row mean that the data set is broken, not one prompt.
 
 
 class RolloutPump:
@@ -84,8 +84,8 @@ class RolloutPump:
         self._of_servers, self._of_the_plane = Troubles(_log), Trouble(_log)
         self._recovering = Recovering(rl)
         self._outages = Outages(rl, lambda attempt: sleep(self._delay(attempt)), self._persist)
-        self._answered = False  # was any rollout?
-        self._bad_tasks = 0  # since the last one that was sent
+        self._answered = False  # whether any run has ever had a response
+        self._bad_tasks = 0  # since the last task that could be sent
         self.last_refusal = ""
 
     @property
@@ -114,7 +114,7 @@ class RolloutPump:
             while True:
                 heard = self.rl.bell.heard()
                 if groups is not None and incarnation != self.rl.incarnation:
-                    break  # these groups were named before a restore
+                    break  # These groups were chosen before a restore.
                 self._start(tasks, self._waiting(groups))
                 if groups is None:
                     self._check_data_set()
@@ -127,7 +127,11 @@ class RolloutPump:
         await self.rl.tend()
 
     def _check_data_set(self) -> None:
-        """Or a column without JSON would use up all prompts, and the job would seem to end well."""
+        """Raise `BadValue` if every task, or `MAX_BAD_TASKS` in a row, could not be sent.
+
+        Otherwise one column that is not JSON would use up all prompts, and the job would appear to
+        succeed.
+        """
         loader, dropped = self.rl.loader, self.rl.ledger.totals.dropped
         all_bad = self._bad_tasks and loader.exhausted and dropped.get(BAD_TASK) == loader.drawn
         if all_bad or self._bad_tasks >= MAX_BAD_TASKS:
@@ -140,8 +144,11 @@ class RolloutPump:
         return not self._running and waiting is None and drawn
 
     def _waiting(self, groups: Collection[str] | None) -> Iterator[str]:
-        """Runs without a task. First those in flight: whoever waited for their answers was
-        cancelled, or a restore was rolled back. Then those that Gym waits for."""
+        """Yield the rollouts that need an asyncio task, most urgent first.
+
+        Runs in flight come first. They have no task if it was cancelled or a restore was rolled
+        back. The unsent runs follow, starting with those that Gym is waiting for.
+        """
         sent, left = self.rl.ledger.sent(), list[str]()
         if len(sent) > len(self._running):
             left = [rollout_id for rollout_id in sent if rollout_id not in self._running]
@@ -151,7 +158,7 @@ class RolloutPump:
                 yield rollout_id
 
     async def _draw(self, tasks: asyncio.TaskGroup) -> None:
-        """New prompts, where there is room left."""
+        """Draw and start new groups while there is capacity."""
         while len(self._running) < self.concurrency and self._may_draw():
             group = await self.rl.draw()
             if group is not None:
@@ -170,7 +177,7 @@ class RolloutPump:
         return self.rl.open_groups < self.max_open_groups
 
     async def _tend(self) -> None:
-        """ACKs and rows that are owed; what fails is tried again, not in a hot circle."""
+        """Keep acknowledging results and clearing rows, and back off after a failure."""
         while True:
             heard = self.rl.bell.heard()
             await self.rl.tend()
@@ -182,7 +189,10 @@ class RolloutPump:
                         await heard.wait()
 
     async def _admit(self) -> None:
-        """A run that has not been sent asks for no health check, so this does."""
+        """Periodically check whether the servers that the gate excludes can take work again.
+
+        Runs that wait at the gate have not been sent, so they trigger no health check themselves.
+        """
         while self._recovering.informed:
             await self.rl.gate.until_excluding()
             await asyncio.sleep(ADMIT_EVERY_S)
@@ -190,7 +200,7 @@ class RolloutPump:
                 await self._recovering.admit_open_servers()
 
     async def _one(self, rollout_id: str) -> None:
-        """One run, from the gate to its end in the ledger."""
+        """Send the rollout's current run, and follow it until the ledger records its end."""
         try:
             if await self._leaves_with_its_group(rollout_id):
                 return
@@ -207,7 +217,7 @@ class RolloutPump:
             self.rl.bell.ring()
 
     async def _send(self, rollout_id: str) -> wire.RunRequest | None:
-        """A group whose prompt the loader does not give, however often it is asked, is dropped."""
+        """Return the run's request, or None. Drop the group if its task cannot be obtained."""
         why: Exception | None = None
         for attempt in range(self._attempts):
             try:
@@ -217,14 +227,14 @@ class RolloutPump:
             except BadValue as error:
                 await self._drop(rollout_id, BAD_TASK, str(error))
                 return None
-            except Exception as error:  # noqa: BLE001  a loader is somebody's code
+            except Exception as error:  # noqa: BLE001  The loader is user code.
                 why = error
             await self._sleep(self._delay(attempt))
         await self._drop(rollout_id, NO_TASK, f"the loader does not give its prompt: {why!r}")
         return None
 
     async def _drop(self, rollout_id: str, reason: str, why: str) -> None:
-        """Its group, which no further try would help. Said once for all siblings."""
+        """Drop the rollout's group because no retry can help. Log it once for all siblings."""
         entry = self.rl.ledger.get(rollout_id)
         if entry is None or entry.over or await self._leaves_with_its_group(rollout_id):
             return
@@ -235,7 +245,10 @@ class RolloutPump:
             await self._persist(partial(self.rl.drop, entry.group, reason))
 
     async def _leaves_with_its_group(self, rollout_id: str) -> bool:
-        """Wait for a drop of its group, which would only cancel a run that began now."""
+        """If the rollout's group is being dropped, wait for the drop and return True.
+
+        A run that started now would only be cancelled by that drop.
+        """
         entry = self.rl.ledger.get(rollout_id)
         if entry is None or entry.group not in self.rl.dropping:
             return False
@@ -244,7 +257,7 @@ class RolloutPump:
         return True
 
     async def _see_through(self, request: wire.RunRequest) -> None:
-        """Through RECOVER, until the run is sealed, closed, recovered or has started over."""
+        """Follow `RECOVER` until the run is sealed, stale, resubmitted or started over."""
         state, reason, waits = RECOVER.initial, "", 0
         while (step := RECOVER.states[state].step) and (entry := self.rl.in_flight(request)):
             event = OK
@@ -252,7 +265,8 @@ class RolloutPump:
                 reason = await self._play(entry.server, request) or ""
                 event = event_of(NO_ANSWER if reason == SILENT else reason)
             elif step == "recall":
-                is_adrift = request.rollout_id in self.rl.adrift  # Its server may just be back.
+                # Its server may have just come back.
+                is_adrift = request.rollout_id in self.rl.adrift
                 excused = bool(waits) or reason == SILENT or is_adrift
                 reason = NO_ANSWER if reason == SILENT else reason
                 event = await self._recovering.recall(entry, reason, excused=excused)
@@ -270,6 +284,7 @@ class RolloutPump:
             self.rl.adrift.discard(request.rollout_id)
 
     async def _play(self, server: str, request: wire.RunRequest) -> str | None:
+        """Call `_result`, and drop the group if the task or the result cannot be sent."""
         try:
             return await self._result(server, request)
         except BadValue as error:
@@ -284,8 +299,15 @@ class RolloutPump:
         await self._persist(partial(self._recovering.start_over, request, reason))
 
     async def _result(self, server: str, request: wire.RunRequest) -> str | None:
-        """Ask for it as often as that may help. Returns why there is none; None: nothing more is to
-        be done. Refused("unauthorized"): no rollout of this trainer was ever let in."""
+        """Send the request, and retry for as long as that may help.
+
+        Returns:
+            The reason why there is no result, or None if nothing is left to do.
+
+        Raises:
+            Refused: The server rejects the run token, and no run of this trainer has ever had a
+                response. The code is `unauthorized`.
+        """
         again: str | None = None
         attempt = 0
         while attempt < self._attempts:
@@ -295,9 +317,9 @@ class RolloutPump:
             if again is None or again in FINAL:
                 return again
             if self._recovering.informed and again == SILENT:
-                return again  # a look tells whether it is still held
+                return again  # A health check shows whether the server is still paused.
             if self._recovering.informed and attempt + 1 == self._attempts:
-                break  # the look has to be of this moment
+                break  # Skip the last delay, so that the health check directly follows the failure.
             attempt += await self._back_off(server, request, attempt)
         if again == wire.UNAUTHORIZED and not self._answered:
             why = f"{server} takes no rollout of this trainer: give both the same run_token"
@@ -305,7 +327,7 @@ class RolloutPump:
         return NO_ANSWER
 
     async def _back_off(self, server: str, request: wire.RunRequest, attempt: int) -> bool:
-        """Wait before the next try. Return False if news of its server has cut that short."""
+        """Wait before the next attempt. Return False if the wait was interrupted."""
         if request.rollout_id not in self.rl.adrift:
             await self._sleep(self._delay(attempt))
             return True
@@ -316,8 +338,11 @@ class RolloutPump:
         return False
 
     async def _persist(self, change: Callable[[], Awaitable[object]]) -> None:
-        """Raises the last OSError or TimeoutError of a data plane that stays away: nobody's
-        rollouts go on without it. So it gets more time than a server."""
+        """Apply a change, retrying after errors of the data plane, and raise the last error.
+
+        No rollout can continue without the data plane, so it gets twice as many attempts as a
+        server.
+        """
         for attempt in range(2 * self._attempts):
             try:
                 await change()
@@ -331,12 +356,15 @@ class RolloutPump:
                 return
 
     def _delay(self, attempt: int) -> float:
-        doubled = min(attempt, 64)  # a night of troubles is more than a float holds
+        doubled = min(attempt, 64)  # During a long outage, the power would overflow a float.
         return float(min(self._delay_s * 2**doubled, MAX_RETRY_DELAY_S))
 
     async def _ask(self, server: str, request: wire.RunRequest) -> str | None:
-        """Send the run, wait for its result and take it in. Returns why there is none; None:
-        nothing more is to be done."""
+        """Send the request once, wait for the result, and store it.
+
+        Returns:
+            The reason why there is no result, or None if nothing is left to do.
+        """
         await self.rl.gate.opened()
         if not self.rl.gate.lets(server):
             self.rl.adrift.add(request.rollout_id)
@@ -367,7 +395,7 @@ class RolloutPump:
             if refusal.code not in LOST | {wire.PARKED}:
                 self._of_servers.met(server, request.rollout_id, refusal.code, refusal)
             return refusal.code
-        except (ValueError, OSError, TimeoutError) as error:  # never a row with a made-up reward
+        except (ValueError, OSError, TimeoutError) as error:  # Never store a made-up reward.
             _log.warning("%s: %s", request.rollout_id, error)
             return BAD_RESULT
         return None

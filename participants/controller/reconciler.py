@@ -28,13 +28,13 @@ _ROLLOUT_ID = re.compile(r"p(?P<number>[0-9]{1,18})(f(?P<fork>[0-9]{1,18}))?_g[0
 
 
 class Reconciler:
-    """Runs once a minute, and whenever the last unfinished rollout has ended."""
+    """Deletes leftovers once a minute, and whenever the last unfinished rollout has ended."""
 
     def __init__(self, rl: BookKeeper) -> None:
         self._rl, self._trouble = rl, Trouble(_log)
         self._gym = cast("Reconciles", rl.gym) if hasattr(rl.gym, "inventory") else None
         self._due_at_s: float | None = None
-        self._has_played = False  # since the last time that nothing was in flight
+        self._has_played = False  # whether any run was active since the last idle period
 
     def due_in_s(self) -> float | None:
         """Return when to call `run_if_due` at the latest, or None if there is no need."""
@@ -60,7 +60,7 @@ class Reconciler:
             over = {server: list(filter(self._is_over, names)) for server, names in held.items()}
             if over := {server: names for server, names in over.items() if names}:
                 await answer_of(self._gym.retire_on(over, TIMEOUT_S, incarnation))
-            # The ledger clears the rows of those that it still has.
+            # Rollouts that are still in the ledger have their rows cleared through it.
             rows = [key for key in await rl.plane.keys(CAPTURE) if self._has_left(owner_of(key))]
             if rows:
                 async with rl.change("clear", incarnation) as slot:
@@ -78,7 +78,10 @@ class Reconciler:
         return self._has_left(rollout_id)
 
     def _has_left(self, rollout_id: str) -> bool:
-        """Other rollouts, such as an evaluation's, use the same servers and have other names."""
+        """Return whether this controller created the rollout, and has removed it from the ledger.
+
+        Other rollouts, such as those of an evaluation, use the same servers under other names.
+        """
         if self._rl.ledger.get(rollout_id) or not (name := _ROLLOUT_ID.fullmatch(rollout_id)):
             return False
         if name["fork"] is not None:

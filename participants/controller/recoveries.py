@@ -1,4 +1,4 @@
-"""Counts a recovery once its rollout has continued, and knows which are still waiting (L14)."""
+"""Tracks the rollouts that wait for recovery, and counts each once it has continued (L14)."""
 
 from __future__ import annotations
 
@@ -13,18 +13,25 @@ from quiesce.participants.gym.protocol.wire import RunReply, capture_key
 
 @frozen
 class Waiting:
-    """How many rollouts have not continued since a server was lost or became unreachable, and the
-    servers that did not answer when they were last tried."""
+    """The rollouts that are blocked by a lost or unreachable server.
+
+    Attributes:
+        rollouts: How many have not continued since then.
+        servers: The servers that did not respond when they were last tried.
+    """
 
     rollouts: int = 0
     servers: tuple[str, ...] = ()
 
 
 class Recoveries:
-    """A rollout is resubmitted about once a minute while its server is down. All of those runs
-    are one recovery, which is complete when a run captures a turn or ends without an outage.
+    """Tracks resubmitted rollouts until they continue.
 
-    unreachable: the servers that did not answer the last health check.
+    A rollout is resubmitted about once a minute while its server is down. All of those runs are one
+    recovery, which is complete when a run captures a turn or ends without an outage.
+
+    Attributes:
+        unreachable: The servers that did not respond to the last health check.
     """
 
     def __init__(self, costs: Costs) -> None:
@@ -39,11 +46,12 @@ class Recoveries:
         """Return the resubmitted rollouts that have not continued, started over or ended."""
         return {
             name
-            for name, runs in self._pending.copy().items()  # a scraper's thread may ask
+            for name, runs in self._pending.copy().items()  # A metrics thread may call this.
             if (entry := ledger.get(name)) and entry.unfinished and entry.lineage < runs[-1][0]
         }
 
     def see_turns(self, capture_keys: Iterable[str], ledger: Ledger) -> None:
+        """Count the recoveries whose runs have captured a turn, and forget obsolete ones."""
         if not self._pending:
             return
         with_turns, waiting = _runs_of(capture_keys), self.waiting(ledger)
@@ -54,6 +62,7 @@ class Recoveries:
                 del self._pending[name]
 
     def see_end(self, reply: RunReply) -> None:
+        """Count the recoveries that this ended run completes, and stop tracking its rollout."""
         continued = _runs_of(reply.rows)
         if not reply.is_outage:
             continued.add(capture_key(reply.rollout_id, reply.attempt_index))

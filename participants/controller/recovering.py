@@ -1,4 +1,7 @@
-"""The steps of RECOVER for one run: whether it waits, moves, or starts over (specs/recover.md)."""
+"""The steps of the `RECOVER` table, in which a run waits, is resubmitted or starts over.
+
+specs/recover.md describes the table.
+"""
 
 from __future__ import annotations
 
@@ -23,14 +26,14 @@ from quiesce.participants.gym.protocol.recovery import Outlook
 _log = logger("quiesce.pump")
 
 SURELY_LOST = frozenset({wire.SERVER_LOST, wire.SERVER_AWAY, wire.GIVEN_UP})
-# These have other causes too, which no recovery helps.
+# These codes also have other causes, which a recovery cannot fix.
 PERHAPS_LOST = frozenset({wire.REVISION_MISMATCH, wire.NO_CONTINUATION, wire.CONFLICT})
-MAX_RECOVERIES = 16  # L9: of one history; it may be what kills its servers
-NO_OUTAGE = 8  # a call that keeps failing while everybody answers counts as so many
+MAX_RECOVERIES = 16  # The limit per history, which may itself be what kills its servers (L9).
+NO_OUTAGE = 8  # A call that keeps failing while all servers respond counts as this many recoveries.
 
 
 def event_of(reason: str) -> str:
-    """Of the step `play`. reason: why it brought no result, if it did not."""
+    """Return the event for the step `play`. `reason` is why it had no result, or "" if it had."""
     if not reason:
         return OK
     if reason == NO_ANSWER:
@@ -39,27 +42,36 @@ def event_of(reason: str) -> str:
 
 
 class Recovering:
-    """A Gym without `recover` says nothing of its servers: its runs are recovered where they are,
-    without the snapshot."""
+    """Decides what happens to a run that got no result, and carries that out.
+
+    A Gym actor without a `recover` method reports nothing about its servers. Its runs are then
+    recovered on the same server, without the snapshot.
+    """
 
     def __init__(self, rl: RlController) -> None:
         self._rl, self._outlook = rl, Outlook()
         self._gym = cast("Recovers", rl.gym) if hasattr(rl.gym, "recover") else None
-        self._times = Counter[str]()  # by rollout
+        self._times = Counter[str]()  # recoveries of the current history, by rollout
 
     @property
     def informed(self) -> bool:
+        """Whether the Gym actor can report the health of its servers."""
         return self._gym is not None
 
     async def recall(self, entry: Rollout, reason: str, *, excused: bool) -> str:
-        """Have the snapshot read for whatever was lost. Returns the event. excused: its agent
-        server has been away or held, so its silence may be over by now."""
+        """Check the servers' health, have lost state read from the snapshot, and return the event.
+
+        Args:
+            entry: The rollout whose run got no result.
+            reason: Why it got none.
+            excused: Whether its agent server was unreachable or paused, and so may respond by now.
+        """
         if self._gym is None:
             return self._count(entry, OK) if reason in SURELY_LOST - {wire.GIVEN_UP} else FAILED
         try:
             self._hear(await answer_of(self._gym.recover()))
         except Refused:
-            return AWAY  # the actor itself is
+            return AWAY  # The actor itself is unreachable.
         outlook = self._outlook
         if entry.server in outlook.lost:
             ready = not outlook.reading and await self._replicas(entry)
@@ -68,11 +80,12 @@ class Recovering:
             return FAILED if excused and await self._is_stranded(entry) else AWAY
         if entry.server in outlook.held or outlook.reading:
             return AWAY
-        self._rl.gate.admit(entry.server)  # it is open, whether or not it has confirmed that
+        self._rl.gate.admit(entry.server)  # The server is open, even if it has not confirmed that.
         if reason == NO_ANSWER:
             return OK if excused else FAILED
         if reason in PERHAPS_LOST and outlook.silent - {*await self._rl.agents()}:
-            return AWAY  # That server may have restarted, and cannot be told of the snapshot.
+            # An unreachable server may have restarted, and cannot be sent `recall` yet.
+            return AWAY
         if reason in PERHAPS_LOST and not outlook.losses:
             return FAILED
         if reason == wire.SERVER_AWAY and outlook.silent:
@@ -80,7 +93,7 @@ class Recovering:
         return self._count(entry, OK, NO_OUTAGE if reason == wire.SERVER_AWAY else 1)
 
     async def move(self, request: wire.RunRequest, reason: str) -> None:
-        """L6: run n+1 of the same history."""
+        """Schedule the next run, on a replica if its server is lost, keeping the history (L6)."""
         rl, name = self._rl, request.rollout_id
         if (entry := rl.in_flight(request)) is None:
             return
@@ -93,12 +106,15 @@ class Recovering:
                 rl.recoveries.resubmitted(name, entry.attempt_index + 1, reason)
 
     async def start_over(self, request: wire.RunRequest, reason: str) -> None:
-        """L1: it is no fault of a rollout that its server is away."""
+        """Start the rollout over, without counting it if its server is unreachable (L1).
+
+        An uncounted start-over counts towards `MAX_RECOVERIES` instead.
+        """
         if (entry := self._rl.in_flight(request)) is None:
             return
         away = entry.server in self._outlook.silent and event_of(reason) != FAILED
         if away or reason == wire.GIVEN_UP:
-            reason = NO_ANSWER  # which sends it to the next server
+            reason = NO_ANSWER  # This reason routes the rollout to the next server.
         excused = away and self._count(entry, OK) == OK
         await self._rl.start_over(request, reason, counted=not excused)
         self._rl.recoveries.forget(request.rollout_id)
@@ -106,18 +122,18 @@ class Recovering:
             self.forget(request.rollout_id)
 
     def forget(self, rollout_id: str) -> None:
-        """Its history has ended."""
+        """Reset the rollout's recovery count, because its history has ended."""
         self._times.pop(rollout_id, None)
 
     async def refresh(self) -> None:
-        """Before a run is sent: a server that was given up may be back."""
+        """Check before sending a run whether the servers that were declared lost are back."""
         if self._outlook.lost and self._gym is not None:
             with contextlib.suppress(Refused):
                 now = await answer_of(self._gym.outlook())
                 self._hear(evolve(self._outlook, lost=now.lost))
 
     async def admit_open_servers(self) -> None:
-        """Let work go again to servers that did not confirm a release, once they are open."""
+        """Resume sending to servers that did not confirm a release, once they are open."""
         if self._gym is not None:
             with contextlib.suppress(Refused):
                 self._hear(outlook := await answer_of(self._gym.recover()))
@@ -125,25 +141,27 @@ class Recovering:
                     self._rl.gate.admit(name)
 
     def _hear(self, outlook: Outlook) -> None:
+        """Apply the actor's latest report on the health of its servers."""
         for name in outlook.lost - self._outlook.lost:
             self._rl.backoffs.cut(name)
         self._outlook, self._rl.avoided = outlook, outlook.lost
         self._rl.recoveries.unreachable = outlook.silent
         for name in outlook.lost:
-            self._rl.gate.admit(name)  # runs that wait for it are told that it is given up
+            self._rl.gate.admit(name)  # Let waiting runs through, so that they learn of the loss.
 
     def _count(self, entry: Rollout, event: str, times: int = 1) -> str:
-        """L9: the event, or `failed` if it was recovered too often."""
+        """Count a recovery. Return `event`, or `FAILED` if the history has had too many (L9)."""
         self._times[entry.rollout_id] += times
         return event if self._times[entry.rollout_id] <= MAX_RECOVERIES else FAILED
 
     async def _replicas(self, entry: Rollout) -> list[str]:
+        """Return the replicas of the entry's agent that are neither lost nor unreachable."""
         service, away = service_of(entry.server), self._outlook.lost | self._outlook.silent
         agents = await self._rl.agents()
         return [name for name in agents if service_of(name) == service and name not in away]
 
     async def _is_stranded(self, entry: Rollout) -> bool:
-        """No replica can take its history, but another agent can begin it anew."""
+        """Return whether no replica can continue the rollout, but another agent can restart it."""
         try:
             others = set(await self._rl.candidates(entry.anew(NO_ANSWER)))
         except BadValue:

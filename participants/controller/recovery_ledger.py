@@ -1,8 +1,8 @@
-"""The recovery ledger: one entry per rollout, the authority of the join.
+"""The ledger, which has one entry per rollout and is the source of truth in a restore.
 
-Entries are frozen; every change is one small method that demands a `Slot`: the proof that it
-happens inside a barrier mutation. A trained or dropped rollout leaves the ledger when nothing is
-owed for it any more, and stays counted.
+Entries are immutable. Each method that changes the ledger requires a `Slot`, which proves that it
+runs inside a barrier mutation. A trained or dropped rollout is removed once nothing is left to
+acknowledge or clear for it, and remains counted in the totals.
 """
 
 from __future__ import annotations
@@ -21,10 +21,10 @@ from quiesce.participants.data_plane.participant import TRAINING_ROW
 from quiesce.participants.gym.protocol.values import to_builtins
 from quiesce.participants.gym.protocol.wire import Finished
 
-# What a rollout may become, and from what.
+# For each state, the states from which a rollout may enter it.
 FOLLOWS: Mapping[State, tuple[State, ...]] = {
     "dispatched": ("reserved",),
-    "reserved": ("dispatched",),  # as run n+1
+    "reserved": ("dispatched",),  # for its next run
     "sealed": ("dispatched",),
     "claimed": ("sealed",),
     "trained": ("claimed",),
@@ -33,7 +33,7 @@ FOLLOWS: Mapping[State, tuple[State, ...]] = {
 
 
 class Slot:
-    """A barrier mutation under way. It is void once the mutation has ended."""
+    """A token that proves that a barrier mutation is running. It expires with the mutation."""
 
     def __init__(self, kind: str) -> None:
         self.kind, self._open = kind, True
@@ -42,7 +42,7 @@ class Slot:
         self._open = False
 
     def check(self, *kinds: str) -> None:
-        """Raises InvariantError outside of the mutation, or inside one of another kind."""
+        """Raise `InvariantError` unless the mutation is still running and of one of these kinds."""
         if not self._open:
             raise InvariantError(f"ledger change after its barrier mutation {self.kind!r} ended")
         if self.kind not in kinds:
@@ -51,7 +51,10 @@ class Slot:
 
 @frozen
 class Totals:
-    """Groups trained, the last trained step, and groups dropped by reason; they only grow."""
+    """The number of trained groups, the last trained step, and the dropped groups by reason.
+
+    These only grow.
+    """
 
     trained: int = 0
     trained_step: int = 0
@@ -63,7 +66,7 @@ class Totals:
 
 
 class Written(Sequence[Any]):
-    """Entries as records, made when they are read: thousands at once would stall the trainer."""
+    """Serializes ledger entries lazily, because thousands at once would stall the trainer."""
 
     def __init__(self, entries: tuple[Rollout, ...]) -> None:
         self._entries = entries
@@ -76,12 +79,12 @@ class Written(Sequence[Any]):
 
 
 class Ledger:
-    """All rollouts that something is owed for. Groups are in the order of their prompts."""
+    """All rollouts that still need work or cleanup. Groups are in the order of their prompts."""
 
     def __init__(self, entries: Iterable[Rollout] = (), totals: Totals | None = None) -> None:
         self._entries: dict[str, Rollout] = {}
         self._groups: dict[str, list[str]] = {}
-        # Indexes over the entries; dicts as ordered sets.
+        # Indexes over the entries. The dicts serve as ordered sets.
         self._expected: dict[str, None] = {}
         self._fresh: dict[str, None] = {}
         self._sent: dict[str, None] = {}
@@ -104,31 +107,31 @@ class Ledger:
         return tuple(self._entries.values())
 
     def group(self, group: str) -> tuple[Rollout, ...]:
-        """Its rollouts; empty for a group that is unknown or has left."""
+        """Return a group's entries, or () if the group is unknown or has been removed."""
         return tuple(self._entries[rollout_id] for rollout_id in self._groups.get(group, ()))
 
     def unsent(self) -> Iterator[str]:
-        """Runs to be sent: those that Gym waits for, then the others; each in order of arrival."""
+        """Yield the rollouts to send in order of arrival, first those that Gym is waiting for."""
         yield from self._expected
         yield from self._fresh
 
     def sent(self) -> Collection[str]:
-        """Runs that are in flight."""
+        """Return the rollouts that have a run in flight."""
         return self._sent.keys()
 
     def owed(self) -> tuple[Finished, ...]:
-        """Results that Gym keeps until they are acknowledged."""
+        """Return the unacknowledged results, which Gym still retains."""
         owing = (self._entries[rollout_id] for rollout_id in self._acks)
         return tuple(
             Finished(entry.rollout_id, entry.attempt_index, entry.result_digest) for entry in owing
         )
 
     def uncleared(self) -> tuple[Rollout, ...]:
-        """Rollouts with rows that nobody needs any more."""
+        """Return the rollouts that have rows which are no longer needed."""
         return tuple(self._entries[rollout_id] for rollout_id in self._uncleared)
 
     def places(self) -> dict[str, int]:
-        """Groups by where they are. Raises InvariantError for siblings that contradict."""
+        """Count the groups in each state. Raise `InvariantError` if siblings' states conflict."""
         counts = Counter({"trained": self.totals.trained})
         counts["dropped"] = sum(self.totals.dropped.values())
         for name in self._groups:
@@ -142,20 +145,20 @@ class Ledger:
 
     @classmethod
     def read(cls, records: Iterable[object], totals: object) -> Ledger:
-        """Raises ValueError naming every bad key, or a rollout that is there twice."""
+        """Parse a saved ledger. Raise ValueError for invalid keys or a duplicate rollout."""
         entries = (strict.read(Rollout, record, "a record of the ledger") for record in records)
         return cls(entries, strict.read(Totals, totals, "the ledger's totals"))
 
     # -- changes, each inside a barrier mutation -------------------------------------------------
 
     def begin(self, slot: Slot, step: int) -> None:
-        """The trainer has trained up to this step before the first prompt was drawn here."""
+        """Record the step that the trainer had reached before the first prompt was drawn."""
         slot.check("draw")
         _must(not self._entries, f"step {step} cannot be where a ledger with rollouts begins")
         self.totals = evolve(self.totals, trained_step=int(step))
 
     def reserve(self, slot: Slot, group: str, prompt: int, servers: Sequence[str]) -> None:
-        """A prompt was drawn: one rollout per server named."""
+        """Add a group for a drawn prompt, with one rollout for each item of `servers`."""
         slot.check("draw")
         _must(group not in self._groups and bool(servers), f"group {group} is reserved twice")
         for number, server in enumerate(servers):
@@ -164,13 +167,13 @@ class Ledger:
                     rollout_id=f"{group}_g{number}",
                     group=group,
                     generation=number,
-                    prompt=to_builtins(prompt),  # a loader may shuffle with numpy
+                    prompt=to_builtins(prompt),  # A loader may return a NumPy integer.
                     server=server,
                 )
             )
 
     def dispatch(self, slot: Slot, rollout_id: str, server: str | None = None) -> Rollout:
-        """server: where it goes, if not to its own."""
+        """Mark the run as sent to `server`, by default the one that it was assigned to."""
         slot.check("dispatch")
         entry = self._entries[rollout_id]
         return self._change(evolve(entry, state="dispatched", server=server or entry.server))
@@ -178,7 +181,10 @@ class Ledger:
     def seal(
         self, slot: Slot, rollout_id: str, result: str, row: str, rows: tuple[str, ...]
     ) -> None:
-        """Its training row is in the data plane. result, row: digests; rows: to be cleared."""
+        """Mark the rollout as finished, once its training row is in the data plane.
+
+        `result` and `row` are digests. `rows` are the keys of the capture rows to clear.
+        """
         slot.check("finish")
         before = self._entries[rollout_id]
         self._change(
@@ -194,7 +200,7 @@ class Ledger:
         )
 
     def mask(self, slot: Slot, rollout_id: str) -> None:
-        """The row that it was sealed with only holds its place."""
+        """Record that the sealed rollout's training row is only a placeholder."""
         slot.check("finish")
         self._put(evolve(self._entries[rollout_id], reason=MASKED))
 
@@ -207,13 +213,16 @@ class Ledger:
         *,
         counted: bool = True,
     ) -> None:
-        """Its history is thrown away: run n+1 begins anew. Gym names `rows` until that run is
-        there, so they are cleared when it is over."""
+        """Discard the rollout's history, so that its next run starts from the prompt.
+
+        Gym refers to the capture rows in `rows` until that run arrives, so they are cleared only
+        after it has ended.
+        """
         slot.check("start_over")
         self._change(evolve(self._entries[rollout_id].anew(reason, counted=counted), rows=rows))
 
     def recover(self, slot: Slot, rollout_id: str, server: str) -> None:
-        """A server that it used is lost: its history goes on there, as run n+1."""
+        """Schedule the next run on `server` with the same history, after a server was lost."""
         slot.check("recover")
         entry = self._entries[rollout_id]
         self._change(evolve(entry.next_run("recovery"), server=server, rows=entry.rows))
@@ -226,9 +235,10 @@ class Ledger:
     def train(
         self, slot: Slot, groups: Sequence[str], step: int, rows: Mapping[str, tuple[str, ...]]
     ) -> None:
-        """The step that used these groups is durable. rows: their capture rows, to be cleared."""
+        """Mark a committed step's groups as trained. `rows` has the capture rows to clear."""
         slot.check("optimizer_commit")
-        # An earlier one has claimed after a restore whose anchor had its number (R12).
+        # The step can be an earlier one, if it claimed groups after a restore whose anchor already
+        # covered its number (R12).
         _must(step <= self.totals.trained_step + 1, f"step {step} is not the next one")
         for entry in chain.from_iterable(map(self.group, groups)):
             self._change(evolve(entry, state="trained", rows=rows.get(entry.rollout_id, ())))
@@ -239,7 +249,7 @@ class Ledger:
     def drop(
         self, slot: Slot, group: str, reason: str, rows: Mapping[str, tuple[str, ...]]
     ) -> None:
-        """Give a group up. rows: capture rows of its rollouts, to be cleared."""
+        """Mark a group as dropped. `rows` has the capture rows to clear, by rollout."""
         slot.check("drop")
         _must(group in self._groups, f"group {group} has left, and cannot be dropped")
         for entry in self.group(group):
@@ -248,8 +258,10 @@ class Ledger:
         self.totals = self.totals.after_drop(reason)
 
     def cleared(self, slot: Slot, rollouts: Iterable[Rollout]) -> None:
-        """The rows that these entries named are gone from the data plane. An entry that has moved
-        on in between owes only what it has named since."""
+        """Record that the rows which these entries named have been deleted from the data plane.
+
+        If an entry has changed since, the rows that were added to it still have to be cleared.
+        """
         slot.check("finish", "start_over", "drop", "optimizer_commit", "clear")
         for before in rollouts:
             entry = self._entries.get(before.rollout_id)
@@ -259,7 +271,7 @@ class Ledger:
                 self._put(evolve(entry, rows=rows, row_key=row_key))
 
     def acknowledged(self, slot: Slot, results: Iterable[Finished]) -> None:
-        """Gym has dropped these results. One that has left in between is fine."""
+        """Record that Gym has deleted these results. Entries that are gone are ignored."""
         slot.check("acknowledge")
         for result in results:
             entry = self._entries.get(result.rollout_id)
@@ -269,7 +281,7 @@ class Ledger:
     # -- helpers -------------------------------------------------------------------------------
 
     def _change(self, entry: Rollout) -> Rollout:
-        """Its state is another one."""
+        """Store an entry with a new state, after checking that the transition is allowed."""
         name, before, of = entry.rollout_id, self._entries[entry.rollout_id], FOLLOWS[entry.state]
         _must(before.state in of, f"{name} is {before.state}; {entry.state} follows only {of}")
         _must(bool(entry.row_key) or not entry.held, f"{name}: no training row")
@@ -277,7 +289,7 @@ class Ledger:
         return entry
 
     def _put(self, entry: Rollout) -> None:
-        """The only place that changes an entry: keeps the indexes with it."""
+        """Store an entry and update the indexes. Every change of an entry goes through here."""
         name = entry.rollout_id
         if name not in self._entries:
             self._groups.setdefault(entry.group, []).append(name)
@@ -300,10 +312,11 @@ class Ledger:
 
 
 PLACES = ("trained", "claimed", "buffered", "in_flight", "reserved", "dropped")
-_CALLED = {"dispatched": "in_flight", "sealed": "buffered"}  # the others as the state itself
+_CALLED = {"dispatched": "in_flight", "sealed": "buffered"}  # Other states keep their names.
 
 
 def _place(group: str, states: set[State]) -> str:
+    """Return the state of a group, given the states of its rollouts."""
     if len(states) == 1:
         (state,) = states
         return _CALLED.get(state, state)
@@ -327,8 +340,11 @@ def _must(condition: bool, otherwise: str) -> None:
 
 
 def references(entries: Iterable[Rollout]) -> dict[str, Any]:
-    """What a saved ledger says of other parts, in the words of `quiesce verify`: training rows
-    that must be there, and the rollouts (`_live`) whose capture rows still matter."""
+    """Return a saved ledger's references to other parts, in the format of `quiesce verify`.
+
+    `_needs` lists the training rows that must exist, and `_live` lists the rollouts whose capture
+    rows still matter.
+    """
     entries = list(entries)
     rows = {entry.row_key: entry.rollout_id for entry in entries if entry.row_key and entry.held}
     live = [entry.rollout_id for entry in entries if entry.unfinished]

@@ -1,6 +1,6 @@
-"""The replay index: which complete groups wait for the trainer, and which step claimed which.
+"""The replay index, which lists the complete groups and the steps that have claimed them.
 
-It holds names only; the rows are in the data plane, the states in the ledger.
+It holds only names. The rows are in the data plane, and the rollouts' states are in the ledger.
 """
 
 from __future__ import annotations
@@ -14,30 +14,36 @@ from quiesce.fsm.ports.outcome import InvariantError
 
 @define
 class ReplayIndex:
-    """First complete, first claimed.
+    """A queue of complete groups, which steps claim in the order of completion.
 
-    buffered: complete groups, oldest first. claims: step (in decimal) to its groups.
+    Attributes:
+        buffered: The complete, unclaimed groups, oldest first.
+        claims: The groups that each step has claimed. The key is the step as a decimal string.
     """
 
     buffered: tuple[str, ...] = ()
     claims: dict[str, tuple[str, ...]] = field(factory=dict)
 
     def of_step(self, step: int) -> tuple[str, ...] | None:
-        """The groups that a step claimed; None when it claimed none."""
+        """Return the groups that a step has claimed, or None if it has made no claim."""
         return self.claims.get(str(step))
 
     def add(self, group: str) -> None:
-        """All siblings of this group are sealed."""
+        """Queue a group whose rollouts are all sealed."""
         if group in self.buffered:
             raise InvariantError(f"group {group} is buffered twice")
         self.buffered += (group,)
 
     def remove(self, group: str) -> None:
-        """The group was dropped; fine when it was not complete."""
+        """Remove a dropped group. A group that is not queued is ignored."""
         self.buffered = tuple(name for name in self.buffered if name != group)
 
     def ready(self, groups: int | Collection[str]) -> tuple[str, ...] | None:
-        """The oldest complete ones, so many, or these; None while not all of them are complete."""
+        """Return the groups that `claim` would take, or None if too few are complete.
+
+        Args:
+            groups: How many of the oldest complete groups to take, or the names of the groups.
+        """
         if isinstance(groups, int):
             return self.buffered[:groups] if groups <= len(self.buffered) else None
         return tuple(groups) if set(groups) <= set(self.buffered) else None
@@ -51,12 +57,15 @@ class ReplayIndex:
         return claimed
 
     def trained(self, step: int) -> tuple[str, ...]:
-        """The step is durable: its groups leave."""
+        """Remove and return the groups of a step that has been committed."""
         return self.claims.pop(str(step))
 
     def roll_back(self, anchor_step: int) -> tuple[tuple[str, ...], tuple[str, ...]]:
-        """Groups of steps that the anchor contains, and of those that it does not; the latter
-        are buffered again, ahead of the others (R6)."""
+        """Clear all claims, and requeue at the front the groups of steps after the anchor (R6).
+
+        Returns:
+            The groups of the steps that the anchor contains, and the requeued groups.
+        """
         claims = sorted((int(step), groups) for step, groups in self.claims.items())
         kept = tuple(group for step, groups in claims if step <= anchor_step for group in groups)
         undone = tuple(group for step, groups in claims if step > anchor_step for group in groups)

@@ -1,4 +1,4 @@
-"""A restore of our own bookkeeping: read the records, join them with Gym's part, apply. Pure."""
+"""Computes the controller's restored state from its saved records and Gym's part, without I/O."""
 
 from __future__ import annotations
 
@@ -29,14 +29,20 @@ from quiesce.participants.gym.protocol.placement import home, service_of
 from quiesce.participants.gym.protocol.wire import capture_key
 
 NAMES = ("ledger", "totals", "loader", "replay")
-GAVE_UP = "gave_up"  # a group of which a rollout started over too often, or cannot end well
-RESTORED = "restored"  # the books were replaced since
+# A group was dropped because a rollout started over too often or cannot succeed.
+GAVE_UP = "gave_up"
+RESTORED = "restored"  # A restore has replaced the state since the operation began.
 
 
 @frozen
 class Books:
-    """All of the bookkeeping, as it is saved. loader: its place; None: where it is. late_steps:
-    claimed after the anchor's checkpoint was written, although its number covers them (R12)."""
+    """The controller's complete state, as it is saved.
+
+    Attributes:
+        loader: The loader's position, or None to leave it unchanged.
+        late_steps: The steps that claimed their groups after the anchor's checkpoint was written,
+            although the anchor's step number covers them (R12).
+    """
 
     ledger: Ledger = field(factory=Ledger)
     replay: ReplayIndex = field(factory=ReplayIndex)
@@ -47,7 +53,7 @@ class Books:
 
     @classmethod
     def read(cls, records: Records) -> Books:
-        """Raises ValueError naming what is missing or wrong."""
+        """Parse saved records. Raise ValueError, naming what is missing or invalid."""
         for name in NAMES:
             if name not in records or (name != "ledger" and len(records[name]) != 1):
                 raise ValueError(f"the controller's records must hold {name!r}")
@@ -55,7 +61,7 @@ class Books:
             raise ValueError(f"the loader's place is {loader!r}")
         ledger = Ledger.read(records["ledger"], records["totals"][0])
         replay = strict.read(ReplayIndex, records["replay"][0], "the replay index")
-        costs = (records.get("costs") or [{}])[0]  # an older snapshot has none
+        costs = (records.get("costs") or [{}])[0]  # Older snapshots have no costs.
         forks = ForkedGroups.read(records.get("forks", ()))
         late = tuple(records.get("late_steps", ()))
         if any(type(step) is not int or replay.of_step(step) is None for step in late):
@@ -85,11 +91,24 @@ def resolve(
     rows_saved: bool = False,
     other_prompts: bool = False,
 ) -> tuple[Books, Loaded]:
-    """The bookkeeping after the join, every unfinished rollout as run n+1, and what to tell the
-    others. servers: the agent servers that there are now. rows_saved: the snapshot has the rows
-    too, so none that it names may be missing. Raises ValueError for that, and when the ledger and
-    the trainer's checkpoint do not fit (R6). other_prompts: the job goes on with another data set,
-    so every untrained group is dropped (R11)."""
+    """Return the restored state, and the decisions that the other participants must apply.
+
+    Every unfinished rollout gets its next run number.
+
+    Args:
+        books: The saved state. Its replay index and forks are changed in place.
+        found: What the other participants restored.
+        capture: The keys of the capture rows that exist.
+        train: The keys of the training rows that exist.
+        servers: The current agent servers.
+        max_start_overs: The number of start-overs beyond which a rollout's group is dropped.
+        rows_saved: Whether the snapshot includes the rows, so that none it names may be missing.
+        other_prompts: Whether the data set has changed, which drops all untrained groups (R11).
+
+    Raises:
+        ValueError: A saved row is missing, or the ledger does not match the trainer's checkpoint
+            (R6).
+    """
     claims = dict(books.replay.claims)
     totals, entries = _at_anchor(books, found.anchor_step)
     gym, capture, train = GymPart.read(found.gym), frozenset(capture), frozenset(train)
@@ -105,7 +124,8 @@ def resolve(
     reason = GAVE_UP
     if other_prompts:
         given_up, reason = {entry.group for entry in joined if not entry.over}, OTHER_PROMPTS
-        joined = [entry if entry.over else entry.anew(reason) for entry in joined]  # none is kept
+        # No result is retained.
+        joined = [entry if entry.over else entry.anew(reason) for entry in joined]
     after = [_dropped(entry, reason) if entry.group in given_up else entry for entry in joined]
     if given_up:
         totals = totals.after_drop(reason, len(given_up))
@@ -122,15 +142,18 @@ def resolve(
 
 
 def too_late(step: int) -> Refused:
-    """For what a trainer asks of a step that it began before a restore."""
+    """Return the error for an operation on a step that began before a restore."""
     return Refused(
         RESTORED, f"step {step} is of before the restore: go on from the checkpoint that it named"
     )
 
 
 def balance(ledger: Ledger, replay: ReplayIndex, drawn: int, forked: int = 0) -> dict[str, int]:
-    """The conservation equation: drawn + forked = trained + claimed + buffered + in flight +
-    reserved + dropped, and ledger and replay index agree. Raises InvariantError."""
+    """Check that every group is accounted for, and return the number in each state.
+
+    The sum drawn + forked must equal trained + claimed + buffered + in flight + reserved + dropped,
+    and the ledger must agree with the replay index. Otherwise it raises `InvariantError`.
+    """
     places = ledger.places()
     if (counted := sum(places.values()) - forked) != drawn:
         raise InvariantError(f"{drawn} prompts were drawn, the ledger has {counted}: {places}")
@@ -141,7 +164,7 @@ def balance(ledger: Ledger, replay: ReplayIndex, drawn: int, forked: int = 0) ->
 
 
 def _at_anchor(books: Books, anchor_step: int | None) -> tuple[Totals, list[Rollout]]:
-    """Steps that the anchor contains are trained; claims of later ones are undone (R6)."""
+    """Mark the steps that the anchor contains as trained, and undo later claims (R6)."""
     totals = books.ledger.totals
     anchor = totals.trained_step if anchor_step is None else anchor_step
     late = tuple(
@@ -179,7 +202,10 @@ def _discarded_steps(
 def _with_unreceived_as_unsent(
     entries: Sequence[Rollout], gym: GymPart, capture: Collection[str]
 ) -> list[Rollout]:
-    """A new run that was sent as the save began waited at its closed server, and never started."""
+    """Mark new runs as unsent if Gym does not know them and they have no turns.
+
+    Such a run was sent as the save began. It waited at its paused server, and never started.
+    """
     known, with_turns = gym.rollouts(), {key.partition("/")[0] for key in capture}
     return [
         evolve(entry, state="reserved")
@@ -192,8 +218,11 @@ def _with_unreceived_as_unsent(
 
 
 def _moved(entry: Rollout, gym: GymPart, servers: Sequence[str]) -> Rollout:
-    """On the agent server that staged it; without one where it was, or at home among the replicas
-    that there are now (R10)."""
+    """Return the entry with the agent server that it should continue on (R10).
+
+    That is the server that staged it, or else its previous server, or else its `home` among the
+    current replicas.
+    """
     alike = [name for name in servers if service_of(name) == service_of(entry.server)]
     part = gym.of(entry.rollout_id)
     if part is not None and part["server"] in alike:
@@ -210,6 +239,7 @@ def _dropped(entry: Rollout, reason: str) -> Rollout:
 def _loaded(
     before: Sequence[Rollout], after: Sequence[Rollout], gym: GymPart, kept: tuple[str, ...]
 ) -> Loaded:
+    """Summarize a restore's decisions, given the ledger entries before and after it."""
     begun = {entry.rollout_id: entry.reason for entry in after if entry.begins_anew}
     going_on = [entry for entry in after if entry.unfinished and not entry.begins_anew]
     continued = [entry.rollout_id for entry in going_on if entry.expect != "finished"]

@@ -1,4 +1,4 @@
-"""The way of a finished rollout into the data plane: its captured calls become one training row."""
+"""Combines the captured calls of a finished rollout into a training row, and stores it."""
 
 from __future__ import annotations
 
@@ -43,12 +43,14 @@ async def put_row(
     more: Row,
     rollbacks: Rollbacks,
 ) -> str:
-    """Returns the row's digest. more: further columns. After an outage the row has no reward and no
-    tokens (W51).
+    """Build and store a rollout's training row, and return the row's digest.
 
-    Raises Refused("rows_missing") when a capture row is not there, ValueError for a result of
-    which the trainer's rows do not take something, whatever it is; OSError or TimeoutError of the
-    data plane.
+    After an outage, the row has no reward and no tokens (W51). `more` holds additional columns.
+
+    Raises:
+        Refused: A capture row is missing. The code is `rows_missing`.
+        ValueError: The result cannot be made into a training row, whatever the underlying error.
+        OSError: The data plane failed. It may be a TimeoutError.
     """
     calls = [] if reply.is_outage else await _captured(plane, reply)
     try:
@@ -66,6 +68,7 @@ async def put_row(
 
 
 def _assembled(assemble: Assemble, calls: list[PackedRow], reply: RunReply) -> dict[str, Any]:
+    """Call `assemble`, with plain rows unless it is marked as accepting packed ones."""
     if not any(assemble is known for known in PACKED_ASSEMBLERS):
         return cast("dict[str, Any]", to_builtins(assemble(list(map(unpack_row, calls)), reply)))
     row = assemble(calls, reply)
@@ -73,10 +76,10 @@ def _assembled(assemble: Assemble, calls: list[PackedRow], reply: RunReply) -> d
 
 
 def _summary(value: Any) -> Any:
-    """Return what stands for a column in the row's digest, without expanding a packed one."""
+    """Return what represents a column in the row's digest, without expanding a packed column."""
     if type(value) is TokenSpans:
         return [(chunk.id, start, stop) for chunk, start, stop in value.spans]
-    # The digest refuses a number that is not finite, so it has to see such a column.
+    # An array with a non-finite number is not hashed here, so that the digest rejects it.
     if type(value) is array and (value.typecode != "d" or math.isfinite(sum(value))):
         return hashlib.sha256(value).hexdigest()
     return value

@@ -1,4 +1,4 @@
-"""One rollout as the recovery ledger knows it."""
+"""A rollout's entry in the ledger."""
 
 from __future__ import annotations
 
@@ -11,17 +11,25 @@ UNFINISHED: tuple[State, ...] = ("reserved", "dispatched")
 HELD: tuple[State, ...] = ("sealed", "claimed")
 OVER: tuple[State, ...] = ("trained", "dropped")
 Expect = Literal["fresh", "continuation", "finished", "recovery"]
-MASKED = "masked"  # `reason` of a finished rollout that an outage ended, and the column of its row
+# The `reason` of a rollout that was masked after an outage, and the column that marks its row.
+MASKED = "masked"
 
 
 @frozen(kw_only=True)
 class Rollout:
-    """One sibling of a prompt group.
+    """The ledger entry of one rollout in a group.
 
-    attempt_index: its run. lineage: the run in which its present history began. reserved: this
-    run is not sent yet; `expect` and `expect_call` say what its /run will expect (R7).
-    rows: capture rows that are to be cleared. row_key: its training row while that is in the
-    data plane. start_overs: how often a history was thrown away.
+    Attributes:
+        generation: Its index in the group.
+        state: "reserved" until the current run is sent, and "sealed" once its row is stored.
+        attempt_index: The number of its current run.
+        lineage: The number of the run in which its current history began.
+        expect: The state that its `/run` request expects to find on the server (R7).
+        expect_call: The model call after which that request expects to continue.
+        start_overs: How many times its history was discarded, as counted towards the limit.
+        row_key: The key of its training row, while that row is in the data plane.
+        ack_owed: Whether its result still has to be acknowledged to Gym.
+        rows: The keys of the capture rows that still have to be cleared.
     """
 
     rollout_id: str
@@ -48,25 +56,26 @@ class Rollout:
 
     @property
     def begins_anew(self) -> bool:
-        """This run is not sent yet, and has no history to go on from."""
+        """Whether the current run is not sent yet and has no history to continue from."""
         return self.state == "reserved" and self.expect == "fresh"
 
     @property
     def held(self) -> bool:
-        """Its training row must stay."""
+        """Whether its training row must stay in the data plane."""
         return self.state in HELD
 
     @property
     def over(self) -> bool:
+        """Whether it has been trained on or dropped."""
         return self.state in OVER
 
     @property
     def settled(self) -> bool:
-        """Nothing is owed for it any more."""
+        """Whether it is over, with nothing left to acknowledge or clear."""
         return self.over and not (self.ack_owed or self.row_key or self.rows)
 
     def next_run(self, expect: Expect, call: str | None = None) -> Rollout:
-        """Run n+1, not sent yet. What belonged to a result of run n is forgotten."""
+        """Return the entry for the next, unsent run, without the current run's result."""
         return evolve(
             self,
             state="reserved",
@@ -81,6 +90,11 @@ class Rollout:
         )
 
     def anew(self, reason: str, *, counted: bool = True) -> Rollout:
-        """Its next run begins from nothing. counted: a history is thrown away."""
+        """Return the entry for a next run that starts from the prompt.
+
+        Args:
+            reason: Why it starts over.
+            counted: Whether to add one to `start_overs`.
+        """
         run, start_overs = self.attempt_index + 1, self.start_overs + counted
         return evolve(self.next_run("fresh"), lineage=run, reason=reason, start_overs=start_overs)

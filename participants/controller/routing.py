@@ -1,4 +1,4 @@
-"""Which agent servers may run a rollout."""
+"""Chooses the agent servers that may run a rollout."""
 
 from __future__ import annotations
 
@@ -12,26 +12,29 @@ from quiesce.participants.gym.protocol.ends import SANDBOX
 from quiesce.participants.gym.protocol.placement import home, service_of
 
 Route = Callable[[Mapping[str, Any]], str]
-NO_ANSWER = "no_answer"  # why a run starts over: its server gave none
+NO_ANSWER = "no_answer"  # The reason for a start-over when the server did not respond.
 
 
 def candidates(
     entry: Rollout, servers: Sequence[str], route: Route | None, loader: Loader
 ) -> Sequence[str]:
-    """Where this run may go, best first. A run without a history can use any server that suits its
-    task: siblings are spread over them, so one that is down must not cost every group."""
+    """Return the agent servers that may take this run, best first.
+
+    A run with a history stays on its server. Any other can use every server that suits its task.
+    Siblings are spread over the servers, so one that is down would otherwise fail every group.
+    """
     if not entry.begins_anew:
         return (entry.server,)
     if route is not None:
         servers = _routed(loader.task(entry.prompt), route, servers)
     own = entry.server if entry.server in servers else home(entry.rollout_id, servers)
     first = servers.index(own) + (entry.reason == NO_ANSWER)
-    first += entry.reason == SANDBOX  # sandboxes may fail on one host only
+    first += entry.reason == SANDBOX  # Sandboxes may be failing on only one host.
     return (*servers[first:], *servers[:first])
 
 
 def _routed(task: Mapping[str, Any], route: Route, servers: Sequence[str]) -> list[str]:
-    """The replicas of the agent that `route` names. Raises BadValue if there are none (W39)."""
+    """Return the replicas of the agent that `route` names, or raise `BadValue` (W39)."""
     try:
         agent = route(task)
     except Exception as error:

@@ -1,6 +1,7 @@
-"""What the Controller participant needs of a trainer's own bookkeeping: five calls.
+"""The protocols that the `Controller` participant needs from a trainer's bookkeeping.
 
-A trainer that has its own controller implements `RlState`; `RlController` is ours.
+A trainer with its own controller implements the five methods of `RlState`. `RlController` is the
+built-in implementation.
 """
 
 from __future__ import annotations
@@ -139,21 +140,29 @@ class Watched(Protocol):
 
 @runtime_checkable
 class Anchored(Protocol):
-    """Optional: compares the trainer's step numbers with its anchors (R12)."""
+    """An optional extension of `RlState` that compares step numbers with anchors (R12)."""
 
     def anchor_saved(self, anchor: Anchor | None) -> None:
-        """Called in the cut, before `state`, with the anchor of the new snapshot."""
+        """Record the anchor of a new snapshot. It is called during the cut, before `state`."""
 
     def anchor_restored(self, anchor: Anchor | None) -> None:
-        """Called before dispatch opens, with the anchor of the restored snapshot."""
+        """Record the anchor of the restored snapshot. It is called before dispatch opens."""
 
 
 @runtime_checkable
 class Recovered(Protocol):
-    """Optional: keeps runs that lost their agent server from missing a snapshot (L13)."""
+    """An optional extension of `RlState` that keeps recovering runs in snapshots (L13)."""
 
     async def until_recovered(self, limit_s: float) -> bool:
-        """Wait for them. False: this save cannot, and goes on without them."""
+        """Wait at most `limit_s` seconds for the runs that lost their agent server.
+
+        Returns:
+            False if the wait failed, so that this save continues without them.
+        """
 
     def check_recovered(self, runs: Collection[str]) -> None:
-        """In the cut. runs: the rollouts that Gym's part accounts for. Raises Unavailable."""
+        """Raise `Unavailable` during the cut if a run that is being recovered is missing.
+
+        Args:
+            runs: The rollouts that Gym's part accounts for.
+        """

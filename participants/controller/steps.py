@@ -1,4 +1,4 @@
-"""Rollouts for a synchronous trainer: it hands over the prompts of one step and waits for them."""
+"""Rollouts for a synchronous trainer, which submits one step's prompts and waits for the rows."""
 
 from __future__ import annotations
 
@@ -30,7 +30,12 @@ Task = Mapping[str, Any]
 
 @frozen
 class Handed:
-    """Prompts of one step. first: number of the first one; digests: one of each."""
+    """The prompts that the trainer submitted for one step.
+
+    Attributes:
+        first: The number of the first prompt.
+        digests: A digest of each prompt.
+    """
 
     first: int
     digests: tuple[str, ...]
@@ -38,8 +43,12 @@ class Handed:
 
 @frozen
 class Place:
-    """State of a `StepLoader`. steps: by their numbers in decimal, those that no checkpoint of
-    the trainer contains."""
+    """The saved state of a `StepLoader`.
+
+    Attributes:
+        steps: The steps that no trainer checkpoint contains yet, keyed by the step as a decimal
+            string.
+    """
 
     drawn: int = 0
     steps: dict[str, Handed] = field(factory=dict)
@@ -50,27 +59,29 @@ def _digests(tasks: Sequence[Task]) -> tuple[str, ...]:
 
 
 class StepLoader:
-    """`Loader` of a trainer whose own data loader decides: prompts are numbered as they come.
+    """A `Loader` for a trainer that chooses its own prompts. It numbers them as they arrive.
 
-    After a restore the trainer comes to the same steps again, as a rule with the same prompts. One
-    whose group was given up is drawn again.
+    After a restore, the trainer repeats the same steps, normally with the same prompts. A prompt
+    whose group was dropped is drawn again.
     """
 
     def __init__(self) -> None:
         self._at = Place()
-        self._tasks: dict[int, Task] = {}  # of the step that the trainer is at
+        self._tasks: dict[int, Task] = {}  # of the trainer's current step, by prompt number
         self._to_draw: list[int] = []
 
     def outdated(self, step: int, tasks: Sequence[Task]) -> range:
-        """Numbers of the prompts that this step had, if these are other ones."""
+        """Return the numbers of the step's earlier prompts if `tasks` differs from them."""
         known = self._at.steps.get(str(step))
         if known is None or known.digests == _digests(tasks):
             return range(0)
         return range(known.first, known.first + len(known.digests))
 
     def hand_over(self, step: int, tasks: Sequence[Task], drawn: Container[int]) -> range:
-        """Numbers of these prompts: those that the step has, or new ones. drawn: prompts that have
-        a group; the others are to be drawn."""
+        """Set a step's tasks, and return their numbers. Unchanged tasks keep their numbers.
+
+        `drawn` holds the prompts that already have a group. The others are queued for `draw`.
+        """
         digests, known = _digests(tasks), self._at.steps.get(str(step))
         if known is None or known.digests != digests:
             known = self._at.steps[str(step)] = Handed(self.drawn, digests)
@@ -85,7 +96,7 @@ class StepLoader:
         return any(0 <= number - handed.first < len(handed.digests) for handed in steps)
 
     def forget(self, step: int) -> None:
-        """A checkpoint contains all steps up to this one."""
+        """Forget all steps up to and including this one, because a checkpoint contains them."""
         steps = {name: handed for name, handed in self._at.steps.items() if int(name) > step}
         self._at = Place(self.drawn, steps)
 
@@ -121,6 +132,8 @@ class StepLoader:
 
 
 class _OfSteps(RlController):
+    """The controller behind `StepRollouts`, which does not allow forks."""
+
     async def fork(self, *_: Any, **__: Any) -> str:
         raise Refused(NOT_FORKABLE, "a step has one group for each of its tasks: use a Runner")
 
@@ -216,7 +229,7 @@ class StepRollouts:
             as_json(task, "task", f"task {number} of step {step} is not JSON")
         await self._drop(step, self._loader.outdated(step, tasks))
         self.rl.losses.step_requested(step)
-        async with self.rl.mutation("draw") as slot:  # all of them or none
+        async with self.rl.mutation("draw") as slot:  # Draw all of the step's prompts or none.
             if self._loader.drawn == 0:
                 self.rl.ledger.begin(slot, step - 1)
             numbers = self._loader.hand_over(step, tasks, self._groups())
@@ -237,11 +250,11 @@ class StepRollouts:
         return [entry.rollout_id for group in groups for entry in self.rl.ledger.group(group)]
 
     def _groups(self) -> dict[int, str]:
-        """By prompt, the group that it was drawn for and that was not given up."""
+        """Return the group of each prompt, except for groups that are trained or dropped."""
         return {entry.prompt: entry.group for entry in self.rl.ledger.entries() if not entry.over}
 
     async def _drop(self, step: int, numbers: range) -> None:
-        """Rollouts of these prompts do not come again."""
+        """Drop the groups of these replaced prompts, and of steps that the trainer skipped."""
         if numbers and self.rl.replay.of_step(step) is not None:
             raise ValueError(
                 f"step {step} has its rollouts: one batch of prompts belongs to each step. Play "
@@ -256,7 +269,7 @@ class StepRollouts:
             )
         groups = self._groups()
         for number, group in groups.items():
-            # A restore also brings back steps that the trainer may then pass over (R12).
+            # A restore can also bring back steps that the trainer then skips (R12).
             passed_over = not self._loader.has(number) and group in self.rl.replay.buffered
             if number in numbers or passed_over:
                 await self.rl.drop(group, OTHER_PROMPTS)
@@ -267,5 +280,5 @@ class StepRollouts:
         Call it inside `Engine.exclusive`, and set the anchor to the same step before that block
         ends.
         """
-        await self.rl.commit(step, partial(asyncio.sleep, 0))  # it is written already
+        await self.rl.commit(step, partial(asyncio.sleep, 0))  # The checkpoint is already written.
         self._loader.forget(step)

@@ -1,4 +1,4 @@
-"""From token-capture rows to a training row. Pure."""
+"""Pure functions that build a training row from token-capture rows."""
 
 from __future__ import annotations
 
@@ -18,9 +18,10 @@ from quiesce.participants.gym.protocol.values import as_json
 from quiesce.participants.gym.protocol.weights import UNKNOWN_VERSION
 from quiesce.participants.gym.protocol.wire import RESUMPTIONS, RunReply
 
-# `p7_g2/call-0`, `p7_g2-a1/call-4`: capture key, slash, model call (wire.capture_key).
+# A capture row's key is `<wire.capture_key>/<model call>`, as in `p7_g2/call-0` or
+# `p7_g2-a1/call-4`.
 _CAPTURE = re.compile(r"(?P<rollout>.+?)(-a[0-9]+)?/[^/]+")
-_IMAGE_COLUMNS = ("image_ids", "new_images")  # of a capture row
+_IMAGE_COLUMNS = ("image_ids", "new_images")  # in a capture row
 
 Rollbacks = Sequence[Sequence[int]]
 F = TypeVar("F")
@@ -28,7 +29,7 @@ PACKED_ASSEMBLERS: list[object] = []
 
 
 def owner(capture_row: str) -> str:
-    """The rollout that a token-capture row belongs to. Raises ValueError for another key."""
+    """Return the rollout that a capture row belongs to. Raise ValueError for any other key."""
     found = _CAPTURE.fullmatch(capture_row)
     if found is None:
         raise ValueError(f"{capture_row!r} is not the key of a token-capture row")
@@ -42,7 +43,7 @@ def owner_of(capture_row: str) -> str:
 
 
 def owned(capture_rows: Iterable[str], rollouts: Iterable[str]) -> dict[str, tuple[str, ...]]:
-    """Of these keys, those of these rollouts, by rollout. Whoever put another key owns it."""
+    """Return the capture row keys of each of these rollouts. Other keys are ignored."""
     found: dict[str, list[str]] = {rollout_id: [] for rollout_id in rollouts}
     for key in capture_rows:
         if (mine := found.get(owner_of(key))) is not None:
@@ -51,13 +52,13 @@ def owned(capture_rows: Iterable[str], rollouts: Iterable[str]) -> dict[str, tup
 
 
 def digest(value: Any) -> str:
-    """SHA-256 of canonical JSON, in hex."""
+    """Return the SHA-256 of the value's canonical JSON, in hex."""
     text = json.dumps(value, sort_keys=True, separators=(",", ":"), allow_nan=False)
     return hashlib.sha256(text.encode()).hexdigest()
 
 
 def digest_by_value(value: Any, name: str) -> str:
-    """`digest`, also of types that only `as_json` knows. Raises `BadValue` for other types."""
+    """Return `digest`, also for types that need `as_json`. Raise `BadValue` for other types."""
     try:
         return digest(value)
     except TypeError:
@@ -67,7 +68,8 @@ def digest_by_value(value: Any, name: str) -> str:
 def upgraded(call: Row) -> Row:
     """Return a capture row with the columns that earlier releases did not write.
 
-    A restored rollout has rows of both kinds. Rows that somebody else wrote stay as they are.
+    A restored rollout can have both old and new rows. Rows that quiesce did not write are returned
+    unchanged.
     """
     if "span_versions" in call or not {"choice_lengths", "policy_version"} <= call.keys():
         return call
@@ -119,7 +121,7 @@ def assemble(calls: Sequence[Row], reply: RunReply) -> dict[str, Any]:
 
 
 def _aligned(calls: Sequence[Row]) -> dict[str, Any]:
-    """Return the columns that plain concatenation would get wrong, and those that undo it."""
+    """Return the columns that concatenation would get wrong, and the counts that split them."""
     logprob_counts = [len(call["logprobs"]) for call in calls]
     starts = accumulate(logprob_counts, initial=0)
     experts = (choice for call in calls for choice in json.loads(call["routed_experts"]))
@@ -138,6 +140,7 @@ def _aligned(calls: Sequence[Row]) -> dict[str, Any]:
 
 
 def _images(calls: Sequence[Row], rollout_id: str) -> dict[str, Any]:
+    """Return the image columns, which store each image once and refer to it by index."""
     images = {
         name: image for call in calls for name, image in json.loads(call["new_images"]).items()
     }
@@ -153,7 +156,9 @@ def _images(calls: Sequence[Row], rollout_id: str) -> dict[str, Any]:
 
 
 def marked(row: Row, rollbacks: Rollbacks) -> dict[str, Any]:
-    """Return the row with its column `rolled_back`, if it has versions (U13).
+    """Return a copy of the row with the column `rolled_back`, if it has policy versions (U13).
+
+    That column is 1 for each call whose weights may have been lost in a later restore.
 
     Args:
         row: A training row.
@@ -175,6 +180,7 @@ def _may_exceed(label: int, version: int) -> bool:
 
 
 def _joined(values: Sequence[Any]) -> Any:
+    """Combine one column's values from all calls into the value for the training row."""
     if isinstance(values[0], str):
         return json.dumps(values)
     if isinstance(values[0], (list, tuple, *PACKED_TYPES)):
@@ -183,8 +189,12 @@ def _joined(values: Sequence[Any]) -> Any:
 
 
 def reward(reply: RunReply) -> float:
-    """Raises ValueError rather than to take a failure for a reward of 0. None or a text may be a
-    grader's failure, which passes; anything else that is no number raises `BadValue` (W39)."""
+    """Return the result's reward. A failure is never treated as a reward of 0.
+
+    Raises:
+        ValueError: The reward is None or a string, which may be a temporary failure of a grader.
+        BadValue: The reward is anything else that is not a finite number (W39).
+    """
     value: Any = reply.result.get("reward") if isinstance(reply.result, Mapping) else None
     if (number := finite(value)) is not None:
         return number

@@ -1,4 +1,4 @@
-"""From the captured calls of a rollout to what a trainer learns from: sequences of tokens (T2)."""
+"""Turns the captured calls of a rollout into token sequences to train on (T2)."""
 
 from __future__ import annotations
 
@@ -18,7 +18,8 @@ from quiesce.participants.gym.protocol.wire import NONFINITE_LOGPROB
 
 log = logger("quiesce.controller")
 
-Chain = list[Generation]  # the prompt of each begins with the prompt and the ids of the one before
+# Generations in which each prompt begins with the prompt and the ids of the previous one.
+Chain = list[Generation]
 
 
 @frozen
@@ -102,7 +103,7 @@ def trajectory(row: Mapping[str, Any]) -> Trajectory:
 
 
 def _usable(row: Mapping[str, Any]) -> list[Generation]:
-    """Return the generations whose tokens and context are known. Raises ValueError if none is."""
+    """Return the generations whose tokens and context are known, or raise ValueError if none."""
     try:
         generations = list(generations_of(row)) if row["turns"] else []
     except ValueError as error:
@@ -139,7 +140,10 @@ def _length(generation: Generation) -> int:
 
 
 def _extends(later: Generation, earlier: Generation) -> bool:
-    """Placeholder tokens are the same for every image, so the images must agree too."""
+    """Return whether the later prompt begins with the earlier prompt and its generated ids.
+
+    Placeholder tokens are the same for every image, so the images must match too.
+    """
     start = len(earlier.prompt_ids)
     return (
         later.prompt_ids[start : _length(earlier)] == earlier.ids

@@ -1,4 +1,4 @@
-"""Counts turns and tokens in the capture rows. A count is never worth an error."""
+"""Counts the turns and tokens in capture rows. A failure to count is never raised."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from quiesce.participants.gym.protocol.wire import capture_key
 
 
 def live_turns(keys: Iterable[str], entries: Iterable[Rollout]) -> int:
-    """Of the present histories of unfinished rollouts. keys: of all capture rows."""
+    """Count the turns in unfinished rollouts' current histories, given all capture row keys."""
     by_run = Counter(key.partition("/")[0] for key in keys)
     return sum(
         by_run[capture_key(entry.rollout_id, run)]
@@ -23,7 +23,7 @@ def live_turns(keys: Iterable[str], entries: Iterable[Rollout]) -> int:
 
 
 async def tokens_in(plane: DataPlane, keys: Collection[str]) -> int:
-    """Generated ones. 0 if a row is gone, or the data plane is away."""
+    """Count the generated tokens in these capture rows. Return 0 if any cannot be read."""
     tokens = 0
     try:
         for some in batches(keys):
