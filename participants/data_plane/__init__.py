@@ -1,1 +1,1 @@
-"""Training and token-capture rows: their port, packed tokens, participant and barrier."""
+"""Storage for training and token-capture rows, with its participant and its barrier."""

@@ -1,8 +1,10 @@
-"""The data-plane barrier: many mutations, or one cut (S3).
+"""The data-plane barrier, which admits either many mutations or one cut (S3).
 
-A mutation is one whole change of rows and books together (rows put + ledger sealed + ACK owed);
-a cut sees all of it or nothing. It is an asyncio object of one event loop: writers in other
-processes do not pass through it, they are quiet during a cut because drain waits for them.
+A mutation is one complete change of rows and controller state, such as storing a row, sealing its
+ledger entry and queuing its acknowledgement. A snapshot contains all of it or none of it.
+
+The barrier belongs to one asyncio event loop. Writers in other processes do not pass through it.
+They are idle during a cut because the drain step has waited for them.
 """
 
 from __future__ import annotations
@@ -22,8 +24,13 @@ Task = asyncio.Task[Any]
 
 @frozen
 class CutTimes:
-    """One cut. waited_s: for running mutations; held_s: the barrier was closed to new ones,
-    the waiting included; delayed: how many mutations had to wait for its end."""
+    """Measurements of one cut.
+
+    Attributes:
+        waited_s: How long it waited for running mutations.
+        held_s: How long the barrier was closed to new mutations, including that wait.
+        delayed: How many mutations had to wait for it to end.
+    """
 
     waited_s: float
     held_s: float
@@ -44,10 +51,10 @@ class AsyncBarrier:
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
         self._clock = clock
         self._mutations = 0
-        self._entered = 0  # running mutations, and waiting ones that a cut's end has let in
+        self._entered = 0  # running mutations, plus waiting ones that the end of a cut has admitted
         self._kinds: dict[Task, str] = {}
         self._cut: _Cut | None = None
-        self._quiet = asyncio.Event()  # set by the last one that leaves
+        self._quiet = asyncio.Event()  # set when the last mutation leaves
         self.last_cut: CutTimes | None = None
 
     @property
@@ -107,7 +114,8 @@ class AsyncBarrier:
             entered = self._clock()
             yield
         finally:
-            # Let in all who wait, on their behalf: a cut that follows at once waits for them.
+            # Count the waiting mutations as entered now, so that the next cut waits for them even
+            # if it starts immediately.
             self._cut, now = None, self._clock()
             self._entered += cut.delayed
             cut.over.set()
@@ -115,6 +123,7 @@ class AsyncBarrier:
             self.last_cut = CutTimes(waited_s, now - asked, cut.delayed)
 
     async def _enter(self) -> None:
+        """Count this task as a running mutation, after waiting for any cut to end."""
         if (cut := self._cut) is None:
             self._entered += 1
             return
@@ -122,7 +131,7 @@ class AsyncBarrier:
         try:
             await cut.over.wait()
         except asyncio.CancelledError:
-            if cut.over.is_set():  # let in and cancelled at once: give the place back
+            if cut.over.is_set():  # It was already counted as entered, so undo that.
                 self._leave()
             else:
                 cut.delayed -= 1
@@ -136,7 +145,7 @@ class AsyncBarrier:
 
 @define
 class _Cut:
-    """One that waits or runs. delayed: how many mutations wait for its end."""
+    """A cut that is waiting or running. `delayed` counts the mutations that wait for it."""
 
     task: Task
     delayed: int = 0

@@ -1,4 +1,4 @@
-"""Packed columns and the chunks of their tokens as JSON values (specs/folder.md, F11)."""
+"""Encodes packed columns and their token chunks as JSON values (specs/folder.md, F11)."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ class _Chunk(msgspec.Struct, forbid_unknown_fields=True, gc=False):
 
 
 class _Columns(msgspec.Struct, array_like=True, gc=False):
-    """A struct, because msgspec would analyze a bare type again for each row."""
+    """A struct around the columns, because msgspec would analyze a bare type for every row."""
 
     by_name: dict[str, _Numbers | list[tuple[str, int, int]]]
 
@@ -39,7 +39,7 @@ def split_row(row: PackedRow) -> tuple[dict[str, Any], dict[str, Any]]:
 
 
 def encode_columns(columns: PackedRow) -> dict[str, Any]:
-    """Token spans become references, so `chunks_of` these columns must be stored too."""
+    """Encode packed columns. Spans become references, so the caller must store their chunks."""
     return {
         name: [[chunk.id, start, stop] for chunk, start, stop in value.spans]
         if type(value) is TokenSpans
@@ -49,7 +49,7 @@ def encode_columns(columns: PackedRow) -> dict[str, Any]:
 
 
 def decode_columns(data: Any, chunks: Mapping[str, Chunk]) -> dict[str, Any]:
-    """Raises ValueError if the data is invalid or refers to an unknown chunk."""
+    """Decode packed columns. Raise ValueError for invalid data or an unknown chunk."""
     return {
         name: TokenSpans([_span(chunks, *span) for span in value])
         if isinstance(value, list)
@@ -109,9 +109,10 @@ def _span(chunks: Mapping[str, Chunk], chunk_id: str, start: int, stop: int) -> 
 
 
 def _encode_numbers(typecode: str, data: bytes) -> dict[str, Any]:
-    """Store the first byte of every number, then the second, and so on, unless all are zero.
+    """Encode numbers as byte planes, omitting the planes that are all zero.
 
-    That leaves three bytes of a token id, and five of a logprob that was a float32.
+    A plane holds the byte at one position of every number. That leaves three bytes of a token id,
+    and five of a logprob that was a float32.
     """
     size = array(typecode).itemsize
     zeros = bytes(len(data) // size)

@@ -28,14 +28,15 @@ from quiesce.participants.data_plane.tokens import PrefixTree
 @frozen
 class _Stored:
     row: PackedRow
-    tag: dict[str, Any] | None  # the commit mark
+    tag: dict[str, Any] | None  # None until the row is committed
 
 
 class _Partition(dict[str, _Stored]):
     """Rows by key.
 
     Attributes:
-        versions: Of the committed rows. They stand apart because a cut copies them twice.
+        versions: The version of each committed row. They are in a separate dict for speed, because
+            each cut copies them twice.
     """
 
     def __init__(self) -> None:
@@ -112,17 +113,17 @@ class MemoryDataPlane:
     # -- PackedPlane ---------------------------------------------------------------------------
 
     async def put_capture(self, key: str, row: PackedRow, base: SharedPrefix | None) -> None:  # noqa: ARG002
-        """Like `put`, for quiesce's own packed rows."""
+        """Store a capture row like `put`, but in quiesce's packed form."""
         await self.put_packed(CAPTURE, {key: row}, {})
 
     async def put_packed(self, partition: str, rows: Mapping[str, PackedRow], tag: Tag) -> None:
-        """Like `put_rows`, for quiesce's own packed rows."""
+        """Store rows like `put_rows`, but in quiesce's packed form."""
         for key, row in rows.items():
             check_packed(key, row)
         await self._put(partition, rows, tag)
 
     async def get_packed(self, partition: str, keys: Iterable[str]) -> dict[str, PackedRow]:
-        """Like `get_rows`, but return the packed rows themselves, which must not be changed."""
+        """Return rows like `get_rows`, but packed and not copied. Do not modify them."""
         return await self._get(partition, keys)
 
     async def row_versions(self, partition: str) -> Mapping[str, Hashable]:
@@ -148,7 +149,8 @@ class MemoryDataPlane:
         return result
 
     async def _called(self, partition: str) -> _Partition:
-        # Like a remote plane, it lets other tasks run, so that it hides no race of its callers.
+        """Count a call, apply any injected delay or fault, and return the partition."""
+        # Let other tasks run, as a remote plane would, so that races in callers stay visible.
         await (asyncio.sleep(0) if self.pause is None else self.pause())
         self.calls += 1
         if self.calls == self._fail_at:

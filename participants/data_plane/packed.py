@@ -1,8 +1,8 @@
-"""Packed rows, and how they get into and out of any data plane.
+"""Packed rows, and functions that store and read them in any data plane.
 
-A packed row is a row in which a list of numbers may be an `array` or `TokenSpans`. Users' code gets
-plain rows, unless its class has the packed method too. Nobody may change a packed row or its
-values, because they are shared without a copy.
+In a packed row, a list of numbers may be an `array` or `TokenSpans`. A user's data plane or sink
+gets plain rows, unless its class also has the packed method. Packed rows and their values must
+never be modified, because they are shared without a copy.
 """
 
 from __future__ import annotations
@@ -41,9 +41,9 @@ _PLAIN_METHODS = ("put", "put_rows", "get_rows")
 
 
 class SharedPrefix(NamedTuple):
-    """A prompt's first `length` ids are those of the prompt and generated ids in capture row `key`.
+    """A hint that a prompt begins with the tokens of an earlier call in the same history.
 
-    That row is an earlier one in the same history.
+    Its first `length` ids match the prompt and generated ids of the capture row `key`.
     """
 
     key: str
@@ -54,24 +54,27 @@ class PackedSink(Protocol):
     """A `CaptureSink` that also takes packed rows."""
 
     async def put_capture(self, key: str, row: PackedRow, base: SharedPrefix | None) -> None:
-        """Like `put`. The row has its whole prompt, so `base` is only a hint."""
+        """Store a packed capture row. It contains its full prompt, so `base` is only a hint."""
 
 
 class PackedPlane(PackedSink, Protocol):
     """A `DataPlane` that also takes and returns packed rows."""
 
     async def put_packed(self, partition: str, rows: Mapping[str, PackedRow], tag: Tag) -> None:
-        """Like `put_rows`."""
+        """Store packed rows, like `put_rows`."""
 
     async def get_packed(self, partition: str, keys: Iterable[str]) -> dict[str, PackedRow]:
-        """Like `get_rows`."""
+        """Return packed rows, like `get_rows`."""
 
     async def row_versions(self, partition: str) -> Mapping[str, Hashable]:
         """Return a value for each committed key, which changes whenever its row or tag does."""
 
 
 def offers(plane: object, method: str) -> bool:
-    """Return whether this packed method exists, and would bypass no override of a plain one."""
+    """Return whether the plane has this packed method, and no subclass overrides a plain one.
+
+    Calling an inherited packed method would bypass such an override.
+    """
     for names in (getattr(plane, "__dict__", {}), *map(vars, type(plane).__mro__)):
         if method in names:
             return True
@@ -111,7 +114,7 @@ def chunks_of(row: PackedRow) -> list[Chunk]:
 
 
 def check_packed(key: str, row: PackedRow) -> None:
-    """Like `check_row`."""
+    """Validate a row like `check_row`, but also accept packed values."""
     check_columns(key, row, _VALID_TYPES)
 
 
@@ -184,8 +187,8 @@ def _copied(value: Any) -> Any:
 def _shared_tokens(row: PackedRow, tree: PrefixTree) -> dict[str, TokenSpans]:
     """Return the token columns as spans, or nothing if they are not arrays of token ids.
 
-    Each choice is added behind its prompt, because that is how the next prompt repeats it. A wrong
-    guess about which prompt that is costs only space.
+    Each choice is stored after its prompt, because that is how the next prompt repeats it. Pairing
+    a choice with the wrong prompt only wastes space.
     """
     if type(row.get(PROMPT)) is not array:
         return {}
@@ -204,7 +207,10 @@ def _shared_tokens(row: PackedRow, tree: PrefixTree) -> dict[str, TokenSpans]:
 
 
 def _split(ids: Any, lengths: Any) -> list[bytes]:
-    """Cut token ids into these lengths, or leave them whole if the lengths do not fit."""
+    """Split token ids into byte strings of these lengths, or into one if they do not add up.
+
+    The result is empty if the value does not hold token ids.
+    """
     if type(ids) is list and all(type(one) is int and 0 <= one < 2**31 for one in ids):
         ids = array(TOKEN_TYPE, ids)
     if type(ids) is not array or ids.typecode != TOKEN_TYPE:

@@ -46,7 +46,7 @@ from quiesce.participants.data_plane.records import (
 from quiesce.participants.data_plane.references import ChunkReferences
 from quiesce.participants.data_plane.tokens import Chunk, PrefixTree
 
-# Pickles of earlier releases name these by this module.
+# Pickles from earlier releases look these names up in this module.
 Barrier, CaptureSink, check_row = port.Barrier, port.CaptureSink, port.check_row
 
 T = TypeVar("T")
@@ -54,11 +54,11 @@ Versions = Mapping[str, Mapping[str, Hashable]]  # by partition and key
 
 PARTITIONS = TRAIN, CAPTURE
 PRECOPY_ROUNDS = 3
-FEW_ROWS = 128  # A precopy of so few is too short for many more to arrive meanwhile.
+FEW_ROWS = 128  # A precopy this small ends before many more rows can arrive.
 TRAINING_ROW, CAPTURE_ROW = "training row", "capture row"  # in references between parts
 ROW_MISSING = "row_missing"
-MAX_NAMES = 100  # in facts and messages
-INSPECTED = "(the one inspected)"  # a part does not know its snapshot's id
+MAX_NAMES = 100  # the most row names to list in facts and messages
+INSPECTED = "(the one inspected)"  # a placeholder, because a part does not know its snapshot's id
 
 
 _log = logger("quiesce.data_plane")
@@ -69,18 +69,19 @@ _MOVED = (
 
 
 def row_missing(partition: str, key: str, wanted_by: str) -> Refused:
-    """The refusal of a snapshot or a restore that would lose a row."""
+    """Return the error for a save or restore that would lose a row."""
     return Refused(ROW_MISSING, f"{wanted_by} names row {key!r}, which is not in {partition!r}")
 
 
 @frozen
 class Listing:
-    """What a data plane holds, by partition.
+    """The keys that a data plane holds. Each attribute is a mapping by partition.
 
     Attributes:
-        tags: By key.
-        half_born: The keys without the commit mark.
-        versions: By key, if the plane has them. None is newer than its tag in `tags`.
+        tags: The tag of each committed key.
+        half_born: The keys that were never committed.
+        versions: The version of each key, if the plane has versions. A version is never newer than
+            the key's tag in `tags`.
     """
 
     tags: Mapping[str, Mapping[str, Tag]]
@@ -96,14 +97,14 @@ class Listing:
         return self.tags.get(CAPTURE, {})
 
     def __len__(self) -> int:
-        """Rows of all partitions, half-born ones included."""
+        """Return the number of rows in all partitions, including uncommitted ones."""
         return sum(map(len, (*self.tags.values(), *self.half_born.values())))
 
     def counts(self) -> dict[str, int]:
         return {"train_rows": len(self.train), "capture_rows": len(self.capture)}
 
     def half_born_names(self) -> list[str]:
-        """`partition/key`, at most MAX_NAMES."""
+        """Return at most `MAX_NAMES` uncommitted rows, each as `partition/key`."""
         names = [f"{name}/{key}" for name, keys in self.half_born.items() for key in keys]
         return sorted(names)[:MAX_NAMES]
 
@@ -126,18 +127,18 @@ class DataPlanePart(Participant):
 
     name = "data_plane"
     restore_step = "load_data_plane"
-    way_to_empty = "clear them"  # for people
+    way_to_empty = "clear them"  # advice for the user, in a warning
 
     def __init__(self, plane: DataPlane) -> None:
         self.plane = plane
-        self._loading: Fence | None = None  # the restore that began to fill the plane
+        self._loading: Fence | None = None  # the restore that has begun to fill the plane
         self._aside: Aside | None = None
-        self._tokens = PrefixTree()  # for the rows of a plane that shares no tokens itself
+        self._tokens = PrefixTree()  # shares tokens if the plane does not do so itself
         self._references = ChunkReferences()
         self._restored: dict[str, RestoredRecords] = {}
 
     async def precopy(self, attempt: Attempt) -> None:
-        """Write the rows that have changed, and again if many more may have changed meanwhile."""
+        """Write the changed rows before the pause, and repeat that while many are changing."""
         for _ in range(PRECOPY_ROUNDS if self._precopies else 0):
             held = await self._list()
             async with attempt.precopy_part() as part:
@@ -146,15 +147,22 @@ class DataPlanePart(Participant):
                 break
 
     async def cut(self, attempt: Attempt) -> Facts:
-        """Every training row that the ledger names has to be there: the trainer's next step needs
-        it, too. An unfinished rollout without all of its capture rows is left out (S13); those of
-        one that the ledger has sealed are cleared before Gym forgets its result."""
+        """Write the rows, and check that those which other participants refer to exist.
+
+        Every training row that the ledger names must exist, because the trainer's next step needs
+        it too. An unfinished rollout that lacks a capture row is left out (S13). Sealed rollouts
+        are exempt, because their capture rows are cleared before Gym forgets their results.
+
+        Raises:
+            Refused: A training row is missing (`row_missing`), or rows changed while they were
+                being written (`moved_during_cut`).
+        """
         held, ledger = await self._list(), attempt.facts.get("controller", {})
         sealed = frozenset(ledger.get("_settled", ()))
         if lost := [key for key in ledger.get("_train", ()) if key not in held.train]:
             raise row_missing(TRAIN, lost[0], "the ledger")
         named = attempt.facts.get("gym", {}).get("_rows", {})
-        unfinished = ledger.get("_open", named)  # A server may not have heard of a drop yet.
+        unfinished = ledger.get("_open", named)  # A server may not know of a drop yet.
         incomplete = {
             rollout: ROW_MISSING
             for rollout, rows in named.items()
@@ -166,14 +174,14 @@ class DataPlanePart(Participant):
         async with attempt.until_seal(attempt.part()) as part:
             try:
                 await self._write(attempt, part, held)
-            except KeyError as error:  # cleared since it was listed
+            except KeyError as error:  # The row was cleared after it was listed.
                 raise Refused("moved_during_cut", f"{error.args[0]}: {_MOVED}") from error
             if await self._has_changed(held):
                 raise Refused("moved_during_cut", _MOVED)
         return {**held.counts(), "half_born": half_born, "restarts": incomplete}
 
     async def fence(self, restore: Restore) -> None:
-        """A start from nothing has no further step, and touches no row."""
+        """Warn if a job starts without a snapshot and the plane has rows. They are left as is."""
         if restore.snapshot is None and (present := len(await self._list())):
             _log.warning(
                 "this job starts from nothing, and the data plane holds %d rows already. They stay "
@@ -184,8 +192,11 @@ class DataPlanePart(Participant):
             )
 
     async def restore(self, restore: Restore) -> Facts:
-        """Rows that are there are of a line that ends here: they are put aside, until nobody can
-        go back to them any more (R9). Gym is fenced by now, so there will be no more (R4)."""
+        """Replace the rows in the plane with those of the snapshot.
+
+        The existing rows are backed up until a rollback is no longer possible (R9). Gym is already
+        fenced, so it writes no more of them (R4).
+        """
         held = await self._list()
         if present := len(held):
             _log.warning(
@@ -206,7 +217,11 @@ class DataPlanePart(Participant):
         self._loading = restore.fence
 
     async def reconcile(self, restore: Restore) -> None:
-        """Keep exactly the rows that the controller's join keeps; half-born ones go."""
+        """Delete every row that the restored controller does not need, and all uncommitted rows.
+
+        Raises:
+            Refused: A row that it needs is missing. The code is `row_missing`.
+        """
         join = restore.facts["controller"]
         held = await self._list()
         kept = {TRAIN: frozenset(join["keep_train"]), CAPTURE: frozenset(join["keep_capture"])}
@@ -218,14 +233,16 @@ class DataPlanePart(Participant):
             await self._clear(partition, [*leftover, *held.half_born.get(partition, ())])
 
     async def resume(self, attempt: Attempt | Restore) -> None:
-        """The line that was left is not gone back to any more."""
+        """Delete the backup of the replaced rows once a restore has taken effect."""
         if isinstance(attempt, Restore) and self._aside is not None:
             self._aside.close()
             self._aside = None
 
     async def rollback(self, restore: Restore) -> None:
-        """Empty what this restore loaded, put back what it had put aside. A plane that it refused
-        is not touched."""
+        """Delete the rows that this restore loaded, and put back those that it replaced.
+
+        If the restore was refused before it changed the plane, nothing happens.
+        """
         if self._loading == restore.fence:
             await self._empty(await self._list())
             self._loading, self._references, self._restored = None, ChunkReferences(), {}
@@ -238,7 +255,7 @@ class DataPlanePart(Participant):
 
     @classmethod
     def inspect(cls, saved: SavedPart) -> Mapping[str, Any]:
-        """Row counts, every record read."""
+        """Read every record of a saved part, and return the row counts and keys."""
         train, capture = map(SavedRows(saved, INSPECTED).keys, PARTITIONS)
         counts = {"train_rows": len(train), "capture_rows": len(capture)}
         return counts | {"_has": has_rows(train, capture)}
@@ -247,7 +264,7 @@ class DataPlanePart(Participant):
 
     @property
     def _precopies(self) -> bool:
-        """Without versions, nobody could tell in the cut whether a precopied row still holds."""
+        """Whether to precopy rows. The cut needs versions to tell if such a copy is current."""
         return offers(self.plane, "row_versions")
 
     async def _write(self, attempt: Attempt, part: PartWriter, held: Listing) -> None:
@@ -260,7 +277,7 @@ class DataPlanePart(Participant):
         held: Listing,
         read: Callable[[str, Iterable[str]], AsyncIterator[Mapping[str, Any]]],
     ) -> int:
-        """Write the rows and chunks that no segment has yet. Return how many rows were due."""
+        """Write the rows and chunks that are not saved yet. Return how many rows were stale."""
         restored, self._restored = self._restored, {}
         references, due = self._references, 0
         for partition in PARTITIONS:
@@ -276,6 +293,7 @@ class DataPlanePart(Participant):
         return due
 
     def _versions(self, attempt: Attempt, held: Listing, partition: str) -> Mapping[str, Hashable]:
+        """Return a version for each key. If none is known, a new one forces a rewrite."""
         tags = held.tags.get(partition, {})
         if held.versions is not None:
             known = held.versions.get(partition, {})
@@ -292,7 +310,7 @@ class DataPlanePart(Participant):
     def _write_rows(
         self, write: Callable[[str, Any], None], rows: Mapping[str, Any], tags: Mapping[str, Tag]
     ) -> dict[str, list[Chunk]]:
-        """Return the chunks that each row refers to."""
+        """Write the rows, and return the chunks that each one refers to."""
         chunks = {}
         for key, row in rows.items():
             record = self._written(key, tags[key], row)
@@ -301,7 +319,7 @@ class DataPlanePart(Participant):
         return chunks
 
     async def _load(self, restore: Restore) -> dict[str, dict[str, Location]] | None:
-        """Fill the plane. Return where the records are that the next snapshot may share, if any."""
+        """Fill the plane. Return the locations of the records that the next snapshot may share."""
         saved = SavedRows(restore.saved(), snapshot_id(restore))
         locations: dict[str, dict[str, Location]] = {partition: {} for partition in PARTITIONS}
         for partition in PARTITIONS:
@@ -312,12 +330,13 @@ class DataPlanePart(Participant):
                 locations[partition] |= {record.key: location for record, location in some}
                 self._references.update(partition, {it.key: chunks_of(it.packed) for it in records})
         self._tokens.adopt(self._references.chunks.values())
-        # The rows of earlier releases hold whole prompts, so they are worth writing again.
+        # Rows from earlier releases hold full prompts, so write them again instead of sharing.
         return {**locations, TOKENS: saved.chunk_locations} if saved.has(TOKENS) else {}
 
     def _note_restored(
         self, restore: Restore, locations: Mapping[str, Mapping[str, Location]], held: Listing
     ) -> None:
+        """Remember the restored records, so that the next save can share unchanged ones."""
         if held.versions is None:
             locations = {name: found for name, found in locations.items() if name == TOKENS}
         for name, found in locations.items():
@@ -326,14 +345,14 @@ class DataPlanePart(Participant):
             self._restored[name] = RestoredRecords(restore.saved(), name, records)
 
     async def _read(self, partition: str, keys: Iterable[str]) -> AsyncIterator[Mapping[str, Any]]:
-        """Rows of the plane, some at a time, as `_written` wants them."""
+        """Yield rows from the plane in batches, in the form that `_written` takes."""
         for some in batches(keys):
             yield await get_packed(self.plane, partition, some)
 
     async def _read_remaining(
         self, partition: str, keys: Iterable[str]
     ) -> AsyncIterator[Mapping[str, Any]]:
-        """Like `_read`, but skip the rows that finished rollouts take with them meanwhile."""
+        """Yield rows like `_read`, but skip those that are cleared meanwhile."""
         left = dict.fromkeys(keys)
         while left:
             try:
@@ -349,15 +368,16 @@ class DataPlanePart(Participant):
                     return
 
     def _written(self, key: str, tag: Tag, row: Any) -> Record:
+        """Convert a row to the record that is saved."""
         is_packed = offers(self.plane, "get_packed")
         return Record.of(key, tag, row if is_packed else pack_row(row, self._tokens))
 
     async def _put(self, restore: Restore, partition: str, records: Sequence[Record]) -> None:
-        """Put back what `_written` gave."""
+        """Store records from `_written` in the plane."""
         try:
             for tag, rows in (await restore.in_thread(partial(_by_tag, records))).items():
                 await put_packed(self.plane, partition, rows, json.loads(tag))
-        except ValueError as error:  # it was saved from a plane that takes more than this one
+        except ValueError as error:  # It was saved from a plane that accepts more types of value.
             where = f"{partition}.jsonl"
             raise SnapshotRejected(snapshot_id(restore), where, str(error)) from error
 
@@ -376,13 +396,17 @@ class DataPlanePart(Participant):
         return {name: await plane.row_versions(name) for name in PARTITIONS}
 
     async def _has_changed(self, held: Listing) -> bool:
-        """Equal versions settle it in a fraction of the time that another listing takes."""
+        """Return whether rows have changed since this listing.
+
+        Comparing versions, where that is possible, is much faster than listing the rows again.
+        """
         is_cheap = type(self.plane) is MemoryDataPlane and held.versions is not None
         if is_cheap and held.versions == await self._row_versions():
             return False
         return not _same(held, await self._list())
 
     async def _put_aside(self, restore: Restore, held: Listing) -> Aside:
+        """Back up the listed rows in a temporary file."""
         aside = Aside()
 
         def write(partition: str, rows: Mapping[str, Any], tags: Mapping[str, Tag]) -> None:
@@ -406,7 +430,10 @@ class DataPlanePart(Participant):
 
 
 def _same(one: Listing, other: Listing) -> bool:
-    """A tag may hold what is not equal to itself (NaN), or has no truth value (an array)."""
+    """Compare two listings, and fall back on their `repr` if `==` does not find them equal.
+
+    A tag may hold NaN, which is not equal to itself, or an array, which has no truth value.
+    """
     try:
         if one == other:
             return True
@@ -420,7 +447,7 @@ def snapshot_id(restore: Restore) -> str:
 
 
 def check_counts(snapshot: str, said: Mapping[str, Any], found: Mapping[str, Any]) -> None:
-    """Raises SnapshotRejected where there are less rows, or more, than the manifest says."""
+    """Raise `SnapshotRejected` if the row counts in `found` differ from the manifest's."""
     for name in ("train_rows", "capture_rows"):
         if name in said and said[name] != found.get(name):
             why = f"{found.get(name)} {name} are there; the manifest says {said[name]}"
@@ -428,7 +455,7 @@ def check_counts(snapshot: str, said: Mapping[str, Any], found: Mapping[str, Any
 
 
 def has_rows(train: Iterable[str], capture: Iterable[str]) -> dict[str, list[str]]:
-    """What a data plane's part has, in the words of `quiesce verify`."""
+    """Return the keys of a data plane's part in the format of `quiesce verify`."""
     return {TRAINING_ROW: list(train), CAPTURE_ROW: list(capture)}
 
 
@@ -446,7 +473,7 @@ def _next(records: Iterator[T]) -> list[T]:
 
 
 def _by_tag(records: Iterable[Record]) -> dict[str, dict[str, PackedRow]]:
-    """Rows by tag: what one `put_rows` can put. Raises ValueError for what is not plain data."""
+    """Group rows by tag, with one group per put. Raise ValueError if one is not plain data."""
     by_tag: dict[str, dict[str, PackedRow]] = {}
     for record in records:
         if isinstance(record, TypedRecord) and record.pickled:

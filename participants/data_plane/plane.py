@@ -1,7 +1,7 @@
-"""What quiesce needs of a data plane.
+"""The protocols that a data plane implements, and the validation of its rows.
 
-Training rows are in the partition `train`, by rollout, so that a repeat overwrites. Token-capture
-rows are in `capture`, under the key `<capture key>/<model call>`.
+Training rows are in the partition `train`, keyed by rollout, so that a repeated put overwrites the
+row. Token-capture rows are in `capture`, under the key `<capture key>/<model call>`.
 """
 
 from __future__ import annotations
@@ -15,14 +15,13 @@ TRAIN = "train"
 """The partition of training rows, one for each finished rollout."""
 CAPTURE = "capture"
 """The partition of token-capture rows, one for each model call."""
-BATCH_ROWS = 512  # rows per call: bounds memory, and a dead line's damage
-MAX_DIMENSIONS = 64  # of a column: tensors have no more
+BATCH_ROWS = 512  # Rows per call. It limits memory use, and the work lost when a call fails.
+MAX_DIMENSIONS = 64  # per column, which is the limit for tensors
 _LIST_TYPES = list, tuple
 _NUMBER_TYPES = frozenset({int, float, bool})
 SCALAR_TYPES = _NUMBER_TYPES | {str}
 
-# A row: column name to a list of numbers, a number, or a text. Plain data, so that a policy
-# server needs no tensor library to capture a call.
+# Rows are plain data, so that a policy server needs no tensor library to capture a call.
 Row = Mapping[str, Any]
 """A row maps each column's name to a number, a list of numbers, or a text."""
 Tag = Mapping[str, Any]
@@ -90,7 +89,7 @@ def check_row(key: str, row: Row) -> None:
 
 
 def check_columns(key: str, row: Row, valid_types: Container[type]) -> None:
-    """Like `check_row`. Values of these types are valid whatever they hold."""
+    """Validate a row like `check_row`, but accept values of `valid_types` without inspection."""
     if not isinstance(key, str) or not key:
         raise ValueError(f"a row's key must be a text that is not empty, not {key!r}")
     if not row:
@@ -104,18 +103,19 @@ def check_columns(key: str, row: Row, valid_types: Container[type]) -> None:
 
 
 def is_value(value: Any, dimensions: int = MAX_DIMENSIONS) -> bool:
+    """Return whether this is a scalar, or a list of numbers that may be nested."""
     if not isinstance(value, _LIST_TYPES):
         return type(value) in SCALAR_TYPES
     if _NUMBER_TYPES.issuperset(map(type, value)):
         return True
     kinds = set(map(type, value))
-    # Lists of lists (top-k log-probabilities) must be rectangular: tensors are.
+    # Lists of lists, such as top-k logprobs, must be rectangular like tensors.
     rectangular = kinds <= {list, tuple} and len(set(map(len, value))) == 1
     return rectangular and dimensions > 1 and all(map(is_value, value, repeat(dimensions - 1)))
 
 
 def batches(keys: Iterable[str]) -> Iterator[list[str]]:
-    """At most BATCH_ROWS keys at a time."""
+    """Yield the keys in lists of at most `BATCH_ROWS`."""
     rest = iter(keys)
     while batch := list(islice(rest, BATCH_ROWS)):
         yield batch

@@ -1,4 +1,4 @@
-"""Rows as they are written: into a snapshot, and into a file for the time of a restore."""
+"""The serialized form of rows, in a snapshot and in the temporary backup of a restore."""
 
 from __future__ import annotations
 
@@ -27,11 +27,11 @@ _PACKED = "packed"
 
 @frozen
 class Record:
-    """One row in the part.
+    """One saved row.
 
     Attributes:
-        tag: A JSON text, like `row`.
-        row: A JSON text of its own, because a logprob may be -Infinity, which strict JSON lacks.
+        tag: The tag as a JSON string.
+        row: The row as a JSON string, because a logprob may be -Infinity, which strict JSON lacks.
         packed: The columns that are arrays or token spans. They are null in `row`.
     """
 
@@ -48,10 +48,12 @@ class Record:
 
 @frozen
 class TypedRecord(Record):
-    """A row of a plane that keeps more than plain data, and needs more to be the same again.
+    """A saved row with the extra information that restores values other than plain data.
 
-    kinds: of columns whose type `row` does not say. others: columns that somebody else wrote, past
-    the plane. pickled: columns and entries of the tag that JSON has no form for, as base64.
+    Attributes:
+        kinds: The type of each column whose type cannot be inferred from `row`.
+        others: The columns that other code wrote directly, bypassing the data plane.
+        pickled: The columns and tag entries that JSON cannot represent, as a base64 pickle.
     """
 
     kinds: dict[str, str]
@@ -75,13 +77,14 @@ class SavedRows:
         return (record for record, _ in self.located(partition))
 
     def located(self, partition: str) -> Iterator[tuple[Record, Location]]:
+        """Yield each record of a partition, with its location in the snapshot's files."""
         for number, (data, location) in enumerate(self.saved.located(partition), 1):
             what = f"{partition}.jsonl, line {number}"
             chunks = self._chunks if isinstance(data, dict) and _PACKED in data else {}
             yield _record(data, chunks, what, self._snapshot), location
 
     def keys(self, partition: str) -> list[str]:
-        """Read every record, and return the keys. Whether the values fit is up to the plane."""
+        """Parse every record and return the keys. Validating the values is left to the plane."""
         keys = list[str]()
         for record in self.records(partition):
             try:
@@ -105,8 +108,10 @@ class SavedRows:
 
 
 class Aside:
-    """Rows that are out of the plane for the time of a restore, in a temporary file: a rollback
-    puts them back. Keys without the commit mark are not kept: nobody reads them."""
+    """A temporary file with the rows that a restore replaces, so that a rollback can return them.
+
+    Uncommitted rows are not backed up, because they are never read.
+    """
 
     def __init__(self) -> None:
         self._file = tempfile.TemporaryFile("w+", encoding="utf-8")  # noqa: SIM115  closed by close()
@@ -121,7 +126,7 @@ class Aside:
         self._file.seek(0)
 
     def read(self) -> tuple[str, list[Record]] | None:
-        """What was written next; None: that was all."""
+        """Return the next batch as its partition and records, or None at the end of the file."""
         if not (line := self._file.readline()):
             return None
         partition, records = json.loads(line)
@@ -130,7 +135,7 @@ class Aside:
     def close(self) -> None:
         self._file.close()
 
-    __del__ = close  # a process that hands its restore over hears no more of it (R8)
+    __del__ = close  # If another process finishes the restore, no hook closes the file here (R8).
 
 
 def data_of(record: Record) -> dict[str, Any]:
@@ -142,7 +147,7 @@ def data_of(record: Record) -> dict[str, Any]:
 
 
 def content_of(record: Record) -> tuple[dict[str, Any], dict[str, Any]]:
-    """Return the tag and the packed row. Raises ValueError for texts that we never wrote."""
+    """Return the record's tag and packed row. Raise ValueError if either is malformed."""
     tag, row = loads(record.tag), loads(record.row)
     if not isinstance(tag, dict) or not isinstance(row, dict):
         raise ValueError(f"row {record.key!r}: neither row nor tag may be anything but a mapping")
@@ -162,7 +167,7 @@ def _record(data: Any, chunks: Mapping[str, Chunk], what: str, snapshot: str) ->
 
 
 def read_saved(kind: type[T], data: Any, what: str, snapshot: str) -> T:
-    """Strict reading of a part's file. Raises SnapshotRejected naming every bad key."""
+    """Parse saved data strictly. Raise `SnapshotRejected`, naming every invalid key."""
     try:
         return read(kind, data, what)
     except BadInput as error:

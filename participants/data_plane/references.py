@@ -1,4 +1,4 @@
-"""Which token chunks a snapshot needs for its rows."""
+"""Tracks which token chunks a snapshot needs for its rows."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ class ChunkReferences:
     """Counts the references of saved rows to chunks, so that a save need not visit all rows.
 
     Attributes:
-        chunks: By id, those that a row refers to, and their ancestors.
+        chunks: The chunks that rows refer to, and their ancestors, by id.
     """
 
     def __init__(self) -> None:

@@ -1,7 +1,7 @@
-"""Token ids in a prefix tree, so that sequences which begin alike store that beginning once.
+"""Stores token ids in a prefix tree, so that sequences share their common prefixes.
 
-Each model call's prompt repeats the calls before it. Stored whole, prompts would grow with the
-square of the turns.
+Each model call's prompt repeats the calls before it. If prompts were stored in full, their total
+size would grow with the square of the number of turns.
 """
 
 from __future__ import annotations
@@ -136,7 +136,7 @@ class TokenSpans(Sequence[int]):
 
 
 class PrefixTree:
-    """Finds the chunks that a new sequence can share. It keeps none of them alive.
+    """Finds the chunks that a new sequence can share. It holds only weak references to them.
 
     Threads may use it at the same time. At worst they store a sequence twice.
     """
@@ -145,7 +145,7 @@ class PrefixTree:
         self._chunks = weakref.WeakValueDictionary[tuple[str, int, bytes], Chunk]()
 
     def add(self, data: bytes) -> TokenSpans:
-        """Return these packed token ids, of which only what follows a known prefix is stored."""
+        """Return packed token ids as spans, storing only what follows the longest known prefix."""
         chunk: Chunk | None = None
         offset = 0
         while offset < len(data):
@@ -174,7 +174,7 @@ def _key(parent: Chunk | None, start: int, first_token: bytes) -> tuple[str, int
 
 
 def shared_bytes(known: bytes | memoryview, data: bytes, offset: int = 0) -> int:
-    """Return the size of the tokens with which both `known` and `data[offset:]` begin."""
+    """Return the size in bytes of the tokens that `known` and `data[offset:]` both begin with."""
     if data.startswith(known, offset):
         return len(known)
     view, low, high = memoryview(known), 0, len(known) // TOKEN_BYTES - 1
