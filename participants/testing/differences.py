@@ -1,4 +1,7 @@
-"""Where two values differ, for people. Whoever tests a participant needs this and no server."""
+"""Describes where two values differ.
+
+It imports no server code, because the conformance suites must work without the server extra.
+"""
 
 from __future__ import annotations
 
@@ -7,11 +10,11 @@ from itertools import zip_longest
 from typing import Any
 
 SHOWN_CHARS = 120
-Place = tuple[Any, ...]  # names and positions, from the outside in
+Place = tuple[Any, ...]  # keys and indexes, outermost first
 
 
 def difference(one: Any, other: Any, path: str = "") -> str:
-    """The first place where two JSON values differ, and both values there; "" if none does."""
+    """Describe the first difference between two JSON values, or return "" if they are equal."""
     found = first_place(one, other)
     if found is None:
         return ""
@@ -21,7 +24,7 @@ def difference(one: Any, other: Any, path: str = "") -> str:
 
 
 def first_place(one: Any, other: Any, place: Place = ()) -> tuple[Place, Any, Any] | None:
-    """As `difference`, for programs. What is missing counts as None."""
+    """Return the path of the first difference and both values there. Missing values are None."""
     if isinstance(one, Mapping) and isinstance(other, Mapping):
         inner = [(name, one.get(name), other.get(name)) for name in {**one, **other}]
     elif isinstance(one, list) and isinstance(other, list):
@@ -34,7 +37,7 @@ def first_place(one: Any, other: Any, place: Place = ()) -> tuple[Place, Any, An
 def first_difference(
     ones: Sequence[Any], others: Sequence[Any]
 ) -> tuple[int, Any | None, Any | None] | None:
-    """The first position at which two sequences differ, with what each has there."""
+    """Return the first index at which two sequences differ and both items there, or None."""
     pairs = enumerate(zip_longest(ones, others))
     return next(((at, one, other) for at, (one, other) in pairs if one != other), None)
 

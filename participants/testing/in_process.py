@@ -1,4 +1,4 @@
-"""An httpx transport to an ASGI app that hands on each piece of the answer as it comes."""
+"""Calls ASGI apps through httpx within one process, with streamed responses."""
 
 from __future__ import annotations
 
@@ -12,8 +12,11 @@ import uvicorn
 
 
 class InProcess(httpx.AsyncBaseTransport):
-    """`httpx.ASGITransport` waits for the whole answer, knows no time-outs, and does not see where
-    an answer breaks off. As with a real server, the app does not end with its caller."""
+    """An httpx transport to an ASGI app that behaves like a connection to a real server.
+
+    Unlike `httpx.ASGITransport`, it streams the response, applies the read timeout to its start,
+    and detects a truncated body. The app keeps running if the caller is cancelled.
+    """
 
     def __init__(self, app: Any) -> None:
         self._app = app
@@ -45,7 +48,7 @@ class InProcess(httpx.AsyncBaseTransport):
 
 
 class ByHost(httpx.AsyncBaseTransport):
-    """Leads to apps by the name of their host."""
+    """A transport that routes each request to an app by its host name."""
 
     def __init__(self, apps: Mapping[str, Any]) -> None:
         self.apps = {host: InProcess(app) for host, app in apps.items()}
@@ -68,8 +71,11 @@ class _Body(httpx.AsyncByteStream):
 
 @contextlib.asynccontextmanager
 async def started(app: Any) -> AsyncIterator[dict[str, Any]]:
-    """The app's lifespan, as a server runs it; gives the state that its requests see. Raises
-    RuntimeError if it does not start; the log says why."""
+    """Run the app's lifespan as a server does, and yield the state that its requests see.
+
+    Raises:
+        RuntimeError: The app did not start. The log has the reason.
+    """
     config = uvicorn.Config(app, http=asyncio.Protocol, ws="none", log_config=None)
     config.load()
     lifespan = config.lifespan_class(config)
@@ -83,7 +89,7 @@ async def started(app: Any) -> AsyncIterator[dict[str, Any]]:
 
 
 async def body_of(receive: Any) -> bytes:
-    """The whole body of a request, for apps that are no more than a function."""
+    """Read the complete request body in a plain ASGI app."""
     body, more = b"", True
     while more:
         message = await receive()

@@ -1,4 +1,4 @@
-"""Restores a local rollout after every call, and compares it with an undisturbed run."""
+"""Restores a local rollout after every call, and compares it with an uninterrupted run."""
 
 from __future__ import annotations
 
@@ -25,22 +25,25 @@ def check_local_loop(
     The loop runs to its end once. Then, for each call of a `checkpointed` environment, a new
     process restores the rollout as it was after that call and finishes it. The model's requests,
     the environments' replies and the result must equal those of the first run. So the check finds
-    state in globals, files and other processes, also where `complete=True` denies it.
+    state in globals, files and other processes, even if `complete=True` claims there is none.
 
     Args:
-        loop: What you pass to `play`: a function of a module, or a `functools.partial` of one. It
+        loop: What you pass to `play`: a module-level function, or a `functools.partial` of one. It
             should return what you train on, including the reward. Only the first run makes its
             `recorded` calls. Environments may draw from their own generators, `random` and
             `numpy.random`, but must not reply with times or new uuids.
         may_start_over: Accept restores that make the rollout start over.
-        limit_s: For each run.
+        limit_s: The time limit of each run.
+
+    Returns:
+        The report, with a verdict for each restore.
 
     Raises:
-        AssertionError: With the report, if a restored run is wrong or starts over, or if the loop
-            fails by itself.
+        AssertionError: A restored run is wrong or starts over, or the loop fails by itself. The
+            message has the report.
         ValueError: A new process could not import the loop.
     """
-    __tracebackhide__ = True  # pytest shows the author's line
+    __tracebackhide__ = True  # pytest then shows the caller's line
     function = getattr(loop, "func", loop)
     name = getattr(function, "__qualname__", type(function).__qualname__)
     if not callable(loop) or "<" in name or function.__module__ == "__main__":

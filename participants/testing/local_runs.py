@@ -1,7 +1,7 @@
-"""The processes of `check_local_loop`.
+"""The subprocess that runs `check_local_loop`.
 
-This one imports the author's module and does nothing else. Each run is a fork of it, which is as
-new as a process after a crash.
+It only imports the user's module. Each run happens in a fork of it, which has no more state than a
+process that was restarted after a crash.
 """
 
 from __future__ import annotations
@@ -46,12 +46,12 @@ class RunFailed(Exception):
 
 @frozen
 class Played:
-    """One run.
+    """The record of one run.
 
     Attributes:
-        cuts: The sessions as a snapshot would have had them after each of their calls.
-        result: Pickled.
-        new_calls: How many recorded calls were made and not replayed.
+        cuts: The sessions as a snapshot would have saved them after each of their calls.
+        result: The loop's pickled result.
+        new_calls: How many recorded calls were made instead of replayed.
         rerun: Whether saved calls of a session were made again.
     """
 
@@ -63,7 +63,7 @@ class Played:
 
 
 class Recorder(Keeper):
-    """Notes every state that the sessions of its one rollout go through."""
+    """A store for one rollout that records every state of its sessions."""
 
     def __init__(self, saved: History | None) -> None:
         super().__init__(catch_up_timeout_s=1.0)
@@ -110,7 +110,11 @@ class SharedGenerators:
         return noticed
 
     def control(self, *, is_seeded: bool) -> None:
-        """Call it once in a fork. is_seeded: the undisturbed run has seeded the generators."""
+        """Take control of the generators. Call this once in each fork.
+
+        Args:
+            is_seeded: Whether the uninterrupted run seeded the generators itself.
+        """
         self.are_seeded = is_seeded
         for seed in self._seeds:
             seed()
@@ -137,7 +141,11 @@ def run(loop: Loop, saved: History | None) -> Played:
 
 
 def in_fork(function: Callable[[], T], limit_s: float) -> T:
-    """Raises RunFailed. The processes that the function starts end with it."""
+    """Call the function in a fork, then kill the fork's process group.
+
+    Raises:
+        RunFailed: The function raised or timed out, or its process died.
+    """
 
     def child(pipe: Connection) -> None:
         os.setsid()
@@ -184,6 +192,7 @@ def judge(whole: Played, again: Played) -> tuple[str, str]:
 
 
 def _other_replies(whole: History, again: History) -> Iterator[str]:
+    """Describe each session call that differs between the uninterrupted and the restored run."""
     for name, session in whole.sessions.items():
         kind, ours, theirs = name.partition(":")[0], b"", b""
         replies = again.sessions.get(name, Session()).replies
@@ -198,7 +207,7 @@ def _other_replies(whole: History, again: History) -> Iterator[str]:
 
 
 class _Placeholders(dict[str, object]):
-    """Stands for the objects that a reply refers to by name."""
+    """Supplies a placeholder for each object that a pickled reply refers to by name."""
 
     def __missing__(self, name: str) -> object:
         return f"<{name or 'the session'}>"
@@ -219,7 +228,7 @@ def _difference(what: str, data: bytes, expected: bytes, *, is_reply: bool = Fal
 
 def main() -> None:
     path, limit_s = Path(sys.argv[1]), float(sys.argv[2])
-    generators = SharedGenerators()  # before the author's module imports their functions
+    generators = SharedGenerators()  # before the user's module can import the unpatched `seed`
     loop: Loop = pickle.load(sys.stdin.buffer)
 
     def undisturbed() -> tuple[Played, bool]:
@@ -235,7 +244,7 @@ def main() -> None:
 
     def restored(sessions: dict[str, Session]) -> tuple[str, str]:
         generators.control(is_seeded=is_seeded)
-        # With all of the model's replies, a run that asks for another one has gone astray.
+        # All model replies are recorded, so a run that sends a new request has diverged.
         return judge(whole, run(loop, evolve(whole.history, sessions=sessions)))
 
     verdicts = []

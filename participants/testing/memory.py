@@ -1,12 +1,11 @@
-"""A participant in memory, for tests: it obeys every rule, and breaks them when told to.
+"""An in-memory participant for tests, which follows the protocol unless a fault is injected.
 
 ```python
 one = MemoryParticipant("sandboxes", called_by={"gym"})
 one.work("a")                                   # changes its state, as a running rollout would
 one.fault("commit", Fault.refuse("no_space"))   # the next commit is refused
 ```
-
-What it did is in `log` (hook, instant); whether anybody is held by it in `is_held`.
+`log` lists each hook call with its time, and `is_held` says whether the participant is paused.
 """
 
 from __future__ import annotations
@@ -26,7 +25,13 @@ from quiesce.fsm.tables import hold
 
 @frozen
 class Fault:
-    """A failure to inject into one hook call, with `MemoryParticipant.fault`."""
+    """A failure to inject into one hook call, with `MemoryParticipant.fault`.
+
+    Attributes:
+        kind: The name of the class method that creates this kind of fault.
+        code: The error code of a "refuse" fault.
+        delay_s: The delay of a "late" fault, in seconds.
+    """
 
     kind: Literal["refuse", "fail", "bug", "hang", "late", "lost"]
     code: str = "refused"
@@ -95,10 +100,15 @@ class MemoryParticipant(Participant):
         self._faults: dict[str, list[Fault | None]] = {}
         self._lease: asyncio.TimerHandle | None = None
 
-    # -- what tests do -------------------------------------------------------------------------
+    # -- test controls -------------------------------------------------------------------------
 
     def fault(self, hook: str, *faults: Fault | None) -> None:
-        """Inject these faults into the next calls of `hook`, one each. None injects nothing."""
+        """Inject faults into the next calls of a hook.
+
+        Args:
+            hook: The hook's name, such as "commit".
+            *faults: One fault for each call. None lets that call run normally.
+        """
         self._faults.setdefault(hook, []).extend(faults)
 
     def work(self, item: str) -> bool:
@@ -207,7 +217,7 @@ class MemoryParticipant(Participant):
     # -- rules ---------------------------------------------------------------------------------
 
     def _admit(self, fence: Fence) -> None:
-        """H1: older or closed is refused; newer ends the older hold first."""
+        """Reject an older or closed fence. A newer fence first ends the current hold (H1)."""
         if _order(fence) <= _order(self.closed_fence):
             raise Refused("stale_fence", f"{self.name} has closed {self.closed_fence}")
         if self.active_fence is not None and fence != self.active_fence:
@@ -221,8 +231,11 @@ class MemoryParticipant(Participant):
             raise Refused("invalid_phase", f"{self.name} is {self.phase} for {self.active_fence}")
 
     def _close(self, fence: Fence) -> None:
-        """A release also fences the attempt: its delayed prepare changes nothing any more. One
-        that comes after a newer attempt has begun must not end the newer hold."""
+        """Close the fence on release, so that a delayed `prepare` with it changes nothing.
+
+        A release that arrives after a newer attempt has begun is rejected, so that it cannot end
+        the newer hold.
+        """
         newest = max(self.closed_fence, self.active_fence or self.closed_fence, key=_order)
         if _order(fence) < _order(newest):
             raise Refused("stale_fence", f"{self.name} knows {newest}")
@@ -231,7 +244,7 @@ class MemoryParticipant(Participant):
         self.closed_fence = fence
 
     def _activate(self, restore: Restore) -> None:
-        """R1: who has lost what it staged (a lapse, a new process) must not confirm."""
+        """Apply the staged state. Refuse if an expired lease or a restart has lost it (R1)."""
         if restore.snapshot is None or self._activated_by == restore.fence:
             return
         if self.staged is None:
@@ -239,6 +252,7 @@ class MemoryParticipant(Participant):
         self.items, self._activated_by = self.staged, restore.fence
 
     def _let_go(self, event: str) -> None:
+        """End the hold and drop any staged state."""
         self._machine.fire(event if self.phase != hold.OPEN else hold.RESUME)
         self.staged, self.active_fence = None, None
         self._cancel_lease()
@@ -248,7 +262,7 @@ class MemoryParticipant(Participant):
         self._lease = asyncio.get_running_loop().call_later(lease_s, self._lapse)
 
     def _lapse(self) -> None:
-        """H3: nobody renewed: open again, and what was staged is dropped."""
+        """End the hold and drop any staged state, because the lease has expired (H3)."""
         if self.active_fence is not None:
             self.closed_fence = self.active_fence
             self._let_go(hold.LAPSE)
@@ -264,7 +278,7 @@ class MemoryParticipant(Participant):
 
 
 class _Call:
-    """One call of a hook, with its fault: before the work, or instead of the answer."""
+    """Logs one hook call and injects its fault, before the work or in place of the response."""
 
     def __init__(self, owner: MemoryParticipant, hook: str) -> None:
         self.owner, self.hook = owner, hook

@@ -1,4 +1,4 @@
-"""A trainer of one rollout on servers in this process, for checks that cut it at every turn."""
+"""A minimal trainer for checks that save and restore one rollout on in-process servers."""
 
 from __future__ import annotations
 
@@ -23,7 +23,12 @@ Reports = Mapping[str, wire.Report]
 
 
 class OneRollout:
-    """folder: the snapshot root of all servers. others: the policy and resource servers."""
+    """Runs, saves and restores one rollout as a trainer would.
+
+    Args:
+        folder: The snapshot root of all servers.
+        others: The policy and resource servers.
+    """
 
     def __init__(
         self, folder: Path, task: dict[str, Any], agent: RunServer[Any], others: Sequence[Any]
@@ -38,7 +43,7 @@ class OneRollout:
         self.actor = NemoGymActor(listed, TOKEN, transport=network)
 
     def run(self, number: int, **expected: Any) -> asyncio.Task[wire.RunReply]:
-        """Run `number` of the rollout. Ends with Refused if it cannot be continued."""
+        """Start run `number` of the rollout. The task raises Refused if it cannot be continued."""
         request = wire.RunRequest(
             rollout_id=ROLLOUT,
             attempt_index=number,
@@ -50,7 +55,7 @@ class OneRollout:
         return asyncio.create_task(self._agent.run(request))
 
     async def commit(self, closing: wire.Prepare) -> Reports:
-        """Hold the servers, and publish the snapshot of this fence. They stay held."""
+        """Pause the servers and publish a snapshot under this fence. The servers stay paused."""
         fence = closing.fence
         await self.actor.prepare_checkpoint(closing)
         await self.actor.drain(wire.Drain(fence=fence, **TIMED))
@@ -70,7 +75,7 @@ class OneRollout:
         await self.actor.resume_checkpoint(wire.Release(fence=RESTORED, activate=True, **TIMED))
 
     async def go_on(self, saved: Reports) -> wire.RunReply:
-        """To the end. Raises Refused if it cannot be continued."""
+        """Run the restored rollout to its end. Raise Refused if it cannot be continued."""
         for line in saved[self._agent.name].continuations:
             call = line.last_committed_model_call_id
             return await self.run(1, expect="continuation", expect_call=call)

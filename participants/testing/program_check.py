@@ -1,4 +1,4 @@
-"""Saves a program at every model call of one run, then restores and finishes each of those cuts."""
+"""Saves a program at every model call of one run, then restores and finishes each snapshot."""
 
 from __future__ import annotations
 
@@ -83,6 +83,9 @@ def check_program(
         limit_s: The time limit of each run.
         **options: Further arguments of `ProgramServer`, such as `env`, `files` and `reward`.
 
+    Returns:
+        The report, with a verdict for each restore.
+
     Raises:
         AssertionError: A restored run is wrong or starts over, or the program fails by itself. The
             message has the report.
@@ -98,14 +101,14 @@ def check_program(
 
 
 class _Server(ProgramServer):
-    """files: of the workspace when the program had ended, each with its checksum."""
+    """A program server that records in `files` the checksums of the workspace's final files."""
 
     files: Mapping[str, str] = {}
 
     async def _result(self, finished: Finished) -> Any:
         lines = (await finished.run(LIST_FILES)).output.splitlines()
         self.files = {line.split(" ", 2)[-1]: line for line in lines}
-        # What a program prints has times and ids in it.
+        # Without a reward, compare only the exit code, because the output has times and ids in it.
         return await super()._result(finished) if self._reward else {"code": finished.code}
 
     async def until_copied(self) -> None:
@@ -114,7 +117,12 @@ class _Server(ProgramServer):
 
 
 class _Life(OneRollout):
-    """New servers. asked: the model's requests by number. saves: by the call that was open."""
+    """One run of the program on new servers, optionally with a save at each model call.
+
+    Attributes:
+        asked: The model's requests, by call number.
+        saves: The servers' reports of each save, by the number of the call that was in flight.
+    """
 
     def __init__(self, check: _Check, *, saves: bool = False) -> None:
         self.asked: dict[int, Request] = {}
@@ -132,7 +140,7 @@ class _Life(OneRollout):
         super().__init__(check.folder, check.task, self.server, [policy])
 
     async def _answer(self, request: dict[str, Any], number: int) -> Any:
-        if not number:  # no turn, such as a list of models or a count of tokens
+        if not number:  # not a turn, but for example a model list or a token count
             return {"object": "list", "data": [], "input_tokens": 1}
         path = next((known.path for known in FORMATS if known.prompt in request), "")
         self.asked[number] = Request.of(path, request)
@@ -190,7 +198,7 @@ class _Check:
         return cuts
 
     async def _second_run(self, limit_s: float) -> _Life:
-        """Return another uninterrupted run, which shows what varies by itself."""
+        """Return a second uninterrupted run, which shows what varies even without a restore."""
         if self._second is None:
             self._second = _Life(self)
             await self._second.finish(limit_s, self._second.run(0, expect="fresh"))
@@ -201,7 +209,7 @@ class _Check:
     ) -> str:
         if restored.turns != whole.turns:
             return f"it took {restored.turns} turns, not {whole.turns}"
-        # The open call's request is saved too, unless the run fell back to before it.
+        # The request in flight is saved too, unless the run fell back to an earlier save point.
         saved = restored.replayed + (not again.server.counts["fell_back"])
         if not first_unexpected(again.asked, whole.asked, whole.asked, saved):
             return ""
@@ -215,6 +223,7 @@ class _Check:
 
 
 def _good(number: int, life: _Life) -> Cut:
+    """Return the verdict for a restored run that showed no difference."""
     counts = life.server.counts
     if counts["by_handoff"]:
         return Cut(number, EXACT, BY_HANDOFF)

@@ -9,10 +9,10 @@ from itertools import zip_longest
 from quiesce.participants.gym.servers.program.requests import Request, settled, texts_in
 from quiesce.participants.testing.differences import difference
 
-# Two runs can agree on these by chance: durations, and ids that number calls made in parallel.
+# Durations and the ids of parallel calls are masked. They vary, but two runs can agree by chance.
 _INCIDENTAL = re.compile(r"\b\d+(\.\d+)? ?(ms|s|seconds)\b|(?<=_ms: )\d+|(?<=call_)\d+")
 Requests = Mapping[int, Request]  # by the number of the call
-Parts = list[list[str]]  # the lines of each message, after those of the tools and the system prompt
+Parts = list[list[str]]  # The lines of the tools and system prompt, then those of each message.
 
 
 def first_unexpected(restored: Requests, whole: Requests, second: Requests, saved: int) -> str:
@@ -20,9 +20,9 @@ def first_unexpected(restored: Requests, whole: Requests, second: Requests, save
 
     Args:
         restored: The requests after the restore.
-        whole: Those of the run from which the snapshot was taken.
-        second: Those of another uninterrupted run. Lines in which the two differ may differ again,
-            unless they are in the snapshot.
+        whole: The requests of the run from which the snapshot was taken.
+        second: The requests of another uninterrupted run. Lines that differ between the two runs
+            are not compared, unless they are in the snapshot.
         saved: The number of the last request in the snapshot.
     """
     expected = {number: _parts(request) for number, request in whole.items()}

@@ -1,7 +1,7 @@
-"""What an environment sees of clock and randomness in a test: the same for a request in each life.
+"""Gives each request to an environment the same clock and randomness in every run of a test.
 
-So two lives differ for no other reason than their state, also where an environment draws numbers,
-ids or times as it likes.
+Two runs can then differ only because of their state, even if the environment uses random numbers,
+ids or times.
 """
 
 from __future__ import annotations
@@ -18,11 +18,11 @@ from quiesce.participants.replay.context import SESSION
 from quiesce.participants.replay.journal import Beginning, Reads
 
 AT_US, WALL_US = 1_000_000, 1_700_000_000_000_000
-STEP_US = 1_000_000  # of the calendar, from one request to the next
+STEP_US = 1_000_000  # how far the wall clock advances per request
 
 
 class SteadyRequest:
-    """By request `number` of a rollout; to be set as SESSION."""
+    """The fixed clock and randomness of a rollout's request `number`, as a value for `SESSION`."""
 
     def __init__(self, number: int) -> None:
         beginning = Beginning(f"{number:064x}", AT_US, WALL_US + number * STEP_US)
@@ -35,7 +35,7 @@ class SteadyRequest:
 
 
 def steady(make: Callable[[Path, str], ResourceServer]) -> Callable[[Path, str], ResourceServer]:
-    """The same server, each request of whose rollouts sees what it saw in another life."""
+    """Wrap a server factory so that each request's number determines its clock and randomness."""
 
     def made(root: Path, token: str) -> ResourceServer:
         server = make(root, token)

@@ -1,9 +1,9 @@
-"""An event loop whose time jumps: hours of deadlines and leases pass in milliseconds.
+"""An event loop with simulated time, in which hours of timeouts pass in milliseconds.
 
-Works with everything that only waits for timers and tasks (not with sockets). What is given to a
-thread is done at once: time would not wait for it, and how much of it passed would be luck. The
-order of tasks that are ready at the same instant is shuffled by a seed, so that a test sees more
-than one schedule and a failing one can be repeated.
+It works with code that waits only for timers and tasks, not for sockets. Work for an executor runs
+synchronously, because simulated time would not wait for a thread and would advance unpredictably. A
+seed shuffles the tasks that are ready at the same instant, so that a test can cover several
+schedules and reproduce a failing one.
 """
 
 from __future__ import annotations
@@ -17,27 +17,27 @@ from concurrent.futures import Executor
 from typing import Any, TypeVar
 
 T = TypeVar("T")
-STANDSTILL_TURNS = 100_000  # at one instant; the busiest test needs a few hundred
+STANDSTILL_TURNS = 100_000  # loop iterations at one instant; the busiest test needs a few hundred
 SHOWN = 5
 
 
 class Deadlock(RuntimeError):
-    """Everybody waits, and no timer is set: nothing can ever happen again."""
+    """Every task is waiting and no timer is set, so the loop can never make progress."""
 
 
 class Livelock(RuntimeError):
-    """Something is always ready, so time stands still: a test would hang, and never say where."""
+    """Some task is always ready, so time never advances and the test would hang silently."""
 
 
 class VirtualTimeLoop(asyncio.SelectorEventLoop):
-    """`time()` starts at 0 and moves only when nothing is ready, straight to the next timer.
+    """An event loop whose time starts at 0, and jumps to the next timer when nothing is ready.
 
-    Raises `Deadlock` where every task waits for ever, and `Livelock` where one never does.
+    It raises `Deadlock` if every task waits forever, and `Livelock` if some task never waits.
     """
 
     def __init__(self, seed: int | None = None) -> None:
         self._now_s = 0.0
-        self._turns = 0  # of the loop since time moved
+        self._turns = 0  # loop iterations since time last advanced
         self._shuffle = None if seed is None else random.Random(seed)
         super().__init__()
 
@@ -58,7 +58,7 @@ class VirtualTimeLoop(asyncio.SelectorEventLoop):
         return done
 
     def _run_once(self) -> None:
-        # `_ready` and `_scheduled` are the loop's queue and its timers (3.8 to 3.13; a test pins).
+        # These are asyncio's private ready queue and timer heap (3.8 to 3.13). A test checks them.
         ready, timers = self._ready, self._scheduled  # type: ignore[attr-defined]
         while timers and timers[0]._cancelled:
             heapq.heappop(timers)._scheduled = False
@@ -66,8 +66,8 @@ class VirtualTimeLoop(asyncio.SelectorEventLoop):
             if not timers:
                 raise Deadlock("every task waits and no timer is set")
             self._advance(timers[0]._when)
-        # asyncio takes what is due within its clock's resolution for due. A clock that stands still
-        # would then be short of it for ever, for all who look at it: two can keep each other ready.
+        # asyncio fires timers early by up to its clock resolution. This clock would then never
+        # reach their deadline, and two tasks that check the time could keep waking each other.
         self._clock_resolution = math.ulp(self._now_s)
         if self._shuffle is not None and len(ready) > 1:
             handles = list(ready)
@@ -76,7 +76,7 @@ class VirtualTimeLoop(asyncio.SelectorEventLoop):
             ready.extend(handles)
         self._turns += 1
         if self._turns > STANDSTILL_TURNS:
-            self._turns = 0  # whoever catches this may clean up
+            self._turns = 0  # let the caller run its cleanup on this loop
             raise Livelock(
                 f"time stands still at {self._now_s:g} s after {STANDSTILL_TURNS} turns of the "
                 f"loop; ready are {list(ready)[:SHOWN]}"
@@ -89,6 +89,6 @@ class VirtualTimeLoop(asyncio.SelectorEventLoop):
 
 
 def run(main: Coroutine[Any, Any, T], *, seed: int | None = None) -> T:
-    """Like `asyncio.run`, on virtual time. Raises `Deadlock` and `Livelock`."""
+    """Run `main` like `asyncio.run`, on simulated time. May raise `Deadlock` or `Livelock`."""
     with asyncio.Runner(loop_factory=lambda: VirtualTimeLoop(seed)) as runner:
         return runner.run(main)

@@ -1,9 +1,8 @@
-"""The suite that every participant must pass (`quiesce.testing.Conformance`).
+"""The test suite that every participant must pass (`quiesce.testing.Conformance`).
 
-An author subclasses `Conformance` and says how to make the participant, how to work with it, and
-how to look at it (`plugin.py`). The rules themselves, with what to change when one is broken, are
-`rules.py`; the tests are grouped as in specs/: saving, hold (with fences and leases),
-restoring, folder.
+A subclass of `Conformance` defines how to create, change and observe the participant (`plugin.py`).
+`rules.py` has the rules, each with advice for fixing a violation. The tests are grouped as in
+specs/: saving, hold (with fences and leases), restoring and folder.
 """
 
 from quiesce.participants.testing.conformance.fences import FenceRules

@@ -1,4 +1,4 @@
-"""What every `Barrier` must do (`quiesce.testing`)."""
+"""The conformance suite for a `Barrier` (`quiesce.testing`)."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from quiesce.participants.data_plane.plane import Barrier
 from quiesce.participants.testing.conformance.coroutines import in_loop
 
 LIMIT_S = 10.0
-ROUNDS = 20  # of the loop: who can go on has gone on
+ROUNDS = 20  # event loop iterations, enough for every task that can proceed to do so
 
 
 class BarrierConformance:
@@ -27,7 +27,7 @@ class BarrierConformance:
                 barrier = self.make()
                 await main(barrier)
                 async with barrier.cut():
-                    pass  # nothing is left inside
+                    pass  # this would block if the test had left the barrier held
 
         asyncio.run(whole())
 

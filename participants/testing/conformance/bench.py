@@ -1,4 +1,4 @@
-"""The world of one test: an engine around the participant, and what happens to both."""
+"""The fixture of one conformance test: an engine that drives the participant under test."""
 
 from __future__ import annotations
 
@@ -42,10 +42,12 @@ POLLS, UNDER_HOLD_S = 100, 0.1
 
 
 class Bench:
-    """One trainer's engine around one participant. Make it with `Benches`.
+    """One trainer's engine with the participant under test. Create it with `Benches`.
 
-    first: the bench in the process that began a restore, and instance: what this one has of the
-    participant, where it goes on with it. Stand-ins are servers: both processes reach the same.
+    Args:
+        first: The bench that began the restore that this one finishes. Its stand-in participants
+            are reused, because they represent servers that both processes reach.
+        instance: The second process's instance of the participant, for such a restore.
     """
 
     def __init__(
@@ -82,9 +84,11 @@ class Bench:
             if not isinstance(outcome, Skipped) or outcome.reason is not CUT_RUNNING:
                 return _of_plain_values(outcome)
             rules.CANCELLED.must(outcome.detail == A_THREAD, outcome.detail)
-            await asyncio.sleep(0.01)  # a cancelled hook left it behind; `limit_s` ends
+            # Wait for the thread that a cancelled hook left running. `limit_s` bounds this loop.
+            await asyncio.sleep(0.01)
 
     async def saved(self) -> Saved:
+        """Save, and fail the test unless the save succeeds and every participant is released."""
         outcome = await self.save()
         rules.SAVES.must(isinstance(outcome, Saved), outcome)
         assert isinstance(outcome, Saved)
@@ -92,13 +96,14 @@ class Bench:
         return outcome
 
     async def restore(self, **options: Any) -> Any:
-        """Raises what the engine raises, but for bugs."""
+        """Restore, passing on the engine's errors. An InvariantError fails the test instead."""
         try:
             return await self.engine.restore(**options)
         except InvariantError as bug:
             _bug(bug)
 
     async def restored(self, rule: rules.Rule = rules.RESTORES, **options: Any) -> Any:
+        """Restore, and report a failure as a violation of `rule`."""
         try:
             return await self.restore(**options)
         except QuiesceError as error:
@@ -117,7 +122,7 @@ class Bench:
         return await self.plugin.is_held(self.participant)
 
     async def must_go_on(self, number: int) -> None:
-        """It runs: not held, and work leaves something behind."""
+        """Assert that the participant is not held, and that work changes its state."""
         rules.RELEASED.must(not await self.is_held())
         before = await self.observe()
         try:
@@ -132,7 +137,7 @@ class Bench:
         rule.must(got == wanted, rules.differ(got, wanted))
 
     async def becomes_free(self) -> bool:
-        """Wait for a lease to end: about ten leases at the most."""
+        """Wait for up to about ten leases, and return whether the hold has ended."""
         for _ in range(POLLS):
             if not await self.is_held():
                 return True
@@ -140,7 +145,7 @@ class Bench:
         return False
 
     async def work_under_hold(self, number: int) -> asyncio.Task[None]:
-        """Begin some work, and give it the time to do harm."""
+        """Start some work, and give it time to change the state if the hold does not block it."""
 
         async def attempted() -> None:
             try:
@@ -154,7 +159,7 @@ class Bench:
 
 
 class Benches:
-    """Makes benches on one snapshot root, and closes all of them."""
+    """Creates successive benches on one snapshot root, and closes them."""
 
     def __init__(self, plugin: Plugin, *, on_disk: bool) -> None:
         self._plugin = plugin
@@ -167,19 +172,19 @@ class Benches:
         return self._bench(**config)
 
     async def replace(self, **config: Any) -> Bench:
-        """The trainer and the participant die; both come back with nothing."""
+        """Simulate a crash of the trainer and the participant, which both restart without state."""
         await self._close_engine()
         dead, self._participant = self._participant, None
         self._participant = await self._plugin.crash_and_replace(dead)
         return self._bench(**config)
 
     async def restart(self, **config: Any) -> Bench:
-        """Only the trainer dies; the participant lives on."""
+        """Simulate a restart of the trainer while the participant keeps running."""
         await self._close_engine()
         return self._bench(**config)
 
     async def hand_over(self, bench: Bench, **config: Any) -> tuple[Bench, RestoreToken]:
-        """The trainer begins a restore, hands it to another process, and dies."""
+        """Begin a restore and close its engine. Return a second process's bench and the token."""
         token = await bench.restored(until="gym_restored")
         await self._close_engine()
         instance = await self._plugin.in_another_process(self._participant)
@@ -216,9 +221,12 @@ async def _benches(plugin: Plugin, on_disk: bool) -> AsyncIterator[Benches]:
 def run(
     plugin: Plugin, main: Callable[[Benches], Awaitable[None]], *, on_disk: bool = False
 ) -> None:
-    """Run one test. on_disk: on the real clock and a real folder, whatever the plugin says.
+    """Run one test.
 
-    A broken rule is told without a traceback: it leads into the suite, not into the plugin.
+    A broken rule is reported without a traceback, which would show only the suite's own code.
+
+    Args:
+        on_disk: Use the real clock and a real folder, even if the plugin sets `virtual_time`.
     """
     real = on_disk or not plugin.virtual_time
 

@@ -1,4 +1,4 @@
-"""Tests that are coroutines, for pytest and no plugin of it."""
+"""Runs async tests under plain pytest, without a plugin."""
 
 from __future__ import annotations
 
@@ -13,15 +13,18 @@ Main = Callable[[Any], Awaitable[None]]
 def run_by(
     runner: Callable[[Any, Main], None],
 ) -> Callable[[Callable[..., Awaitable[None]]], Callable[..., None]]:
-    """Decorates `async def test_…(self, given, …)`. `runner(self, main)` makes what is given, and
-    runs `main(given)` on an event loop; whatever follows it is pytest's."""
+    """Return a decorator that makes `async def test(self, given, ...)` a synchronous test.
+
+    `runner(self, main)` creates `given` and runs `main(given)` on an event loop. pytest supplies
+    the remaining arguments.
+    """
 
     def decorate(test: Callable[..., Awaitable[None]]) -> Callable[..., None]:
         def run_test(self: Any, *arguments: Any, **options: Any) -> None:
             runner(self, lambda given: test(self, given, *arguments, **options))
 
         functools.update_wrapper(run_test, test)
-        del run_test.__wrapped__  # type: ignore[attr-defined]  # pytest would run that one
+        del run_test.__wrapped__  # type: ignore[attr-defined]  # pytest would unwrap it
         own, _, *others = inspect.signature(test).parameters.values()
         run_test.__signature__ = inspect.Signature([own, *others])  # type: ignore[attr-defined]
         return run_test

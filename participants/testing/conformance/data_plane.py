@@ -1,4 +1,4 @@
-"""What every `DataPlane` and every `CaptureSink` must do (`quiesce.testing`)."""
+"""The conformance suites for a `DataPlane` and a `CaptureSink` (`quiesce.testing`)."""
 
 from __future__ import annotations
 
@@ -48,7 +48,10 @@ class CaptureSinkConformance:
 
     @in_loop
     async def test_a_row_is_there_when_put_returns(self, sink: CaptureSink) -> None:
-        """The reply of a model call goes out after that: a row that came later could be lost."""
+        """Check that a row is visible when `put` returns.
+
+        The model's response is sent right after that, so a row written later could be lost.
+        """
         for number in range(3):
             key = f"p0_g0/call-{number}"
             await sink.put(key, ROW)

@@ -1,4 +1,4 @@
-"""Fences: messages that come late, or overtake each other (specs/hold.md, H1)."""
+"""Tests the fencing of messages that arrive late or out of order (specs/hold.md, H1)."""
 
 from __future__ import annotations
 
@@ -97,10 +97,10 @@ class FenceRules(Plugin):
 
 
 async def _late(bench: Bench, hook: str, given: Any) -> None:
-    """Deliver a message after its time. It may be refused."""
+    """Deliver a stale message, which the participant may refuse."""
     try:
         await getattr(bench.participant, hook)(given)
     except Refused:
         return
-    except Exception as error:  # noqa: BLE001  whatever it is, it must not come
+    except Exception as error:  # noqa: BLE001  any such error violates the rule
         rules.ERRORS.must(False, f"{hook}, after its time: {error!r}")

@@ -1,4 +1,4 @@
-"""What is on the disk: durable when answered, whole, and left alone (specs/folder.md)."""
+"""Tests that a part is durable once committed, complete, and never changed (specs/folder.md)."""
 
 from __future__ import annotations
 
@@ -100,7 +100,7 @@ class FolderRules(Plugin):
         try:
             said = type(bench.participant).inspect(part)
             json.dumps({key: said[key] for key in said if not key.startswith("_")})
-        except Exception as error:  # noqa: BLE001  whatever it is, it must not come
+        except Exception as error:  # noqa: BLE001  any such error violates the rule
             rules.INSPECTED.must(False, repr(error))
         rules.UNTOUCHED.must(_content(snapshot) == before, "after `inspect`")
 
@@ -118,7 +118,7 @@ def _writes(bench: Bench) -> str:
 
 
 def _content(folder: Path) -> dict[str, str]:
-    """Each file below the folder with its SHA-256."""
+    """Return the SHA-256 of each file below the folder, by relative path."""
     files = sorted(path for path in folder.rglob("*") if path.is_file())
     return {
         path.relative_to(folder).as_posix(): hashlib.sha256(path.read_bytes()).hexdigest()
@@ -127,7 +127,10 @@ def _content(folder: Path) -> dict[str, str]:
 
 
 class _Synced:
-    """What was fsynced by this process, as it was then. Writers elsewhere answer for themselves."""
+    """The files that this process has fsynced, with their size and mtime at that moment.
+
+    Other processes that write files are responsible for their own fsyncs.
+    """
 
     def __init__(self) -> None:
         self._states: set[tuple[int, ...]] = set()

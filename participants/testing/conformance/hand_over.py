@@ -1,4 +1,4 @@
-"""A restore that one process begins and another one finishes (specs/restore.md, R8)."""
+"""Tests a restore that one process begins and another finishes (specs/restore.md, R8)."""
 
 from __future__ import annotations
 
@@ -13,8 +13,11 @@ from quiesce.participants.testing.conformance.plugin import Plugin, skip_because
 
 
 class HandOverRules(Plugin):
-    """The first process is gone when the second one begins: whatever an instance kept in memory
-    between its hooks is gone too."""
+    """Tests of a split restore.
+
+    The first process is gone when the second begins, so nothing that the first instance kept in
+    memory between its hooks is available.
+    """
 
     @on_bench
     async def test_another_process_renews_and_activates(self, benches: Benches) -> None:
@@ -59,7 +62,7 @@ class HandOverRules(Plugin):
         await other.must_go_on(3)
 
     async def _lived_on(self, benches: Benches) -> tuple[Bench, Any]:
-        """A saved state, and a participant that shows another one."""
+        """Return a bench whose participant differs from its snapshot, and the saved state."""
         bench = await benches.start()
         await bench.work(1)
         wanted = await bench.observe()

@@ -1,4 +1,4 @@
-"""The hold: a snapshot is of one instant (specs/save.md, S4)."""
+"""Tests that the hold makes a snapshot describe a single instant (specs/save.md, S4)."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ class HoldRules(Plugin):
         outcome = await bench.save()
         await _must_end(bench, tasks)
         if isinstance(outcome, Aborted):
-            return  # it noticed that something moved
+            return  # the participant noticed that its state had changed
         rules.SAVES.must(isinstance(outcome, Saved), outcome)
         if not self.no_hold:
             got = seen.get("released", seen["written"])
@@ -62,7 +62,10 @@ class HoldRules(Plugin):
 
     @on_bench
     async def test_work_that_came_as_it_closed_is_in_the_snapshot(self, benches: Benches) -> None:
-        """Or it waits. What copies its state before it is held misses some."""
+        """Check that work that arrives as the hold begins is saved, or waits for the release.
+
+        A participant that copies its state before it is held misses some of that work.
+        """
         skip_because(self.no_hold)
         bench = await benches.start()
         seen: dict[str, Any] = {}
@@ -79,7 +82,7 @@ class HoldRules(Plugin):
         outcome = await bench.save()
         await _must_end(bench, tasks)
         if not isinstance(outcome, Saved):
-            return  # it refuses while something is under way
+            return  # the participant refuses to save while work is in flight
         bench = await benches.replace()
         await bench.restored()
         await bench.must_show(rules.INSTANT, seen["written"])
@@ -92,7 +95,7 @@ async def _work_on(bench: Bench) -> None:
 
 
 async def _must_end(bench: Bench, tasks: list[asyncio.Task[None]]) -> None:
-    """Work that waited for the release goes on."""
+    """Assert that work that waited for the release finishes."""
     for task in tasks:
         _, waiting = await asyncio.wait({task}, timeout=bench.plugin.limit_s / 2)
         for stuck in waiting:

@@ -1,5 +1,4 @@
-"""Leases: a hold that nobody renews ends by itself, and what it was for is void
-(specs/hold.md, H3)."""
+"""Tests that an unrenewed hold expires, and voids its save or restore (specs/hold.md, H3)."""
 
 from __future__ import annotations
 
@@ -15,7 +14,7 @@ from quiesce.participants.testing.conformance.plugin import Plugin, skip_because
 # Short enough to wait for on the real clock, long enough for a message to arrive in.
 SHORT: dict[str, Any] = {"lease_s": 0.4, "renew_every_s": 0.1}
 RENEWED: dict[str, Any] = {"lease_s": 1.0, "renew_every_s": 0.1}
-# Where that was not in time, since the machine is busy.
+# Longer times, for when a busy machine makes the renewals late.
 RENEWED_LATE: dict[str, Any] = {"lease_s": 4.0, "renew_every_s": 0.4}
 
 
@@ -94,7 +93,7 @@ class LeaseRules(Plugin):
         with contextlib.suppress(QuiesceError):
             found = await bench.restore()
             rules.LAPSED_RESTORE.must(False, found)
-        # On a busy machine it may have ended before there was anything to restore.
+        # On a busy machine, the lease may have expired before `restore` was called.
         bench.relay.drop.clear()
         rules.LEASE.must(free in ([], [True]) and await bench.becomes_free())
         await bench.must_show(rules.LAPSED_RESTORE, before)

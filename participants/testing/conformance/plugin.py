@@ -1,4 +1,4 @@
-"""What an author fills in, and the loop that a test runs on."""
+"""The methods that a participant's author implements, and the event loop that runs each test."""
 
 from __future__ import annotations
 
@@ -15,31 +15,32 @@ from quiesce.fsm.ports.participant import Participant
 from quiesce.participants.testing import virtual_time
 from quiesce.participants.testing.memory import MemoryParticipant
 
-# For participants that no message reaches over a network: a call that was cancelled has ended.
+# Without a network in between, a cancelled call has really ended and cannot arrive late.
 IN_PROCESS = "it lives in the trainer's process: nothing arrives late, and it dies with the engine"
 """The reason for `no_lease` and `no_fence` of a participant in the trainer's own process."""
 
 
 class Plugin:
-    """Made afresh for each test; everything that it makes is closed at the end of the test.
+    """The base class of the conformance tests. Each test gets a new instance.
 
-    A rule that does not apply is switched off by saying why; its tests are skipped with that
-    reason:
+    Everything that it creates is closed at the end of the test. To skip the tests of a rule that
+    does not apply, set one of the `no_*` attributes or `fresh_only` to the reason.
 
-    no_hold: nothing needs to stand still between `prepare` and `resume`.
-    no_lease, no_fence: no message reaches it from another process (`IN_PROCESS`).
-    no_hand_over: a restore of it is never finished by another process than the one that began it.
-    no_staging: what `restore` reads is in place at once; `rollback` takes it away again.
-    fresh_only: it can only be restored into a fresh one, never into one that lived on.
-
-    folder: an empty folder of this test. root: the snapshot root in it.
-    virtual_time: time jumps and snapshots are kept in memory; for participants without threads,
-    sockets, or files that somebody else writes.
+    Attributes:
+        no_hold: Nothing needs to be paused between `prepare` and `resume`.
+        no_lease: No message reaches it from another process (`IN_PROCESS`).
+        no_fence: As for `no_lease`.
+        no_hand_over: Its restore is always finished by the process that began it.
+        no_staging: `restore` applies the saved state at once, and `rollback` undoes that.
+        fresh_only: It can be restored only into a new instance.
+        virtual_time: Use a simulated clock and keep snapshots in memory. The participant must use
+            no threads, sockets or files that others write.
+        folder: An empty folder for the current test. The snapshot root, `root`, is inside it.
     """
 
     no_hold = no_lease = no_fence = no_hand_over = no_staging = fresh_only = ""
     virtual_time = False
-    # A step that never ends is named by the engine, before `limit_s` ends the whole test.
+    # These are below `limit_s`, so that the engine names a hanging step before the test times out.
     config = EngineConfig(
         prepare_timeout_s=15,
         commit_timeout_s=15,
@@ -58,7 +59,7 @@ class Plugin:
     def root(self) -> Path:
         return self.folder / "snapshots"
 
-    # -- the author's --------------------------------------------------------------------------
+    # -- for subclasses to implement -----------------------------------------------------------
 
     async def make(self) -> Any:
         """Return a new, unused participant."""
@@ -105,10 +106,15 @@ class Plugin:
         """Return what the engine holds during the cut, such as a data plane's `barrier.cut`."""
         return None
 
-    # -- the suite's ---------------------------------------------------------------------------
+    # -- used by the suite ---------------------------------------------------------------------
 
     def run(self, main: Coroutine[Any, Any, None], *, virtual: bool | None = None) -> None:
-        """One event loop for each test."""
+        """Run one test on a new event loop.
+
+        Args:
+            main: The test's coroutine.
+            virtual: Whether to use simulated time. The default is `virtual_time`.
+        """
 
         async def limited() -> None:
             async with asyncio.timeout(self.limit_s):
@@ -121,6 +127,6 @@ class Plugin:
 
 
 def skip_because(reason: str) -> None:
-    """Leave a test out if the author gave a reason why its rule does not apply."""
+    """Skip the test if the author gave a reason why its rule does not apply."""
     if reason:
         pytest.skip(reason)

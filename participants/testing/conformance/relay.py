@@ -1,7 +1,7 @@
-"""What stands between the engine and the participant under test, and what stands beside it.
+"""Injects faults through a proxy for the participant under test, and a second participant.
 
-A test lets something happen before or after a hook, loses its answer, drops a message, delivers
-it twice, or keeps it to deliver it late.
+A test can run an action before or after a hook, lose its response, drop a message, deliver it
+twice, or keep it to deliver it late.
 """
 
 from __future__ import annotations
@@ -17,8 +17,11 @@ Action = Callable[[], Awaitable[Any]]
 
 
 class Relay(Participant):
-    """Passes hooks on. It overrides exactly those that `inner` overrides: the engine must see the
-    same participant. `seen` keeps what each hook was last given."""
+    """A proxy that forwards hook calls to `inner`.
+
+    `relay_to` overrides exactly the hooks that `inner` overrides, so that the engine treats both
+    alike. `seen` has the last argument of each hook.
+    """
 
     def __init__(self, inner: Participant) -> None:
         self.inner = inner
@@ -27,7 +30,7 @@ class Relay(Participant):
         self.restore_step = inner.restore_step
         self.before: dict[str, Action] = {}
         self.after: dict[str, Action] = {}
-        self.drop: set[str] = set()  # never delivered, and confirmed all the same
+        self.drop: set[str] = set()  # hooks that succeed without being forwarded
         self.twice: set[str] = set()
         self.seen: dict[str, Any] = {}
 
@@ -39,7 +42,7 @@ class Relay(Participant):
 
     @property
     def writes_in(self) -> str:
-        """The hook whose instant the snapshot describes."""
+        """The hook in which the participant captures its state."""
         return "cut" if self.has("cut") else "commit"
 
     async def pass_on(self, hook: str, given: Any) -> Any:
@@ -63,8 +66,10 @@ def relay_to(inner: Participant) -> Relay:
 
 
 class Witness(Participant):
-    """Somebody else in the same snapshot, called by the participant under test: it is told after
-    it. `at` says what happens in its hooks."""
+    """A second participant in the snapshot, whose hooks run the actions in `at`.
+
+    It declares that the participant under test calls it, so the engine pauses it after that one.
+    """
 
     name = "witness"
 

@@ -1,5 +1,4 @@
-"""Restoring: all or nothing, into a fresh participant and into one that lived on
-(specs/restore.md)."""
+"""Tests that a restore is all or nothing, into a new or a used participant (specs/restore.md)."""
 
 from __future__ import annotations
 

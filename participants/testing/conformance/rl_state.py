@@ -1,4 +1,4 @@
-"""What every `RlState` must do (`quiesce.testing`): the trainer's own controller, from outside."""
+"""The conformance suite for an `RlState`, a trainer's own controller (`quiesce.testing`)."""
 
 from __future__ import annotations
 
@@ -102,7 +102,7 @@ class RlStateConformance:
 
     @in_loop
     async def test_a_rollback_puts_it_back_as_it_was(self, rl: RlState) -> None:
-        """After a restore that failed: found is None."""
+        """Check the rollback of a failed restore, which calls `load` with `found=None`."""
         saved, found, _ = await self._saved(rl)
         await self.work(rl, 3)
         rl.stop_dispatch()

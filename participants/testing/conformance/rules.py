@@ -1,4 +1,4 @@
-"""The rules of the suite as data: the clause, what was seen when it is broken, what to change."""
+"""The rules that the conformance suite checks, each with its clause, symptom and fix."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ SHOWN_CHARS = 300
 
 
 class Broken(AssertionError):
-    """A rule is broken; the message is all that an author needs."""
+    """A rule was violated. The message has everything that the author needs to fix it."""
 
     def __str__(self) -> str:
         return plain(super().__str__(), lines=True)
@@ -19,21 +19,27 @@ class Broken(AssertionError):
 
 @frozen
 class Rule:
-    """clause: in specs/ (S save.md, R restore.md, H hold.md, F folder.md)."""
+    """One requirement of the specifications.
+
+    Attributes:
+        clause: Its number in specs/. S is save.md, R restore.md, H hold.md and F folder.md.
+        broken: The symptom of a violation.
+        fix: What the author should change.
+    """
 
     clause: str
     broken: str
     fix: str
 
     def must(self, holds: bool, seen: object = "") -> None:
-        """Raises `Broken` with the whole rule if it does not hold. seen: the evidence."""
+        """Raise `Broken` unless `holds` is true, with `seen` as evidence in the message."""
         if not holds:
             evidence = f"\n  seen: {seen}" if seen != "" else ""
             raise Broken(f"{self.clause}: {self.broken}{evidence}\n  fix: {self.fix}")
 
 
 def differ(got: object, wanted: object) -> str:
-    """Evidence of two states that should be equal; of large ones the first place that is not."""
+    """Describe two states that should be equal, or their first difference if they are large."""
     whole = f"{got!r}, and not {wanted!r}"
     return whole if len(whole) <= SHOWN_CHARS else difference(got, wanted) or whole
 

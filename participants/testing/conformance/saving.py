@@ -1,4 +1,4 @@
-"""Saving: names, every way an attempt ends, repeated messages (specs/save.md)."""
+"""Tests names, every way in which a save ends, and repeated messages (specs/save.md)."""
 
 from __future__ import annotations
 
@@ -102,7 +102,7 @@ class SaveRules(Plugin):
         await bench.must_show(rules.REPEATED, wanted)
 
     async def _must_be_whole(self, benches: Benches, bench: Bench) -> None:
-        """The attempt after a failed one saves everything, and it can be restored."""
+        """Assert that the save after a failed one is complete and can be restored."""
         wanted = await bench.observe()
         await bench.saved()
         left = [path.name for path in self.root.glob("tmp_*")]
@@ -113,7 +113,7 @@ class SaveRules(Plugin):
 
 
 async def _failed(bench: Bench, step: str, how: How) -> SaveOutcome | None:
-    """One attempt that fails in `step`; None when it was cancelled."""
+    """Run a save that fails in `step`. Return its outcome, or None if it was cancelled."""
     if how == "refused by another":
         bench.witness.at[step] = refuse
     elif how == "answer lost":
@@ -141,8 +141,8 @@ def _check_outcome(outcome: SaveOutcome | None, how: How) -> None:
 
 
 async def _again(bench: Bench, hook: str, rule: rules.Rule) -> Any:
-    """The last message of `hook` once more."""
+    """Deliver the last message of `hook` again. Any exception violates `rule`."""
     try:
         return await getattr(bench.participant, hook)(bench.relay.seen[hook])
-    except Exception as error:  # noqa: BLE001  whatever it is, it must not come
+    except Exception as error:  # noqa: BLE001  any such error violates the rule
         rule.must(False, repr(error))

@@ -1,4 +1,4 @@
-"""A Gym server under test, as the suite for servers sees it: over HTTP, and through its folder."""
+"""Drives a Gym server under test through HTTP and its snapshot root."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ ROOT = "conformance"
 
 
 def _ways() -> dict[str, tuple[str, ...]]:
-    """How a server comes into each phase of its hold: messages of one fence, in order."""
+    """Return the messages, all under one fence, that bring a server into each phase of its hold."""
     causes = {message.event: name for name, message in hold.MESSAGES.items()}
     ways: dict[str, tuple[str, ...]] = {hold.OPEN: ()}
     for row in HOLD.rows():
@@ -33,7 +33,12 @@ WAYS = _ways()
 
 @define
 class Served:
-    """http: a client of its URL, with the token. root: its snapshot root."""
+    """A Gym server under test.
+
+    Attributes:
+        http: A client with the server's URL and token.
+        root: The server's snapshot root.
+    """
 
     http: httpx.Client
     root: Path
@@ -41,7 +46,7 @@ class Served:
     lease_s: float = 60.0
     files: tuple[FileEntry, ...] = ()
     snapshot: str = ""
-    said: dict[str, httpx.Response] = field(factory=dict)  # the last answer to each operation
+    said: dict[str, httpx.Response] = field(factory=dict)  # the last response by operation
 
     def phase(self) -> str:
         return self.capabilities().phase
@@ -51,11 +56,11 @@ class Served:
         return strict.read(wire.Capabilities, answer.json(), "the answer to GET capabilities")
 
     def newer(self) -> None:
-        """The next operations are of a newer attempt."""
+        """Advance the fence, so that the next operations belong to a newer attempt."""
         self.fence = evolve(self.fence, sequence=self.fence.sequence + 1)
 
     def body(self, operation: str, **changes: Any) -> dict[str, Any]:
-        """A good message of the present fence."""
+        """Return a valid message for the current fence, with `changes` applied."""
         kind = wire.OPERATIONS[operation]
         own = {
             "lease_s": self.lease_s,
@@ -71,11 +76,11 @@ class Served:
 
     @property
     def folder(self) -> str:
-        """The unpublished folder of the present attempt."""
+        """The name of the current attempt's unpublished folder."""
         return f"tmp_{self.fence.incarnation:06}-{self.fence.sequence:06}_abcdef01"
 
     def ask(self, operation: str, **changes: Any) -> httpx.Response:
-        """operation: a message of `hold.MESSAGES`, or `status`."""
+        """Send `status` or one of `hold.MESSAGES`, and return the response."""
         if operation == "activate":
             operation, changes = "resume", {"activate": True, **changes}
         if operation == "commit":
@@ -86,19 +91,19 @@ class Served:
         return answer
 
     def report(self, operation: str, **changes: Any) -> wire.Report:
-        """The answer of an operation that must work."""
+        """Send an operation that must succeed, and return its report."""
         answer = self.ask(operation, **changes)
         assert answer.status_code == httpx.codes.OK, f"{operation}: {answer.text}"
         return strict.read(wire.Report, answer.json(), f"the answer to {operation}")
 
     def reach(self, phase: str) -> None:
-        """Under a new fence."""
+        """Bring the server into this phase under a new fence."""
         self.newer()
         for operation in WAYS[phase]:
             self.report(operation)
 
     def save(self) -> None:
-        """A snapshot of this server alone; it is released."""
+        """Publish a snapshot of this server alone, and release the server."""
         self.reach(hold.HELD)
         self.files = self.report("commit").files
         self.snapshot = f"snapshot_{self.fence.incarnation:06}-{self.fence.sequence:06}"
@@ -107,7 +112,7 @@ class Served:
 
 
 def refusal(answer: httpx.Response) -> tuple[int, str]:
-    """Status and code of an error body; (200, "") is none."""
+    """Return the response's status and error code, or (200, "") if it succeeded."""
     if answer.status_code == httpx.codes.OK:
         return 200, ""
     try:

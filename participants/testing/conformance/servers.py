@@ -1,6 +1,6 @@
-"""The control routes of a Gym server in any language: specs/wire.md and specs/hold.md as tests.
+"""Tests the control routes of a Gym server in any language (specs/wire.md, specs/hold.md).
 
-The suite knows a server by its URL, its token and its snapshot root, nothing else.
+The suite uses only the server's URL, token and snapshot root.
 """
 
 from __future__ import annotations
@@ -22,10 +22,10 @@ from quiesce.participants.testing.conformance.rules import Rule
 from quiesce.participants.testing.conformance.served import TIMEOUT_S, WAYS, Served, refusal
 
 METHODS = ("GET", "POST", "PUT", "PATCH", "DELETE")
-# Without `precopy`, which a server in another language may leave out: the pause is longer then.
+# `precopy` is optional for a server in another language. Without it, the pause is longer.
 OPERATIONS = [name for name in wire.OPERATIONS if name != "precopy"]
 ROUTES = (wire.CAPABILITIES, wire.RETIRE, *(f"{wire.CHECKPOINT}/{name}" for name in OPERATIONS))
-# In a good message of `prepare`: what is replaced, and by what.
+# Pairs of (old, new) text, each of which makes a valid `prepare` body invalid.
 BAD_BODIES = (
     ("{", ""),
     ("60.0", "NaN"),
@@ -110,7 +110,11 @@ class ServerConformance:
         raise NotImplementedError("start your server, and yield its URL")
 
     def work(self, http: httpx.Client) -> None:
-        """Give the server some state for a snapshot to hold, if it keeps any."""
+        """Give the server some state to save, if it keeps any.
+
+        Args:
+            http: A client with the server's URL and token.
+        """
 
     def _messages(self, *in_first_release: str) -> dict[str, hold.Message]:
         names = hold.MESSAGES if self.every_message else in_first_release
@@ -132,7 +136,7 @@ class ServerConformance:
         with self.driven(tmp_path / "root") as served:
             yield served
 
-    # -- who may call, and with what -----------------------------------------------------------
+    # -- authentication and input validation ---------------------------------------------------
 
     def test_every_route_and_method_needs_the_token(self, served: Served) -> None:
         for given in ("", "Bearer wrong", self.token, f"Bearer {self.token}x"):
@@ -235,7 +239,7 @@ class ServerConformance:
             time.sleep(0.05)
         for name, message in self._messages("renew", "drain").items():
             if name == "activate":
-                continue  # `resume` with other arguments than just now is a conflict
+                continue  # repeating `resume` with other arguments would be a conflict
             code = hold.refusal_after(hold.LAPSE, message.event, restoring=phase in hold.RESTORING)
             late, right = refusal(served.ask(name)), (409, code) if code else OK
             LEASES.must(late == right, f"{name} after it: {late}, and right is {right}")

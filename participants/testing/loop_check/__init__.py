@@ -1,8 +1,8 @@
 """Restores an agent loop at every turn and compares it with an uninterrupted run.
 
-`check.py` runs it whole, and cut at every turn; `model.py` answers in place of a model;
-`observed.py` sees what the loop asked and heard; `steady.py` gives all its lives the same clock
-and randomness; `servers.py` has the Gym servers in one process.
+`check.py` runs and compares the loop, and `model.py` is the scripted model. `observed.py` traces
+the loop's requests and responses, `steady.py` gives every run the same clock and randomness, and
+`servers.py` connects the Gym servers in one process.
 """
 
 from quiesce.participants.gym.servers.policy.formats.reply_format import ToolCall

@@ -1,5 +1,8 @@
-"""Runs a loop whole, and again cut at every turn: saved there, restored into other servers, and
-finished. Whatever is cut has to do as the whole run did."""
+"""Implements `check_loop`.
+
+The loop first runs without interruption. Then, for each turn, it is saved at that turn, restored
+into new servers and finished. Each restored run must match the uninterrupted one.
+"""
 
 from __future__ import annotations
 
@@ -69,6 +72,9 @@ def check_loop(
             what it did before the save is compared.
         limit_s: The time limit of each run.
 
+    Returns:
+        The report, with a verdict for each restore.
+
     Raises:
         AssertionError: A restored run is wrong or starts over, the loop never calls the model, or
             it fails by itself. The message has the report.
@@ -84,7 +90,7 @@ def check_loop(
 
 @frozen
 class Whole:
-    """What a run did that nobody saved."""
+    """The reply, trace and side effects of a run from its start to its end."""
 
     reply: wire.RunReply
     trace: Trace
@@ -92,7 +98,7 @@ class Whole:
 
 
 class Life(OneRollout):
-    """Servers that were just started, what happens in them, and a trainer's actor."""
+    """A new set of servers for one run, with its trace and the trainer's side of the protocol."""
 
     def __init__(self, check: LoopCheck, folder: Path, model: ScriptedModel) -> None:
         folder.mkdir(exist_ok=True)
@@ -113,22 +119,23 @@ class Life(OneRollout):
         return self
 
     async def over(self) -> None:
-        """Apps may keep sessions in their modules: the next life must not find them."""
+        """Retire the rollout and stop the apps, which may keep sessions in module globals."""
         retire = wire.Retire(incarnation=RESTORED.incarnation, rollouts=(ROLLOUT,))
         for server in self.client.of("resource"):
             await self.client.tell(server, wire.RETIRE, retire, timeout_s=30.0)
         await self._apps.aclose()
 
     async def save(self, model: ScriptedModel) -> Reports:
-        """While the model is being asked; it answers when the agent server has closed."""
+        """Save during a model call, which gets its response once the agent server has closed."""
         closing = wire.Prepare(fence=SAVED, lease_s=60.0, straggler="start_over", **TIMED)
-        # At once: what the loop does beside this call is to go no further than in a whole run.
+        # Close first, so that the loop's concurrent work gets no further than in an uninterrupted
+        # run.
         await self.agent.gate.prepare(closing)
         model.open.set()
         return await self.commit(closing)
 
     def why_not_saved(self, saved: Reports) -> str:
-        """Why the rollout starts over, if it does."""
+        """Return why the rollout would start over, or "" if it was saved."""
         for name, report in saved.items():
             for restart in report.restarts:
                 why = self.agent.what_no_journal_can_repeat() if name == self.agent.name else ""
@@ -144,7 +151,7 @@ class Life(OneRollout):
 
 @define
 class LoopCheck:
-    """See `check_loop`. event_loop: on which all lives are."""
+    """The implementation of `check_loop`. `event_loop` creates the event loop for all runs."""
 
     loop: Loop
     task: dict[str, Any]
@@ -155,7 +162,7 @@ class LoopCheck:
     event_loop: Callable[[], asyncio.AbstractEventLoop] = field(default=SteadyLoop)
 
     def run(self) -> LoopReport:
-        """Every cut, good or not. Raises AssertionError if the loop fails by itself."""
+        """Return the report of all restores. Raise AssertionError if the loop fails by itself."""
         with (
             tempfile.TemporaryDirectory(prefix="quiesce-loop-") as folder,
             asyncio.Runner(loop_factory=self.event_loop) as runner,
@@ -179,7 +186,7 @@ class LoopCheck:
         return LoopReport(name, tuple(filter(None, cuts)), counts["rows_without_tokens"])
 
     async def _cut(self, folder: Path, turn: int, whole: Whole) -> Cut | None:
-        """None: the loop ended before."""
+        """Save and restore at this turn. Return None if a time-dependent loop ended before it."""
         try:
             async with asyncio.timeout(2 * self.limit_s):
                 return await self._cut_at(folder, turn, whole)
@@ -225,7 +232,7 @@ class LoopCheck:
         return Cut(turn, WRONG, f"nobody saved it yet, and it {end}, unlike the first time")
 
     def _not_as(self, whole: Whole, again: Whole) -> str:
-        """What the restored run did in another way than the whole one."""
+        """Describe how the restored run differs from the uninterrupted one, or return ""."""
         if again.reply.error is not None:
             return f"the restored loop failed: {again.reply.error}"
         asked = _asked(again.trace)
@@ -243,13 +250,13 @@ def _asked(trace: Trace) -> list[Asked]:
 
 
 def _not_heard_again(trace: Trace, again: Whole) -> str:
-    """Until it was saved the loop has to ask and hear the same, in the same order."""
+    """Describe the first replayed event that differs from the trace before the save, if any."""
     found = first_difference(trace, again.trace[: len(trace)])
     return "" if found is None else f"replayed, event {found[0] + 1} is {found[2]}, not {found[1]}"
 
 
 def _done_unasked(effects: Sequence[Asked], asked: Sequence[Asked]) -> str:
-    """A call of the loop that was done more often than the loop made it."""
+    """Describe a call that was executed more often than the loop made it, or return ""."""
     left = list(asked)
     for effect in effects:
         if effect not in left:
@@ -270,7 +277,7 @@ def _first_other_call(kind: str, before: Sequence[Asked], after: Sequence[Asked]
 
 
 def _refusal(refusal: Refused, trace: Trace, again: Trace) -> str:
-    """Why it could not be continued, and which call was another one."""
+    """Describe why the rollout could not continue, naming the call that differed."""
     made = _asked(again)
     other = _first_other_call("call", _asked(trace)[: len(made)], made)
     return f"{refusal.code}: {other or refusal.detail}"

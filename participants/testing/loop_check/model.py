@@ -1,4 +1,4 @@
-"""A model that says what an author tells it to: no weights, no network."""
+"""A scripted model for tests, which needs no weights and no network."""
 
 from __future__ import annotations
 
@@ -21,12 +21,13 @@ from quiesce.participants.testing.in_process import body_of
 Answer = Action | httpx.Response
 Model = Sequence[Answer] | Callable[[dict[str, Any], int], Answer | Awaitable[Answer]]
 
-# Of the call that the policy server passes on: the same in each life, whenever it arrives.
+# The number of the call that the policy server is forwarding. Unlike the order of arrival, it is
+# the same in every run.
 CALL: ContextVar[int] = ContextVar("quiesce_model_call", default=0)
 
 
 def numbered(policy: App) -> App:
-    """A policy server that is in one process with its model, which learns the call's number."""
+    """Wrap a policy server's app so that its in-process model can read the call's number."""
 
     async def passed_on(scope: Any, receive: Any, send: Any) -> None:
         for name, value in scope.get("headers", ()):
@@ -38,11 +39,13 @@ def numbered(policy: App) -> App:
 
 
 class ScriptedModel:
-    """An ASGI app: the model server of one rollout, behind a policy server that is `numbered`.
+    """An ASGI app that acts as one rollout's model server, behind a `numbered` policy server.
 
-    model: its answers in order, or a function of a request and of the number of the call, from 1.
-    An answer is a text, calls of tools, a whole reply of whichever API (a dict), or an
-    `httpx.Response`, such as an error. hold_from: this answer and later ones wait for `open`.
+    Args:
+        model: The replies in order, or a function of the request and the call's number, which
+            starts at 1. A reply is a text, tool calls, a complete response of any API as a dict, or
+            an `httpx.Response`, such as an error.
+        hold_from: The number of the first call whose response waits until `open` is set.
     """
 
     def __init__(self, model: Model, *, hold_from: int | None = None) -> None:
@@ -80,12 +83,12 @@ class ScriptedModel:
 
 
 def _reply(path: str, request: dict[str, Any], answer: Answer, number: int) -> httpx.Response:
-    """Raises ValueError for a text where the API is none that this model speaks."""
+    """Build the HTTP response. Raise ValueError for a scripted reply to an unsupported API."""
     if isinstance(answer, httpx.Response):
         return answer
     return response_to(path, request, answer, number)
 
 
 def _error(problem: str) -> httpx.Response:
-    """Client libraries do not try again after this one, and tell it to the loop."""
+    """Return an error response that client libraries pass to the loop without retrying."""
     return httpx.Response(410, json={"error": {"message": problem, "type": "script"}})

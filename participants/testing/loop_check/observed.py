@@ -1,4 +1,4 @@
-"""What a loop asked and heard, in order, and what was done for it: seen from outside of it."""
+"""Traces a loop's requests and responses, and the side effects that they really caused."""
 
 from __future__ import annotations
 
@@ -22,7 +22,12 @@ from quiesce.participants.testing.in_process import body_of
 
 @frozen
 class Asked:
-    """A call of the loop, or a step. what: `POST policy/v1/responses`. body: JSON where it is."""
+    """A request or a step of the loop.
+
+    Attributes:
+        what: Its name, such as `POST policy/v1/responses`.
+        body: The request's body, parsed if it is JSON, or the digest of a step.
+    """
 
     what: str
     body: Any
@@ -30,7 +35,7 @@ class Asked:
 
 @frozen
 class Heard:
-    """The outcome of call `number`, as the loop was told it."""
+    """The outcome of call `number`, as the loop received it."""
 
     number: int
     outcome: str
@@ -40,7 +45,7 @@ Trace = list[Asked | Heard]
 
 
 class ObservedTransport(JournalTransport):
-    """The transport of one run, with a trace of what goes through it."""
+    """A run's transport that traces its calls and their outcomes."""
 
     trace: Trace
     effects: list[Asked]
@@ -79,7 +84,12 @@ class ObservedTransport(JournalTransport):
 
 
 class ObservedAgent(AgentServer):
-    """trace: of all runs. effects: steps that were really done."""
+    """An agent server that traces its runs.
+
+    Attributes:
+        trace: The calls and outcomes of all runs.
+        effects: The steps that were executed instead of replayed.
+    """
 
     def __init__(self, *args: Any, **options: Any) -> None:
         super().__init__(*args, **options)
@@ -92,14 +102,16 @@ class ObservedAgent(AgentServer):
         return transport
 
     def what_no_journal_can_repeat(self) -> str:
-        """What runs did that keeps them from being saved."""
+        """Describe what the runs did that prevents saving them."""
         done = [run.scheduler.unrepeatable for run in self._runs() if isinstance(run, LoopRun)]
         return "; ".join(f"the loop {what}" for what in done if what)
 
 
 def counted(server: str, app: App, effects: list[Asked]) -> App:
-    """The app of a resource server: each request that reaches it is an effect, but for those that
-    make a restored session again."""
+    """Wrap a resource server's app so that each request is appended to `effects`.
+
+    Requests that are replayed to rebuild a restored session are left out.
+    """
 
     async def passed_on(scope: Any, receive: Any, send: Any) -> None:
         if scope["type"] != "http" or is_made_again():

@@ -1,4 +1,4 @@
-"""What became of a loop that was cut at every turn."""
+"""The report of a check that saves and restores a loop at every turn."""
 
 from __future__ import annotations
 
@@ -16,8 +16,12 @@ Verdict = Literal["exact", "started over", "wrong"]
 
 @frozen
 class Cut:
-    """The loop was saved when the model had answered `turn` times, and restored. why: it started
-    over, or what differs from a run that nobody saved."""
+    """The verdict of one save and restore.
+
+    Attributes:
+        turn: How many times the model had responded when the loop was saved.
+        why: Why it started over, or how it differs from the uninterrupted run.
+    """
 
     turn: int
     verdict: Verdict

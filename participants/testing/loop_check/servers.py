@@ -1,4 +1,4 @@
-"""The Gym servers in one process, wired without sockets."""
+"""Connects the Gym servers in one process, without sockets."""
 
 from __future__ import annotations
 
@@ -21,10 +21,13 @@ MakeResource = Callable[[Path, str], ResourceServer]
 
 
 class Servers:
-    """One policy server before `model`, one agent server with `loop`, and resource servers.
+    """A policy server in front of `model`, an agent server with `loop`, and resource servers.
 
-    resources: how each is made from the snapshot root and the token; the loop calls it by the name
-    that it has itself. kind: of the agent server. policy: more options of the policy server.
+    Args:
+        resources: Functions that create each resource server from the snapshot root and the token.
+            The loop calls each server by that server's own name.
+        kind: The class of the agent server.
+        policy: Further options for the policy server.
     """
 
     def __init__(
@@ -48,6 +51,6 @@ class Servers:
         self.inner: dict[str, httpx.AsyncBaseTransport] = {
             name: InProcess(app) for name, app in apps.items()
         }
-        # Apps may check by which address they are called.
+        # Apps may check the Host header.
         urls = {name: f"http://127.0.0.1:{port}" for port, name in enumerate(apps, start=8000)}
         self.agent = kind("agent0", loop, urls, root, TOKEN, inner=self.inner)

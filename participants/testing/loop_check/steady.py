@@ -1,5 +1,8 @@
-"""An event loop on which every life of a loop begins at the same instant, with the same randomness,
-and sees the clock go on in the same way: what two of them do can be compared."""
+"""An event loop that makes runs of an agent loop comparable.
+
+Every run starts at the same time with the same random seed, and its clock advances in the same
+steps.
+"""
 
 from __future__ import annotations
 
@@ -13,12 +16,16 @@ from quiesce.participants.replay.scheduler import Arrival, Scheduler
 from quiesce.participants.replay.thread_jobs import Job
 
 BEGINNING = Beginning(seed="5eed" * 16, at_us=1_000_000, wall_us=1_700_000_000_000_000)
-STEP_US = 1000  # between two things that a run hears, if none of them is a timer
-PATIENCE_S = 0.5  # with a thread that says nothing: it may wait for what others would hear
+STEP_US = 1000  # how far the clock advances with each event, unless a timer needs more
+# How long to wait for a silent thread, which may itself be waiting for another event.
+PATIENCE_S = 0.5
 
 
 class SteadyClock(RunClock):
-    """Timers ring when their time has really passed; the clock says just that it has."""
+    """A clock that advances by fixed steps, or to the deadline of a timer that fires.
+
+    Timers still wait for their delay in real time.
+    """
 
     def elapsed_us(self) -> int:
         return self._at_us
@@ -31,8 +38,10 @@ class SteadyClock(RunClock):
 
 
 class SteadyMixin(ParkingMixin):
-    """Threads of a run take turns: what one of them says is heard before all else. Which of two was
-    faster would be another one in each life."""
+    """Delivers the events of a run's threads in a fixed order, before all other events.
+
+    Otherwise their order would depend on which thread is faster, and differ between runs.
+    """
 
     _turn: Job | None = None
     _patient_until_s = 0.0

@@ -1,4 +1,4 @@
-"""Runs saved histories through today's loop, without a model or tools, and says what differs."""
+"""Replays saved histories on the current loop, without a model or tools, and reports changes."""
 
 from quiesce.participants.testing.replay_check.check import replay
 from quiesce.participants.testing.replay_check.verdict import Verdict

@@ -1,4 +1,4 @@
-"""Names what differs, in words that are the same for all rollouts that one change affects."""
+"""Describes why a replay differs, in the same words for all rollouts that one change affects."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ _ID = re.compile(r"(?<=/)(?!v\d+(/|$))[^/]*\d[^/]*")
 
 
 class Cause(TypedDict, total=False):
-    """Fields of a `Verdict`."""
+    """The fields of a `Verdict` that explain a difference."""
 
     cause: str
     detail: str
@@ -39,7 +39,7 @@ class Cause(TypedDict, total=False):
 
 
 def of_stop(history: History, stop: Stop) -> Cause:
-    """Of a loop that left its journal."""
+    """Explain why a loop diverged from its journal."""
     left = history.journal.entries[stop.agreed :]
     then = saved_act(history, stop.agreed)
     if stop.asked is not None:
@@ -57,7 +57,7 @@ def of_stop(history: History, stop: Stop) -> Cause:
 
 
 def of_end(history: History, reply: RunReply) -> Cause:
-    """Of a finished rollout that ends in another way after the same calls."""
+    """Explain why a finished rollout ends differently after the same calls."""
     then, now = _end(history.result, history.error), _end(reply.result, reply.error)
     if reply.error is not None:
         return Cause(cause="fails in another way", detail=reply.error, then=then, now=now)
@@ -67,14 +67,14 @@ def of_end(history: History, reply: RunReply) -> Cause:
 
 
 def saved_act(history: History, agreed: int) -> Act:
-    """What the saved run did after so many calls."""
+    """Return what the saved run did after its first `agreed` calls."""
     for entry, body in islice(requests_of(history.journal), agreed, None):
         return Act(_what(entry.server, entry.method, entry.route), body)
     return _end(history.result, history.error) if history.finished else Act("(its history ends)")
 
 
 def _of_call(stop: Stop, asked: Asked, left: Sequence[Entry], then: Act, now: Act) -> Cause:
-    """left: the saved run's calls from here on."""
+    """Explain an unexpected call. `left` has the saved run's remaining calls."""
     was, new = _general(then.what), _general(now.what)
     if stop.awaited is not None and stop.agreed >= stop.awaited.issued:
         heard = _HEARD.get(stop.awaited.kind, "another task")
@@ -104,6 +104,7 @@ def _of_call(stop: Stop, asked: Asked, left: Sequence[Entry], then: Act, now: Ac
 
 
 def _of_values(cause: str, name: str, then: Act, now: Act) -> Cause:
+    """Explain how two bodies differ, with a hint if only the order of their words does."""
     old, new = then.body or "", now.body or ""
     reordered = _words(old) != _words(new) and sorted(_words(old)) == sorted(_words(new))
     hint = HASH_SEED if reordered else ""
@@ -133,11 +134,11 @@ def _what(server: str, method: str, route: str, _digest: str = "") -> str:
 
 
 def _general(what: str) -> str:
-    """Without the query and ids of one rollout."""
+    """Remove the query and mask the ids that are specific to one rollout."""
     return _ID.sub("*", what.partition("?")[0])
 
 
 def _general_place(place: Place) -> str:
-    """A first item is apart from the others: it is the system prompt, or the task."""
+    """Format a JSON path with indexes masked, except 0, which is the system prompt or the task."""
     steps = (f".{at}" if isinstance(at, str) else "[*]" if at else "[0]" for at in place)
     return "".join(steps).removeprefix(".")

@@ -1,4 +1,4 @@
-"""Replays one history, and gives its verdict."""
+"""Replays one history and returns a verdict."""
 
 from __future__ import annotations
 
@@ -74,7 +74,10 @@ def skipped(history: History, reason: str, hint: str) -> Verdict:
 
 
 def loop_or_server(loop: Any) -> Loop | AgentServer:
-    """Also of a server's `app`, which is what uvicorn is given. Raises TypeError."""
+    """Return the loop or `AgentServer` to replay, or raise TypeError.
+
+    A server's `app`, which is what uvicorn is given, is resolved to its server.
+    """
     if isinstance(loop, ControlPlane):
         loop = getattr(loop._app, "__self__", None) or loop
     if isinstance(loop, AgentServer):
@@ -90,7 +93,7 @@ def loop_or_server(loop: Any) -> Loop | AgentServer:
 
 
 def _why_not(history: History) -> tuple[str, str] | None:
-    """A history cannot be replayed, and what to do."""
+    """Return the reason and a hint if the history cannot be replayed, or else None."""
     if history.journal == NO_JOURNAL:
         if history.finished:
             return "finished, and no journal was kept", KEEP_THEM
@@ -136,7 +139,11 @@ def _of_reply(verdict: Verdict, history: History, reply: RunReply) -> Verdict:
 def _of_error(
     verdict: Verdict, history: History, error: BaseException, end: Stop | RunReply
 ) -> Verdict:
-    """Going back does not help: the loop would hear the same, and raise again."""
+    """Return the verdict for a loop that raised.
+
+    `kept_turns` is None, because after going back the loop would get the same responses and raise
+    again.
+    """
     while isinstance(error, BaseExceptionGroup):
         error = error.exceptions[0]
     agreed = end.agreed if isinstance(end, Stop) else len(history.journal.entries)
@@ -151,7 +158,7 @@ def _of_error(
 
 
 def _at(verdict: Verdict, history: History, agreed: int) -> Verdict:
-    """A turn begins with its model call."""
+    """Set the call and turn that follow the `agreed` calls. A turn begins with its model call."""
     begins = any(entry.call for entry in history.journal.entries[agreed : agreed + 1])
     return evolve(verdict, call=agreed + 1, turn=_turns_in(history, agreed) + begins)
 

@@ -1,4 +1,4 @@
-"""Keeps a replayed loop from acting on the world, from sleeping and from never letting go."""
+"""Keeps a replayed loop from causing side effects, from sleeping and from running forever."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from quiesce.participants.replay.thread_jobs import Job, Jobs
 from quiesce.participants.testing.replay_check.frames import running_at
 from quiesce.participants.testing.replay_check.scripts import SavedNames
 
-NAP_S = 0.001  # in place of a sleep: a thread that polls still lets the others work
+NAP_S = 0.001  # replaces longer sleeps; not zero, so that a polling thread lets others run
 INTERRUPT = signal.SIGURG  # SIGALRM is taken by test runners
 INTERRUPT_EVERY_S = 0.1
 UNWINDING_PAUSES_S = (*[0.0] * 10, *[NAP_S] * 100)
@@ -27,25 +27,34 @@ _LEFT_BEHIND: list[Callable[[], bool]] = []
 
 
 class Stopped(asyncio.CancelledError):
-    """Unwinds a loop whose verdict is known. Code that retries on `Exception` lets it pass."""
+    """Unwinds a loop whose verdict is known. `except Exception` does not catch it."""
 
 
 class DryScheduler(Scheduler):
-    """on_unrepeatable: told what the run does. on_overdue: told where it keeps the event loop."""
+    """A scheduler that stops the run when it does something that a journal cannot repeat.
+
+    Attributes:
+        on_unrepeatable: Called with a description of what the run did.
+        on_overdue: Called with the line at which the run blocks the event loop past its limit.
+    """
 
     on_unrepeatable: Callable[[str], None]
     on_overdue: Callable[[str], None]
     overdue, superseded = False, True
 
     def cannot_repeat(self, what: str, advice: str = "") -> None:  # noqa: ARG002
-        """A run's own code gets here before it connects or sends."""
+        """Report the action, and stop the run's own code before it can connect or send."""
         self.on_unrepeatable(what)
         if CURRENT.get() is self:
             raise Stopped
 
 
 class DryJobs(Jobs):
-    """in_threads: work that a thread is at. A job counts as done once nobody waits for it."""
+    """Thread jobs that use the journal's names, and track which are still executing.
+
+    `in_threads` has the work that threads are executing. It is needed because a job counts as done
+    as soon as nothing waits for it.
+    """
 
     def __init__(self, run: Scheduler, names: SavedNames) -> None:
         super().__init__(run)
@@ -72,7 +81,7 @@ class DryJobs(Jobs):
 
 
 def install(*, sources: bool) -> None:
-    """What every run needs, and what a dry one needs besides. Safe to repeat."""
+    """Install the patches that every run needs, and shorten `time.sleep`. This is idempotent."""
     http_clients.install()
     if sources:
         clocks.install()
@@ -92,7 +101,7 @@ def _short(real: Any) -> Any:
 
 
 async def unwound(at_work: Callable[[], bool]) -> None:
-    """Gives a stopped loop and its threads a moment to end."""
+    """Wait briefly for a stopped loop and its threads to end, and remember those that do not."""
     for pause_s in UNWINDING_PAUSES_S:
         if not at_work():
             return
@@ -101,14 +110,17 @@ async def unwound(at_work: Callable[[], bool]) -> None:
 
 
 def is_any_left_behind() -> bool:
-    """Has a loop or a thread not ended when it was stopped? Python waits for those at its exit."""
+    """Return whether a stopped loop or thread is still running, which would block Python's exit."""
     return any(at_work() for at_work in _LEFT_BEHIND)
 
 
 @contextlib.contextmanager
 def interrupted_after(scheduler: DryScheduler, limit_s: float) -> Iterator[None]:
-    """For code that never awaits, which no timer of the event loop can stop. Python interrupts
-    only its main thread."""
+    """Interrupt the run with a signal after `limit_s`, in case its code never awaits.
+
+    No event loop timer can stop such code. This does nothing outside the main thread, because
+    Python handles signals only there.
+    """
     if threading.current_thread() is not threading.main_thread():
         yield
         return

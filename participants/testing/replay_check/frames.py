@@ -1,4 +1,4 @@
-"""The line of a loop's own code at which something happened."""
+"""Finds the line of the user's code at which a loop raised, is running or is waiting."""
 
 from __future__ import annotations
 
@@ -33,13 +33,16 @@ def _awaited(coroutine: Any) -> Iterator[Line]:
 
 
 def _innermost(lines: Iterable[Line]) -> str:
-    """Of the author's code, else of an installed package. lines: the innermost first."""
+    """Format the innermost line of the user's code, or else of an installed package.
+
+    `lines` must be ordered innermost first.
+    """
     found = []
     for frame, number in lines:
         module = frame.f_globals.get("__name__", "")
         if module.startswith("quiesce.participants."):
             if frame.f_code.co_name == "_call_loop":
-                break  # the rest is whoever runs the replay
+                break  # the remaining frames belong to the caller of the replay
         elif module.startswith("asyncio."):
             if frame.f_code.co_name == "_run":
                 break

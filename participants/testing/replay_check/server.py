@@ -1,5 +1,4 @@
-"""An agent server that continues one saved run as a restore does, and stops where it would go
-live."""
+"""An agent server that replays one saved run as a restore does, and stops before any live call."""
 
 from __future__ import annotations
 
@@ -40,7 +39,12 @@ from quiesce.participants.testing.replay_check.verdict import (
 
 @frozen
 class Asked:
-    """A call that the loop makes now. kind: as `Entry.is_kind` takes it. body: None for a step."""
+    """A call that the replayed loop makes.
+
+    Attributes:
+        kind: The server, method, route and digest, as `Entry.is_kind` takes them.
+        body: The request's body, or None for a step.
+    """
 
     kind: tuple[str, str, str, str]
     body: str | None
@@ -48,8 +52,14 @@ class Asked:
 
 @frozen
 class Stop:
-    """Why a replay was stopped. agreed: so many calls were as in the journal. asked: the one that
-    was not. awaited: what the saved run heard next. ended: the loop had."""
+    """Why and where a replay was stopped.
+
+    Attributes:
+        agreed: How many calls matched the journal.
+        asked: The call that did not match, if any.
+        awaited: The next event that the saved run received.
+        ended: Whether the loop had already ended.
+    """
 
     outcome: Outcome
     detail: str
@@ -61,12 +71,18 @@ class Stop:
 
 
 class ReplayRun(LoopRun):
-    """stop: None if the loop came to its end. asking: the call that is being issued."""
+    """A run that stops when its journal is used up or the loop diverges from it.
+
+    Attributes:
+        stop: Why it was stopped, or None if the loop ran to its end.
+        asking: While a call is being issued, a function that describes it.
+    """
 
     scheduler: dry.DryScheduler
     scheduler_class = dry.DryScheduler
 
     def replays(self, history: History) -> None:
+        """Set the history to replay, and connect the scheduler's callbacks."""
         self.history, self.names = history, SavedNames(history.journal)
         self.stop: Stop | None = None
         self.asking: Callable[[], Asked] | None = None
@@ -75,7 +91,7 @@ class ReplayRun(LoopRun):
         self.scheduler.on_overdue = partial(self.halt, TIMED_OUT, "")
 
     def halt(self, outcome: Outcome, detail: str = "", where: str = "") -> None:
-        """From any thread. The first reason counts."""
+        """Stop the run from any thread. Only the first reason is recorded."""
         if self._note(outcome, detail, where):
             soon = self.scheduler.loop.call_soon_threadsafe
             Context().run(soon, self.cancel, wire.STALE_ATTEMPT, "its replay is over")
@@ -123,7 +139,7 @@ class ReplayRun(LoopRun):
 
 
 class NoCalls(OutgoingCalls):
-    """Calls and steps without an outcome in the journal wait until the run is over."""
+    """Sends nothing. Calls and steps without a recorded outcome block until the run is over."""
 
     def _detach(self, entry: Entry, _: Callable[[], Awaitable[Told]], context: Context) -> None:
         super()._detach(entry, asyncio.Future, context)
@@ -177,8 +193,14 @@ class ReplayTransport(JournalTransport):
 
 
 class ReplayServer(AgentServer):
-    """Of one history. agent: a loop, or the server whose loop and options are meant. raised: by the
-    loop, before anybody stopped it."""
+    """An agent server that replays one history.
+
+    Args:
+        agent: A loop, or a server whose loop and options to use.
+
+    Attributes:
+        raised: The exception that the loop raised before it was stopped, if any.
+    """
 
     def __init__(self, history: History, agent: Loop | AgentServer) -> None:
         options: dict[str, Any]
@@ -197,7 +219,7 @@ class ReplayServer(AgentServer):
 
     async def replay(self, limit_s: float) -> Stop | wire.RunReply:
         running = asyncio.create_task(self.run(self._restored()))
-        await asyncio.sleep(0)  # the run is made, and its loop has yet to begin
+        await asyncio.sleep(0)  # let the task create the run, whose loop has not started yet
         if running.done():
             return running.result()
         run = self._run
@@ -211,7 +233,7 @@ class ReplayServer(AgentServer):
         return run.stop or running.result()
 
     def _restored(self) -> wire.RunRequest:
-        """Leaves the history as a restore does, and returns what the controller would send."""
+        """Register the history as a restore does, and return the controller's run request."""
         history, task = self._history, self._history.task or {}
         number = 1 + max([history.run, *(at.attempt_index for at in history.journal.addresses)])
         journal, run = Journal(history.journal), wire.RunId(1, number)
@@ -240,14 +262,16 @@ class ReplayServer(AgentServer):
         except (Exception, SystemExit, asyncio.CancelledError) as error:
             if self._run.stop is None:
                 self.raised = error
-            if isinstance(error, SystemExit):  # it would end the replay of all others
+            if isinstance(error, SystemExit):  # it would end the other replays too
                 raise RuntimeError(f"the loop called sys.exit({error.code!r})") from error
             raise
 
 
 def _servers_of(history: History) -> tuple[dict[str, str], str]:
-    """The services that its agent server knew, and which of them was the model's. Their real
-    addresses are recognised by the journal's digests."""
+    """Return placeholder URLs for the journal's services, and the name of the model's service.
+
+    Calls to their real addresses are recognised by the digests in the journal.
+    """
     journal = history.journal
     calls = [entry for entry in journal.entries if entry.server != STEP]
     policy = next((entry.server for entry in calls if entry.call is not None), "policy")

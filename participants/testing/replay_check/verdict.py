@@ -1,4 +1,4 @@
-"""What became of one history that was replayed."""
+"""The result of replaying one history."""
 
 from __future__ import annotations
 
@@ -24,8 +24,12 @@ Outcome = Literal[
 
 @frozen
 class Act:
-    """What a loop did at one point. what: such as `POST tools/step`, `step grade` or `returns`.
-    body: of the request or the result; None if it has none, or none was recorded."""
+    """What a loop did at one point.
+
+    Attributes:
+        what: The action, such as `POST tools/step`, `step grade` or `returns`.
+        body: The request's body or the result. None if there is none, or none was recorded.
+    """
 
     what: str
     body: str | None = field(default=None, repr=False)

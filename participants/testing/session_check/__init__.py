@@ -14,7 +14,7 @@ from quiesce.participants.testing.differences import difference
 from quiesce.participants.testing.session_check.life import Broke, Life, Lives, Make
 from quiesce.participants.testing.session_check.rollout import Play, Rollout
 
-ANEW = 1_000_000  # lineage of the rollout that starts over: later than all runs before
+ANEW = 1_000_000  # the lineage of the rollout that starts over, higher than all earlier runs
 
 
 def check_sessions(make: Make, play: Play, *, limit_s: float = 60.0) -> None:
@@ -35,7 +35,7 @@ def check_sessions(make: Make, play: Play, *, limit_s: float = 60.0) -> None:
     Raises:
         AssertionError: A response differs. The message says which one, and how.
     """
-    __tracebackhide__ = True  # pytest shows the author's line
+    __tracebackhide__ = True  # pytest then shows the caller's line
     with tempfile.TemporaryDirectory() as folder:
         lives = Lives(make, Path(folder), limit_s)
         try:
@@ -66,7 +66,7 @@ class _Check:
         asyncio.run(again.play(play))
 
     def _moved(self) -> Life:
-        """A new process, with the session of the last one. The first one stays."""
+        """Move the session into a new process and return it. The first process is left running."""
         if len(self._lives.there) == 1:
             return self._lives.begin()
         records = self._lives.there[-1].export()
@@ -78,7 +78,10 @@ class _Check:
         return new
 
     def _ask_again(self, first: Life, whole: Rollout) -> None:
-        """An app is asked again when a restored session is called; any call will do."""
+        """Check that replay mode can rebuild the session, in a new process and in the first one.
+
+        Any request to a restored session triggers the replay of its saved requests.
+        """
         records = first.export()
         for life, where in (
             (self._lives.begin(), "a new process"),
@@ -91,5 +94,5 @@ class _Check:
 
 
 def _state(records: list[Any]) -> Any:
-    """Of the one rollout."""
+    """Return the saved state of the only rollout, or None."""
     return records[0]["state"] if records else None

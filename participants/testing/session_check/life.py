@@ -1,4 +1,4 @@
-"""Processes in which a resource server lives while its sessions are checked: the test's side."""
+"""Starts and controls the resource server processes of `check_sessions`, from the test's side."""
 
 from __future__ import annotations
 
@@ -21,17 +21,23 @@ Make = Callable[[Path, str], ResourceServer]
 
 
 class Broke(AssertionError):
-    """What is wrong with the server; also what went wrong in its process, as text."""
+    """A failed check, or the text of an exception in the server's process."""
 
     def __str__(self) -> str:
         return plain(super().__str__(), lines=True)
 
 
 class Lives:
-    """Makes such processes. They are forks of one that has imported the author's module and done
-    nothing else: as new as after a crash, and there at once.
+    """Starts server processes as forks of one that has only imported the user's module.
 
-    make: a function of a module. limit_s: for each answer. Raises ValueError for another `make`.
+    A fork starts at once, and has no more state than a process that was restarted after a crash.
+
+    Args:
+        make: The function that creates the server.
+        limit_s: The time limit of each response.
+
+    Raises:
+        ValueError: `make` is not a module-level function.
     """
 
     def __init__(self, make: Make, folder: Path, limit_s: float) -> None:
@@ -48,17 +54,17 @@ class Lives:
             stdin=subprocess.PIPE,
             bufsize=0,
         )
-        self.there: list[Life] = []  # those that are not over
+        self.there: list[Life] = []  # the running processes
 
     def begin(self) -> Life:
-        """A new process with a server of its own."""
+        """Start a new process with its own server."""
         assert self._parent.stdin is not None
         self._parent.stdin.write(b"\n")
         self.there.append(Life(self._listener.accept(), self._limit_s))
         return self.there[-1]
 
     def end(self) -> None:
-        """Of all of them."""
+        """Kill all processes."""
         while self.there:
             self.there.pop().end()
         self._parent.kill()
@@ -67,7 +73,7 @@ class Lives:
 
 
 class Life:
-    """One process. What raised there is raised here, as Broke."""
+    """One server process. An exception in that process is raised here as `Broke`."""
 
     def __init__(self, pipe: Connection, limit_s: float) -> None:
         self._pipe, self._limit_s = pipe, limit_s
@@ -78,14 +84,14 @@ class Life:
         return self._do("ask", request)  # type: ignore[no-any-return]
 
     def export(self) -> list[Any]:
-        """The records of its sessions, as a snapshot has them."""
+        """Return the records of its sessions, as a snapshot would store them."""
         return self._do("export")  # type: ignore[no-any-return]
 
     def restore(self, records: list[Any]) -> None:
         self._do("restore", records)
 
     def end(self) -> None:
-        """No farewell: a snapshot is for those who were killed."""
+        """Kill the process without a shutdown, as a crash would."""
         os.kill(self._pid, signal.SIGKILL)
         self._pipe.close()
 

@@ -1,5 +1,8 @@
-"""What plays the rollout in a check: a client whose requests go to processes of the check's choice,
-and whose answers are compared with those of an earlier time."""
+"""The HTTP transport through which `check_sessions` plays a rollout.
+
+It sends each request to the process that the check chooses, and compares each response with that of
+an earlier run.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +28,7 @@ ROLLOUT = "p0_g0"
 
 @frozen
 class Told:
-    """A request, and what it was answered."""
+    """A request, with the status and the parsed body of its response."""
 
     request: str
     status: int
@@ -33,8 +36,14 @@ class Told:
 
 
 class Rollout(httpx.AsyncBaseTransport):
-    """where: the process for the next request. before: what an earlier one was told, to be told
-    again. when: since then, for the message. lineage: of a rollout that starts over."""
+    """The transport of one run of `play`.
+
+    Args:
+        where: Returns the process for the next request.
+        before: The requests and responses of an earlier run, which this run must match.
+        when: How this run differs from the earlier one, as a phrase for error messages.
+        lineage: The lineage to send, which is higher for a rollout that starts over.
+    """
 
     def __init__(
         self,
@@ -49,7 +58,7 @@ class Rollout(httpx.AsyncBaseTransport):
         self._revision = "0"
 
     async def play(self, play: Play) -> None:
-        """To its end, or until an answer is wrong. Raises Broke, and whatever `play` raises."""
+        """Run `play` to its end, passing on its errors. Raise Broke at the first wrong response."""
         self._broke: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         async with httpx.AsyncClient(transport=self, base_url="http://environment") as http:
             playing = asyncio.ensure_future(play(http))
@@ -70,7 +79,7 @@ class Rollout(httpx.AsyncBaseTransport):
             return response_of(self._answer(request))
         except Broke as problem:
             self._broke.set_exception(problem)
-            # Not raised: there are clients that would go on.
+            # Block instead of raising, because some clients would catch the error and continue.
             return await asyncio.Future[httpx.Response]()
 
     def _answer(self, request: httpx.Request) -> Reply:
@@ -92,7 +101,7 @@ class Rollout(httpx.AsyncBaseTransport):
         return reply
 
     def marked(self, request: httpx.Request) -> httpx.Request:
-        """As the next one of this rollout."""
+        """Add the headers that identify the request as this rollout's next one."""
         number = len(self.told) + 1
         marks = {
             "host": "127.0.0.1:8000",  # apps check it
@@ -118,7 +127,7 @@ class Rollout(httpx.AsyncBaseTransport):
 
 
 def _said(reply: Reply) -> Any:
-    """Of a stream its events without pings, which come by the clock; JSON where it is some."""
+    """Parse the response's body, or its stream events without pings, which depend on timing."""
     if is_stream(httpx.Headers(list(reply.headers))):
         return [_read(text) for text in map(sse.text_of, sse.cut(reply.body)) if text]
     return _read(reply.body)

@@ -1,9 +1,9 @@
-"""A process in which a resource server lives while its sessions are checked: the server's side.
+"""The resource server processes of `check_sessions`.
 
     python -m quiesce.participants.testing.session_check.served ADDRESS MODULE FUNCTION
 
-imports the module, and forks a server that answers at the address for each byte on its input. There
-are no sockets and no files.
+This imports the module, and forks a server for each byte on stdin. Each fork connects to the test
+at ADDRESS and calls its app directly, without an HTTP port or snapshot files.
 """
 
 from __future__ import annotations
@@ -34,16 +34,16 @@ TOKEN = "of-a-check"
 
 
 def main(address: str, module: str, function: str) -> None:
-    signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # nobody waits for the forks
+    signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # the kernel then reaps the forks
     make: Make | Broke
     try:
         make = operator.attrgetter(function)(importlib.import_module(module))
-    except Exception:  # noqa: BLE001  # whatever it is, the test is told
+    except Exception:  # noqa: BLE001  # any error is sent to the test
         make = Broke(f"{module} cannot be imported:\n{traceback.format_exc()}")
     clocks.install()
     while os.read(sys.stdin.fileno(), 1):
         if os.fork() == 0:
-            signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # the server may wait for its own
+            signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # the server may wait for its children
             with Client(address) as pipe:
                 asyncio.run(_live(make, Path(address).parent, pipe))
             return
@@ -60,7 +60,7 @@ async def _live(make: Make | Broke, root: Path, pipe: Connection) -> None:
             await _answer(_Served(server, state), pipe)
     except (EOFError, ConnectionError):
         return  # the test has ended
-    except Exception as error:  # noqa: BLE001  # whatever it is, the test is told
+    except Exception as error:  # noqa: BLE001  # any error is sent to the test
         pipe.send(error if isinstance(error, Broke) else Broke(traceback.format_exc()))
 
 
@@ -69,13 +69,13 @@ async def _answer(served: _Served, pipe: Connection) -> None:
         what, *given = await asyncio.to_thread(pipe.recv)
         try:
             answer = await getattr(served, what)(*given)
-        except Exception as error:  # noqa: BLE001  # whatever it is, the test is told
+        except Exception as error:  # noqa: BLE001  # any error is sent to the test
             answer = Broke(str(error))
         pipe.send(answer)
 
 
 class _Served:
-    """What `Life` asks for."""
+    """The operations that `Life` calls in this process."""
 
     def __init__(self, server: ResourceServer, state: dict[str, Any]) -> None:
         self._server, self._state = server, state
@@ -86,7 +86,7 @@ class _Served:
         return reply
 
     async def export(self) -> list[Any]:
-        done = self._server.export(None)  # type: ignore[arg-type]  # it looks at nothing in it
+        done = self._server.export(None)  # type: ignore[arg-type]  # the argument is unused
         if done.report.restarts:
             raise Broke(f"the session is not saved: {done.report.restarts[0].reason}")
         written: list[Any] = cast("Keyed", done.records["sessions"]).read()
