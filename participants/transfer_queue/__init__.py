@@ -1,16 +1,16 @@
 """The data plane on TransferQueue and Ray (extra `tq`).
 
-Import something of this package before `transfer_queue` itself: that one reads these settings
-when it is imported. What the environment says already stands.
+Import this package before `transfer_queue` itself, which reads the environment variables below at
+import time. Values that are already set take precedence.
 """
 
 import os
 
-# Its default of 8 serialising threads warns at every put on a host with fewer cores.
+# The default of 8 serialization threads causes a warning per put on hosts with fewer cores.
 os.environ.setdefault("TQ_NUM_THREADS", "2")
-# Seconds that a client waits for a storage unit; must be longer than the longest save. Our own
-# deadlines are shorter and are the ones that count.
+# How many seconds a client waits for a storage unit, which must exceed the longest save. quiesce's
+# own timeouts are shorter, so they are the ones that take effect.
 os.environ.setdefault("TQ_SIMPLE_STORAGE_SEND_RECV_TIMEOUT", "600")
 os.environ.setdefault("TQ_LOGGING_LEVEL", "WARNING")
-# Ray asks a server of its makers at start; without network that costs 10 s.
+# Ray contacts its usage statistics server at startup, which takes 10 s without a network.
 os.environ.setdefault("RAY_USAGE_STATS_ENABLED", "0")

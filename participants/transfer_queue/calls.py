@@ -23,7 +23,10 @@ _DECODER = MsgpackDecoder()
 
 
 class Found(NamedTuple):
-    """The rows that exist, committed or not. `meta` is TransferQueue's, in the order of `tags`."""
+    """The rows that a lookup found, committed or not.
+
+    `meta` is TransferQueue's metadata for them, in the order of `tags`.
+    """
 
     tags: dict[str, Tag]
     meta: Any
@@ -34,7 +37,7 @@ class Found(NamedTuple):
 
 
 async def find(partition: str, keys: Sequence[str], *, create: bool = False) -> Found:
-    """Look up distinct keys. With `create`, the missing ones become half-born rows."""
+    """Look up distinct keys. With `create`, the missing ones are created as uncommitted rows."""
     client, wanted = tq.get_client(), list(keys)
     meta = await client.async_kv_retrieve_meta(wanted, partition, create=create)
     if 0 < meta.size < len(wanted):  # The response does not say which are missing.
@@ -64,11 +67,11 @@ async def write_tags(partition: str, found: Found, tags: Sequence[Tag]) -> None:
 async def read_cells(
     partition: str, keys: Sequence[str], found: Found | None = None
 ) -> dict[str, tuple[Any, ...]]:
-    """Return the fields of the packed cells by key, without the rows that are cleared meanwhile.
+    """Return the fields of the packed cells by key, omitting rows that are cleared meanwhile.
 
     Args:
         partition: Where the rows are.
-        keys: Those of packed rows, or of chunks.
+        keys: The keys of packed rows or of chunks.
         found: An earlier lookup of exactly these keys, which saves a request.
     """
     if not keys:
@@ -113,7 +116,10 @@ async def plain_columns(partition: str, only: Found | None = None) -> dict[int, 
 
 
 async def _with_columns(partition: str, names: list[str]) -> dict[int, list[str]]:
-    """The names must be in TransferQueue's own order, which is that of its response."""
+    """Return which of these columns each row has, by the index of each row that has any.
+
+    The names must be in TransferQueue's own order, because its response uses that order.
+    """
     indexes, produced = await tq.get_client().async_get_production_status(names, partition)
     if indexes is None:
         return {}
@@ -125,7 +131,7 @@ async def _with_columns(partition: str, names: list[str]) -> dict[int, list[str]
 
 
 def _only_packed(meta: Any) -> Any:
-    """`BatchMeta.select_fields` would make a deep copy of every tag."""
+    """Select the column `PACKED`. `BatchMeta.select_fields` would deep-copy every tag."""
     return BatchMeta(
         meta.global_indexes,
         meta.partition_ids,
@@ -148,7 +154,10 @@ async def _request(kind: str, **body: Any) -> Mapping[str, Any]:
 
 
 def _decoded(frames: list[bytes]) -> Any:
-    """TransferQueue's decoder visits every value in Python, which only a TensorDict needs."""
+    """Decode a response, using TransferQueue's decoder only where that is needed.
+
+    That decoder visits every value in Python, which only a TensorDict requires.
+    """
     if len(frames) == 1 and b"__tq_tensordict__" not in frames[0]:
         return msgspec.msgpack.decode(frames[0], ext_hook=_DECODER.ext_hook)
     return decode(frames)

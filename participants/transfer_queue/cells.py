@@ -21,8 +21,9 @@ from quiesce.participants.data_plane.tokens import Chunk, Span, TokenSpans
 
 PACKED = "_quiesce_packed"
 CHUNKS = "_quiesce_tokens"
-MARK = "_quiesce"  # our entry in the tag of a committed row
-PIN = "_quiesce_pin"  # in the tag of a row that is being put: the chunks that it will refer to
+MARK = "_quiesce"  # quiesce's entry in the tag of a committed row
+# The tag entry that protects a row's chunks from a sweep while the row is being written.
+PIN = "_quiesce_pin"
 
 _PACKED_MARK = "packed "
 _NO_NAMES = " []"
@@ -36,9 +37,9 @@ class RowCell(NamedTuple):
     """A packed row, as it is stored.
 
     Attributes:
-        version: Unique to the put that wrote it.
-        columns: With None in place of token spans.
-        spans: By column, the key of each span's chunk, its start and its stop.
+        version: A name that is unique to the put that wrote it.
+        columns: The row's columns, with None in place of token spans.
+        spans: For each column, the chunk key, start and stop of each span.
         chunk_ids: The checksums of those chunks, by key.
     """
 
@@ -60,7 +61,7 @@ class RowCell(NamedTuple):
         return RowCell(key, unique_name(), columns, spans, chunk_ids)
 
     def row(self, chunks: Mapping[str, Chunk]) -> PackedRow | None:
-        """Return None if one of its chunks is missing or holds other tokens."""
+        """Return the row, or None if one of its chunks is missing or holds other tokens."""
         for key, chunk_id in self.chunk_ids.items():
             if key not in chunks or chunks[key].id != chunk_id:
                 return None
@@ -128,6 +129,7 @@ def chunk_names(keys: Iterable[str]) -> str:
 
 
 def is_committed(stored: Tag) -> bool:
+    """Return whether a stored tag has any entry other than a pin."""
     return len(stored) > (PIN in stored)
 
 

@@ -1,7 +1,7 @@
-"""Reads rows out of TransferQueue's checkpoint, without a running TransferQueue.
+"""Reads rows from TransferQueue's checkpoint, without a running TransferQueue.
 
-Its files are pickles, so this trusts a snapshot as much as a restore does. It is for forks, never
-for looking.
+The files are pickles, so this trusts a snapshot as much as a restore does. Use it for forks, and
+never for inspection.
 """
 
 from __future__ import annotations
@@ -32,8 +32,13 @@ CONTROLLER, UNITS = f"/{CHECKPOINT}/controller_state.pkl", f"/{CHECKPOINT}/simpl
 
 
 def rows_in(saved: SavedPart, partition: str, keys: Collection[str]) -> dict[str, Row]:
-    """Those of these keys that are whole in it: what a unit had offloaded to an SSD is not. Raises
-    SnapshotRejected for a file that is not the manifest's."""
+    """Return those of these rows that are complete in the checkpoint.
+
+    A row that a storage unit had offloaded to an SSD is incomplete, and is omitted.
+
+    Raises:
+        SnapshotRejected: A file does not match the manifest.
+    """
     states = [_loaded(saved, entry) for entry in saved.files() if entry.path.endswith(CONTROLLER)]
     partitions = states[0]["partitions"] if states else {}
     if (status := partitions.get(partition)) is None:
@@ -70,6 +75,6 @@ def _cells(saved: SavedPart, indexes: Iterable[int]) -> dict[int, dict[str, Any]
 
 
 def _loaded(saved: SavedPart, entry: FileEntry) -> Any:
-    """The very bytes whose digest was checked."""
+    """Unpickle a file from the same bytes whose digest was checked."""
     snapshot = saved.path.parent
     return pickle.loads(b"".join(checked(snapshot.parent, snapshot.name, entry)))

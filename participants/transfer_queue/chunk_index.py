@@ -1,4 +1,4 @@
-"""What one process knows of the token chunks in TransferQueue."""
+"""One process's index of the token chunks in TransferQueue."""
 
 from __future__ import annotations
 
@@ -12,7 +12,8 @@ from quiesce.participants.data_plane.tokens import Chunk, PrefixTree
 from quiesce.participants.transfer_queue.cells import ChunkCell, chunk_key
 
 RECENT_BYTES = 32 * 2**20
-# What a row counts besides its new tokens. It also limits the number of recent rows.
+# The size charged for each row in addition to its new tokens. It also limits the number of recent
+# rows.
 ROW_BYTES = 4096
 
 
@@ -28,7 +29,7 @@ class Witness:
 
 @define(eq=False)
 class _Copy:
-    """Where the queue holds a chunk. It may hold further copies, which other processes wrote."""
+    """The location of one copy of a chunk in the queue. Other processes may have written more."""
 
     key: str = ""
     parent_key: str = ""
@@ -37,12 +38,12 @@ class _Copy:
 
 @define
 class Plan:
-    """How some rows get their chunks into the queue.
+    """The writes and checks that put the chunks of some rows into the queue.
 
     Attributes:
-        keys: By chunk id, for the new chunks and for those that the rows or new chunks refer to.
+        keys: The key of each new chunk, and of each that the rows or new chunks refer to, by id.
         new: The chunks to write, parents first.
-        witnesses: Those that must still exist when the rows have pinned their chunks.
+        witnesses: The rows that must still exist after the new rows have pinned their chunks.
     """
 
     keys: dict[str, str] = Factory(dict)
@@ -69,6 +70,7 @@ class ChunkIndex:
         return row_key in self._recent
 
     def plan(self, chunks: Iterable[Chunk]) -> Plan:
+        """Decide which of these chunks and their ancestors can be reused, and which to write."""
         plan = Plan()
         for last in chunks:
             chunk: Chunk | None = last
@@ -104,6 +106,7 @@ class ChunkIndex:
             self._remember(witness.key, list(chunks.values()))
 
     def _vouch(self, witness: Witness, key: str, chunk: Chunk | None, visited: set[str]) -> None:
+        """Record this row as the witness of a chunk and its ancestors."""
         while chunk is not None and key not in visited:
             visited.add(key)
             copy = self._by_id.get(chunk.id)
@@ -112,6 +115,7 @@ class ChunkIndex:
             copy.witness, key, chunk = witness, copy.parent_key, chunk.parent
 
     def _remember(self, row_key: str, chunks: list[Chunk]) -> None:
+        """Keep a row's chunks in memory, evicting the oldest rows beyond `RECENT_BYTES`."""
         size_bytes = ROW_BYTES + sum(len(chunk.data) for chunk in chunks)
         self._recent_bytes += size_bytes - self._recent.pop(row_key, ((), 0))[1]
         self._recent[row_key] = chunks, size_bytes

@@ -1,7 +1,7 @@
-"""Start TransferQueue, or join one that runs, with the settings that it needs.
+"""Starts TransferQueue with the settings that quiesce needs, or connects to a running one.
 
-`tq.init` hangs without a word when Ray has fewer free CPUs than TransferQueue has actors, so
-CPUs are counted first.
+`tq.init` hangs silently if Ray has fewer free CPUs than TransferQueue has actors, so the CPUs are
+counted first.
 """
 
 from __future__ import annotations
@@ -31,14 +31,23 @@ def start(
     timeout_s: float = 60.0,
     pack_training_rows: bool = False,
 ) -> TransferQueuePlane:
-    """Start a new, empty TransferQueue. Blocks for about 10 s; call it before the event loop runs.
+    """Start a new, empty TransferQueue, and return a data plane on it.
 
-    Uses this process's Ray, or starts one with num_cpus (default: as many as are needed, and two
-    to spare). sampler: a name, or an instance. timeout_s: of the plane's calls.
-    pack_training_rows: see `TransferQueuePlane`.
-    Raises ValueError when CPUs are too few, naming the number needed, and when one runs already.
+    It blocks for about 10 s, so call it before the event loop runs. It uses this process's Ray
+    cluster, or starts one.
+
+    Args:
+        num_storage_units: The number of storage actors.
+        num_cpus: The CPUs of a newly started Ray. The default is two more than are needed.
+        sampler: TransferQueue's sampler, as a name or an instance.
+        timeout_s: The timeout of each call of the plane.
+        pack_training_rows: As for `TransferQueuePlane`.
+
+    Raises:
+        ValueError: A TransferQueue is already running, or Ray has too few free CPUs. The message
+            says how many are needed.
     """
-    needed = num_storage_units + 1  # the controller is an actor too, each takes a whole CPU
+    needed = num_storage_units + 1  # Each unit takes a whole CPU, and so does the controller.
     if not ray.is_initialized():
         _init_ray(num_cpus=num_cpus or needed + 2)
     if _controller() is not None:
@@ -56,12 +65,20 @@ def start(
 def connect(
     address: str | None = None, *, timeout_s: float = 60.0, pack_training_rows: bool = False
 ) -> TransferQueuePlane:
-    """Join a TransferQueue that another process started. Blocks for some seconds.
+    """Connect to a TransferQueue that another process started, and return a data plane on it.
 
-    address: of its Ray (host:port); None: this process's Ray. With Ray's token authentication
-    both processes need the same RAY_AUTH_MODE and RAY_AUTH_TOKEN.
-    pack_training_rows: see `TransferQueuePlane`.
-    Raises `Unavailable` when there is none at that address.
+    It blocks for a few seconds. With Ray's token authentication, both processes need the same
+    `RAY_AUTH_MODE` and `RAY_AUTH_TOKEN`.
+
+    Args:
+        address: The `host:port` of its Ray cluster. It is used only if this process is not
+            connected to Ray yet.
+        timeout_s: The timeout of each call of the plane.
+        pack_training_rows: As for `TransferQueuePlane`.
+
+    Raises:
+        Unavailable: No TransferQueue runs at that address.
+        ValueError: There is no address, and this process is not connected to Ray.
     """
     if not ray.is_initialized():
         if address is None:
@@ -76,10 +93,13 @@ def connect(
 
 
 def stop(plane: TransferQueuePlane) -> None:
-    """End the plane and TransferQueue with all its rows, whoever started it. Ray goes on, and
-    `start` begins a new one. To leave it to others call `plane.close()` instead."""
+    """Close the plane and shut down TransferQueue, which deletes all of its rows.
+
+    This also works if another process started it. Ray keeps running, so `start` can create a new
+    one. To leave TransferQueue running for other processes, call `plane.close()` instead.
+    """
     plane.close()
-    tq.close()  # of another process's TransferQueue it ends the controller alone
+    tq.close()  # If another process started TransferQueue, this stops only its controller.
     for actor in ray.util.list_named_actors(all_namespaces=True):
         if actor["name"].startswith(_UNIT):
             ray.kill(ray.get_actor(actor["name"], namespace=actor["namespace"]))
@@ -95,7 +115,7 @@ def _init_ray(**where: Any) -> None:
 def _configuration(num_storage_units: int, sampler: Any) -> Any:
     return OmegaConf.create(
         {
-            # Not polling, a reader that finds too few rows stops the controller for 5 s.
+            # Without polling mode, a reader that finds too few rows blocks the controller for 5 s.
             "controller": {"sampler": sampler, "polling_mode": True},
             "backend": {
                 "storage_backend": "SimpleStorage",

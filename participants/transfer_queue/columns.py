@@ -1,13 +1,13 @@
-"""Rows as TransferQueue wants them, and back.
+"""Converts rows to and from TransferQueue's columns.
 
-A dense batch makes a checkpoint hundreds of times larger than its data: its rows are views of one
-storage, and each is pickled with all of it. So lists of numbers go in as jagged columns, and
-scalars and texts as objects; nothing dense is ever put.
+A dense batch makes a checkpoint hundreds of times larger than its data, because its rows are views
+of one storage and each is pickled with all of it. So lists of numbers are stored as jagged columns,
+and scalars and strings as objects. Nothing is stored dense.
 
-TransferQueue merges the tag of an overwritten row into the old one, keeps columns that the new
-row does not have, casts silently when rows of two dtypes are read at once, and drops columns that
-only some of the rows read have. So each tag says what its row consists of (`Shape`), and only
-rows of one shape are put or read together.
+When a row is overwritten, TransferQueue merges the new tag into the old one, and keeps columns that
+the new row lacks. When rows are read together, it silently casts between their dtypes, and drops
+columns that only some of them have. So each tag records the columns of its row (`Shape`), and only
+rows of the same shape are written or read together.
 """
 
 from __future__ import annotations
@@ -42,19 +42,24 @@ from quiesce.participants.data_plane.records import Record, TypedRecord, content
 from quiesce.participants.data_plane.tokens import TOKEN_TYPE, PrefixTree, TokenSpans
 from quiesce.participants.transfer_queue.cells import MARK, PACKED, PIN, is_packed, tag_names
 
-OBJECT, NOTHING = "object", "nothing"  # kinds of a column that is no tensor; NOTHING: []
-EMPTY = ()  # a cell of kind NOTHING: TransferQueue holds nothing for it, and gives no tuples
+# The kinds of columns that are not tensors. NOTHING is an empty list.
+OBJECT, NOTHING = "object", "nothing"
+# A cell of kind NOTHING, which is not stored. TransferQueue never returns tuples, so this is
+# unambiguous.
+EMPTY = ()
 
-# (column, kind), sorted; kind "float64", "float64[20]" for rows of lists, "float64()" for numbers
+# Sorted pairs of column and kind. For example, the kind is "float64" for a list, "float64[20]" for
+# a list of lists, and "float64()" for a scalar tensor.
 Shape = tuple[tuple[str, str], ...]
 PACKED_SHAPE: Shape = ((PACKED, OBJECT),)
 
-# torch pickles tensors of these types, and cannot read them again.
+# torch can pickle tensors of these types, but cannot unpickle them.
 UNREADABLE = frozenset(
     {torch.uint16, torch.uint32, torch.uint64, torch.float8_e4m3fn, torch.float8_e5m2}
 )
-_ALIKE = {1: torch.uint8, 2: torch.int16, 4: torch.int32, 8: torch.int64}  # by size in bytes
-_PLAIN = ("bool", "int64", "float64")  # what torch makes of a list by itself
+# Substitutes that can be unpickled, by item size in bytes.
+_ALIKE = {1: torch.uint8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
+_PLAIN = ("bool", "int64", "float64")  # the dtypes that need not be recorded for a list
 _ARRAY_TYPES = {TOKEN_TYPE: torch.int32, "q": torch.int64, "d": torch.float64}
 _TOKEN_COLUMNS = PROMPT, "prompt_lengths", GENERATED, "choice_lengths"
 _INT64 = range(-(2**63), 2**63)
@@ -62,7 +67,11 @@ _INT64 = range(-(2**63), 2**63)
 
 @frozen
 class Group:
-    """Rows of one shape. fields: a TensorDict of len(keys) rows; None: no column has content."""
+    """Rows of one shape.
+
+    Attributes:
+        fields: A TensorDict with one row per key, or None if no column has content.
+    """
 
     keys: list[str]
     shape: Shape
@@ -71,9 +80,10 @@ class Group:
 
 @frozen
 class Stored:
-    """A row as TransferQueue holds it: a tensor or an object in each column.
+    """A row as TransferQueue holds it, with a tensor or an object in each column.
 
-    others: columns that the row's own tag does not name, since somebody else put them.
+    Attributes:
+        others: The columns that other code wrote, which the row's tag does not list.
     """
 
     cells: dict[str, Any]
@@ -81,12 +91,12 @@ class Stored:
 
 
 def tag_of(shape: Shape, tag: Tag) -> dict[str, Any]:
-    """The caller's tag with what the row consists of. It is never empty: the commit mark."""
+    """Return the caller's tag plus the row's shape, which also serves as the commit mark."""
     return {**tag, MARK: _written(shape, tuple(tag))}
 
 
 def read_tag(stored: Mapping[str, Any]) -> tuple[dict[str, Any], Shape | None]:
-    """The caller's tag, and the shape; None for a row that somebody else put."""
+    """Return the caller's tag and the row's shape. The shape is None if other code wrote it."""
     ours = stored.get(MARK)
     if ours is None:
         return {name: value for name, value in stored.items() if name != PIN}, None
@@ -96,8 +106,8 @@ def read_tag(stored: Mapping[str, Any]) -> tuple[dict[str, Any], Shape | None]:
     return {name: stored[name] for name in names}, shape
 
 
-# A text, and not the mapping that it says: TransferQueue copies tags several times with each put,
-# and lists those of all rows at once.
+# The mark is a string instead of a dict for speed. TransferQueue copies tags several times in each
+# put, and lists the tags of all rows at once.
 @functools.lru_cache
 def _written(shape: Shape, names: tuple[str, ...]) -> str:
     return json.dumps({"columns": dict(shape), "tag": names})
@@ -110,10 +120,14 @@ def _read(text: str) -> tuple[tuple[str, ...], Shape]:
 
 
 def pack(rows: Mapping[str, Row], kinds: dict[str, str]) -> list[Group]:
-    """Rows in groups of one shape each, at most BATCH_ROWS long.
+    """Convert rows to groups that each have one shape and at most `BATCH_ROWS` rows.
 
-    kinds: dtype of each column of this partition so far; new columns are entered. Raises
-    ValueError for a row whose column is of another dtype than before.
+    Args:
+        rows: The rows by key.
+        kinds: The dtype of each column in the partition so far. New columns are added to it.
+
+    Raises:
+        ValueError: A column has a different dtype than in earlier rows.
     """
     known = dict(kinds)
     cells = {
@@ -125,9 +139,9 @@ def pack(rows: Mapping[str, Row], kinds: dict[str, str]) -> list[Group]:
 
 
 def normalized(rows: Mapping[str, PackedRow], kinds: dict[str, str]) -> dict[str, PackedRow]:
-    """Return the rows with the values that reading them from columns would give.
+    """Return the rows with the values that they would have after a round trip through columns.
 
-    Like `pack`, it enters new columns in `kinds`, and raises ValueError for another dtype.
+    Like `pack`, it adds new columns to `kinds`, and raises ValueError for a different dtype.
     """
     known = dict(kinds)
     result: dict[str, PackedRow] = {
@@ -160,7 +174,7 @@ def digest(tag: Tag, row: Stored) -> bytes:
 
 
 def grouped(rows: Mapping[str, Mapping[str, Any]]) -> list[Group]:
-    """Rows of cells in groups of one shape each, at most BATCH_ROWS long."""
+    """Split rows of cells into groups that each have one shape and at most `BATCH_ROWS` rows."""
     groups: dict[tuple[Shape, int], dict[str, Mapping[str, Any]]] = {}
     for number, (key, cells) in enumerate(rows.items()):
         shape = tuple(sorted((name, _kind(cell)) for name, cell in cells.items()))
@@ -171,7 +185,7 @@ def grouped(rows: Mapping[str, Mapping[str, Any]]) -> list[Group]:
 
 
 def pack_batch(keys: Sequence[str], batch: TensorDict, kinds: dict[str, str]) -> list[Group]:
-    """A TensorDict of len(keys) rows, its dense columns made jagged. Raises as `pack`."""
+    """Convert a TensorDict with one row per key like `pack`, making dense columns jagged."""
     if batch.batch_size[:1] != (len(keys),):
         raise ValueError(f"{len(keys)} keys for a batch of size {tuple(batch.batch_size)}")
     columns = {str(name): cells_of(batch.get(name)) for name in batch.keys()}  # noqa: SIM118
@@ -182,7 +196,7 @@ def pack_batch(keys: Sequence[str], batch: TensorDict, kinds: dict[str, str]) ->
 
 
 def unpack(batch: TensorDict, shape: Shape | None) -> list[dict[str, Any]]:
-    """The rows of a batch that was read, as plain data."""
+    """Return the rows of a batch as plain data."""
     kinds = dict(shape) if shape is not None else dict.fromkeys(map(str, batch.keys()), OBJECT)
     columns = {name: _plain(batch.get(name)) for name, kind in kinds.items() if kind != NOTHING}
     return [
@@ -192,20 +206,21 @@ def unpack(batch: TensorDict, shape: Shape | None) -> list[dict[str, Any]]:
 
 
 def stored_columns(shape: Shape) -> list[str]:
-    """Columns of the shape that TransferQueue holds something for."""
+    """Return the columns of this shape that have content in TransferQueue."""
     return [name for name, kind in shape if kind != NOTHING]
 
 
 def cells_of(column: Any) -> list[Any]:
-    """A column that was read, as one cell per row."""
+    """Split a column of a batch into one cell per row."""
     cells: Iterable[Any] = column.unbind() if isinstance(column, torch.Tensor) else column.tolist()
     return list(cells)
 
 
 def written(key: str, tag: Tag, row: Stored | PackedRow, tree: PrefixTree) -> Record:
-    """Return a `TypedRecord` for a row that has columns, so that a restore gives it columns again.
+    """Convert a row to the record that is saved.
 
-    The token ids in those columns are shared through `tree`.
+    A row with plain columns becomes a `TypedRecord`, so that a restore gives it the same columns
+    again. The token ids in those columns are shared through `tree`.
     """
     if not isinstance(row, Stored):
         if _is_json(dict(tag)):
@@ -214,7 +229,8 @@ def written(key: str, tag: Tag, row: Stored | PackedRow, tree: PrefixTree) -> Re
     said, kinds, odd = dict[str, Any](), dict[str, str](), dict[str, Any]()
     for name, cell in row.cells.items():
         if (kind := _said_as(cell)) is None:
-            odd[name] = cell.clone() if isinstance(cell, torch.Tensor) else cell  # not its batch
+            # Clone a tensor, or its whole batch would be pickled with it.
+            odd[name] = cell.clone() if isinstance(cell, torch.Tensor) else cell
             continue
         said[name] = _numbers(cell) if isinstance(cell, torch.Tensor) else cell
         if kind:
@@ -231,7 +247,9 @@ def written(key: str, tag: Tag, row: Stored | PackedRow, tree: PrefixTree) -> Re
     return TypedRecord(*texts, kinds, sorted(row.others), text, packed=packed)
 
 
-class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]  # it has no types
+class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]  # cloudpickle is untyped.
+    """Pickles tensors of the `UNREADABLE` dtypes as views of another dtype of the same size."""
+
     def reducer_override(self, value: Any) -> Any:
         if isinstance(value, torch.Tensor) and value.dtype in UNREADABLE:
             return torch.Tensor.view, (value.view(_ALIKE[value.itemsize]), value.dtype)
@@ -239,8 +257,10 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]  # it has no types
 
 
 def read(record: Record) -> tuple[dict[str, Any], Stored]:
-    """Tag and row of what `written` gave. It may unpickle: check the record's file before. Raises
-    ValueError for what is neither."""
+    """Return the tag and row of a record from `written`. Raise ValueError if it is invalid.
+
+    This may unpickle data, so verify the record's file first.
+    """
     tag, row = content_of(record)
     if not isinstance(record, TypedRecord):
         return tag, Stored({name: _made(record.key, name, value) for name, value in row.items()})
@@ -249,7 +269,7 @@ def read(record: Record) -> tuple[dict[str, Any], Stored]:
     if record.pickled:
         try:
             odd_tag, odd = pickle.loads(base64.b64decode(record.pickled))
-        except Exception as error:  # whatever their classes raise, or that one is not here
+        except Exception as error:  # A class may be missing here, or raise anything while loading.
             raise ValueError(
                 f"row {record.key!r} holds objects that do not load: {error!r}"
             ) from error
@@ -258,14 +278,16 @@ def read(record: Record) -> tuple[dict[str, Any], Stored]:
 
 
 def types_of(shape: Shape) -> dict[str, str]:
-    """What `pack` has to know of columns that hold tensors."""
+    """Return the dtypes of the shape's tensor columns, in the form of `kinds` in `pack`."""
     types = {name: _type(kind) for name, kind in shape}
     return {name: known for name, known in types.items() if known not in (OBJECT, NOTHING)}
 
 
 def _said_as(cell: Any) -> str | None:
-    """What has to be said of a cell beside its value as JSON: nothing, its kind, or, where there is
-    no such value, None."""
+    """Return the kind to save beside a cell's JSON value.
+
+    It is "" if the value alone is enough, and None if the cell has no JSON form.
+    """
     if isinstance(cell, torch.Tensor):
         dtype = _dtype(cell)
         if cell.is_complex() or cell.is_nested or cell.layout is not torch.strided:
@@ -279,7 +301,7 @@ def _said_as(cell: Any) -> str | None:
 
 
 def _is_json(value: Any) -> bool:
-    """JSON gives back the same, types included."""
+    """Return whether a round trip through JSON preserves the value and its types."""
     if type(value) is dict:
         return all(type(key) is str for key in value) and all(map(_is_json, value.values()))
     if type(value) is list:
@@ -288,7 +310,7 @@ def _is_json(value: Any) -> bool:
 
 
 def _made(key: str, name: str, value: Any, kind: str | None = None) -> Any:
-    """The cell again. kind: what `_said_as` said."""
+    """Rebuild a cell from its saved value and the `kind` that `_said_as` returned."""
     is_array = type(value) in PACKED_TYPES
     if kind == OBJECT:
         return value.tolist() if is_array else value
@@ -306,10 +328,10 @@ def _made(key: str, name: str, value: Any, kind: str | None = None) -> Any:
 
 
 def _cell(key: str, name: str, value: Any, kinds: dict[str, str]) -> Any:
-    """What TransferQueue is to hold of one value."""
+    """Convert a value to a TransferQueue cell, and check its type against `kinds`."""
     if type(value) in PACKED_TYPES or (isinstance(value, list | tuple) and is_value(value)):
         value = _tensor(key, name, value, kinds.get(name)) if value else EMPTY
-    if value is EMPTY or value is None:  # has no type
+    if value is EMPTY or value is None:  # These have no type to check.
         return value
     known = _type(_kind(value))
     if kinds.setdefault(name, known) != known:
@@ -357,7 +379,7 @@ def _numbers(cell: torch.Tensor) -> Any:
 
 
 def _type(kind: str) -> str:
-    """What all rows of a column have in common. A number may be a tensor or an object."""
+    """Return the type that all rows of a column must share. A scalar tensor counts as an object."""
     return OBJECT if kind.endswith("()") else kind.partition("[")[0]
 
 
@@ -385,7 +407,7 @@ def _tensor(key: str, name: str, value: Any, known: str | None) -> torch.Tensor:
     except (ValueError, TypeError, RuntimeError, OverflowError) as error:
         raise ValueError(f"row {key!r}, column {name!r}: {error}") from None
     if tensor.is_floating_point() or known == "float64":
-        return torch.tensor(value, dtype=torch.float64)  # what a Python float is
+        return torch.tensor(value, dtype=torch.float64)  # the precision of a Python float
     return tensor
 
 

@@ -1,6 +1,7 @@
-"""The document of a TransferQueue part: what can be known of it without unpickling anything.
+"""The JSON document that describes a TransferQueue part, which is read without unpickling.
 
-Imports neither TransferQueue nor Ray: `quiesce show` and `verify` run where neither is installed.
+This module imports neither TransferQueue nor Ray, so that `quiesce show` and `quiesce verify` work
+where they are not installed.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ DOCUMENT, CHECKPOINT = "transfer_queue", "checkpoint"
 
 @frozen
 class Topology:
-    """What a checkpoint needs of the TransferQueue that loads it: all must be equal."""
+    """A TransferQueue's configuration. A checkpoint loads only if all of these fields match."""
 
     version: str
     backend: str
@@ -34,9 +35,12 @@ class Topology:
 
 @frozen
 class Contents:
-    """The part's own document, `transfer_queue.json`.
+    """The content of `transfer_queue.json`.
 
-    keys, half_born: by partition, of all partitions. inventory_sha256: over keys and tags.
+    Attributes:
+        keys: The committed keys of every partition.
+        half_born: The uncommitted keys of every partition.
+        inventory_sha256: A digest of all keys and tags.
     """
 
     schema_version: int
@@ -53,7 +57,7 @@ def contents_of(topology: Topology, held: Listing) -> Contents:
 
 
 def inventory_digest(held: Listing) -> str:
-    """Of keys and tags; a tag's value that JSON does not know counts by its repr."""
+    """Return a digest of all keys and tags. A non-JSON value in a tag is hashed by its `repr`."""
     text = json.dumps([held.tags, held.half_born], sort_keys=True, default=repr)
     return hashlib.sha256(text.encode()).hexdigest()
 
@@ -68,7 +72,7 @@ def read_contents(saved: SavedPart, snapshot: str) -> Contents:
 
 
 def inspect(saved: SavedPart) -> Mapping[str, Any]:
-    """Row counts and topology, from the document alone."""
+    """Return the row counts and the topology, reading only the JSON document."""
     contents = read_contents(saved, INSPECTED)
     train, capture = contents.keys.get(TRAIN, []), contents.keys.get(CAPTURE, [])
     return {

@@ -1,9 +1,10 @@
-"""Puts, reads and clears packed rows. Everything here runs on the plane's own event loop.
+"""Stores, reads and clears packed rows. Everything here runs on the plane's own event loop.
 
 Other processes put and clear rows at the same time, and share no lock with this one. A put
-therefore pins its chunks in the row's tag, writes the new ones, and then checks that the rows from
-which it knew the others still exist. If so, no sweep can have missed them, and the row is
-committed. If not, it writes those chunks too. So a committed row always has all of its tokens.
+therefore pins its chunks in the row's tag and writes the new ones. It then checks that the rows in
+which it saw the reused chunks still exist. If they do, no sweep can have deleted those chunks, and
+the row is committed. If not, the put writes those chunks too. So a committed row always has all of
+its tokens.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ from quiesce.participants.transfer_queue.calls import Found
 from quiesce.participants.transfer_queue.cells import CHUNKS, MARK, PIN, ChunkCell, RowCell
 from quiesce.participants.transfer_queue.chunk_index import ChunkIndex, Plan, Witness
 
-MIN_SWEPT = 1024  # A sweep lists all keys, so it waits until it may find this many chunks.
+MIN_SWEPT = 1024  # A sweep lists all keys, so wait until it could delete this many chunks.
 
 TaggedRows = Mapping[str, tuple[Tag, PackedRow]]
 
@@ -41,7 +42,7 @@ class PackedRows:
     """The packed rows of one plane.
 
     Attributes:
-        unreadable: The versions of rows whose chunks somebody deleted past the plane.
+        unreadable: The versions of rows whose chunks other code deleted, bypassing the plane.
         released: How many references to chunks this plane has dropped since its last sweep.
     """
 
@@ -55,15 +56,16 @@ class PackedRows:
         self._chunks_after_sweep = 0
 
     async def put(self, partition: str, rows: TaggedRows, base_key: str | None = None) -> set[str]:
-        """Put rows, together with those of concurrent calls.
+        """Store rows, batched with those of concurrent calls.
 
         Args:
-            partition: Where to put them.
-            rows: At most `BATCH_ROWS`.
+            partition: Where to store them.
+            rows: At most `BATCH_ROWS` rows, each with its tag.
             base_key: A capture row that probably begins with the same tokens.
 
         Returns:
-            The keys that were not put. They have plain columns, which TransferQueue would keep.
+            The keys that were skipped because they already have plain columns, which TransferQueue
+            would not remove.
         """
         put = _Put(partition, rows, base_key, asyncio.get_running_loop().create_future())
         self._waiting.append(put)
@@ -125,7 +127,7 @@ class PackedRows:
                         put.refused.set_result(refused & put.rows.keys())
 
     def _next_batch(self) -> list[_Put]:
-        """Take the oldest puts of one partition, except those whose callers have given up."""
+        """Take the oldest waiting puts of one partition, except those that were cancelled."""
         waiting = [put for put in self._waiting if not put.refused.done()]
         alike = (put for put in waiting if put.partition == waiting[0].partition)
         puts = list(islice(alike, BATCH_ROWS))
@@ -134,9 +136,10 @@ class PackedRows:
         return puts
 
     async def _write(self, partition: str, rows: TaggedRows, base_keys: set[str]) -> set[str]:
+        """Write rows, retrying until they are committed. Return the keys that were skipped."""
         unknown = [key for key in base_keys if not self._index.is_recent(key)]
         while True:
-            # The tree finds only chunks that somebody holds.
+            # The tree has only weak references, so hold the base rows while packing.
             bases = await self.read(CAPTURE, unknown) if unknown else None
             rows = {key: (tag, pack_row(row, self._index.tree)) for key, (tag, row) in rows.items()}
             del bases
@@ -150,7 +153,7 @@ class PackedRows:
             unknown = list(base_keys)  # A restore may have put the same rows with other chunks.
 
     async def _commit(self, partition: str, rows: TaggedRows, found: Found) -> bool:
-        """Return False if a row that this relies on was cleared or overwritten."""
+        """Write and tag the rows. Return False if a row they rely on was cleared or overwritten."""
         chunks = {key: chunks_of(row) for key, (_, row) in rows.items()}
         plan = self._index.plan(chunk for some in chunks.values() for chunk in some)
         stored = [RowCell.of(key, row, plan.keys) for key, (_, row) in rows.items()]
@@ -180,10 +183,10 @@ class PackedRows:
     async def _secure(
         self, partition: str, found: Found, stored: Sequence[RowCell], plan: Plan
     ) -> bool:
-        """Pin and write the chunks. Return whether all of them are certain to stay."""
+        """Pin the chunks and write the new ones. Return whether all are safe from a sweep."""
         pinned = {}
         for cell, before in zip(stored, found.tags.values(), strict=True):
-            # A put that failed may have left its cell, so its pin has to stay.
+            # A failed put may have left its cell behind, so keep its pin.
             names = filter(None, [before.get(PIN), cells.chunk_names(cell.chunk_ids)])
             pinned[cell.key] = {**before, PIN: ",".join(names)}
         await calls.write_tags(partition, found, list(pinned.values()))

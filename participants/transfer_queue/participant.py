@@ -1,14 +1,14 @@
-"""The participant `data_plane` for TransferQueue: its own checkpoint in our folder, or its rows by
-key (specs/adr/0006).
+"""The two `data_plane` participants for TransferQueue (specs/adr/0006).
 
-Its checkpoint is pickles without digests or fsync; its load checks the unit count and nothing
-else, and is not transactional. So: saved into our unpublished folder, digested and fsynced by us,
-verified whole by the store before anything is unpickled (F3), loaded only into a TransferQueue that
-is like the one saved, and emptied; and after a failed load only a fresh one will do.
+`TransferQueue` saves TransferQueue's own checkpoint. That consists of pickles without digests or
+fsync, and loading it checks only the number of storage units and is not transactional. So quiesce
+writes it into the unpublished folder, digests and fsyncs it, and verifies all of it before anything
+is unpickled (F3). It is loaded only into an emptied TransferQueue with the same topology. After a
+failed load, TransferQueue has to be restarted.
 
-It writes everything in every cut, and fits only as many storage units as it was saved from. Rows
-that are read out by key are carried from snapshot to snapshot, and go into any number of units;
-what is lost is who had read what.
+That checkpoint is rewritten completely in every cut, and needs the same number of storage units.
+`TransferQueueRows` reads rows by key instead. Its snapshots share unchanged rows and load into any
+number of units, but do not record which rows each consumer has read.
 """
 
 from __future__ import annotations
@@ -57,13 +57,16 @@ RowReader = Callable[[str, Iterable[str]], AsyncIterator[Mapping[str, Any]]]
 
 
 class _OnTransferQueue(DataPlanePart):
-    """What both have in common: each row as TransferQueue holds it, whoever put it there."""
+    """The base of both participants. It preserves rows as stored, whichever code wrote them."""
 
     plane: TransferQueuePlane
     way_to_empty = START_ANEW
 
     async def preflight(self, attempt: Attempt) -> None:  # noqa: ARG002
-        """A storage unit that has died would keep everybody waiting until the cut's deadline."""
+        """Skip the save if a TransferQueue process is dead.
+
+        Otherwise all participants would stay paused until the cut times out.
+        """
         if gone := await self.plane.gone():
             raise Skip(SkipReason.DATA_PLANE, _lost(gone))
 
@@ -100,21 +103,28 @@ class _OnTransferQueue(DataPlanePart):
 
 
 class TransferQueue(_OnTransferQueue):
-    """Saves and loads the TransferQueue behind `plane`, all partitions of it, and its samplers.
+    """The participant that saves TransferQueue's own checkpoint, with all partitions.
 
-    After a restore readers by cursor get every row that is there, also those that they had taken:
-    the trainer's checkpoint is older than the snapshot. So clear rows when a checkpoint contains
-    them. keep_cursors: they get only what nobody had taken at the cut.
-    With storage units on several hosts the snapshot root must be a file system that all of them
-    see at the same path.
+    The checkpoint includes the samplers. By default, consumers that read by cursor get every row
+    after a restore, including those that they had already taken. That is because the trainer's
+    checkpoint is older than the snapshot. So clear rows once the trainer's checkpoint contains
+    them.
+
+    If storage units run on several hosts, all of them must see the snapshot root at the same path.
+
+    Args:
+        plane: The plane whose TransferQueue is saved.
+        keep_cursors: Restore the cursors too, so that consumers get only the rows that had not been
+            taken at the time of the snapshot.
     """
 
     def __init__(self, plane: TransferQueuePlane, *, keep_cursors: bool = False) -> None:
         super().__init__(plane)
         self.keep_cursors = keep_cursors
-        self._spoilt = False  # a load began and did not come to its end
+        self._spoilt = False  # whether a load began and did not finish
 
     async def preflight(self, attempt: Attempt) -> None:
+        """Skip the save if a process is dead, or if the checkpoint could not be loaded again."""
         await super().preflight(attempt)
         if unreadable := await self.plane.unreadable():
             raise Skip(
@@ -124,7 +134,7 @@ class TransferQueue(_OnTransferQueue):
             )
 
     async def precopy(self, attempt: Attempt) -> None:  # noqa: ARG002
-        """The checkpoint would hold unused tokens too."""
+        """Delete unused tokens, which the checkpoint would otherwise include."""
         await self.plane.sweep()
 
     async def describe(self) -> Mapping[str, Any]:
@@ -134,7 +144,8 @@ class TransferQueue(_OnTransferQueue):
         return await self.plane.listing()
 
     async def _write(self, attempt: Attempt, part: PartWriter, held: Listing) -> None:
-        folder = part.path.absolute() / CHECKPOINT  # its actors have working folders of their own
+        # The path is absolute because the actors have their own working directories.
+        folder = part.path.absolute() / CHECKPOINT
         await self._watched(attempt.in_thread(partial(_save, folder)))
         part.document(DOCUMENT, write(contents_of(self.plane.topology, held)))
         await attempt.in_thread(part.adopt)
@@ -146,7 +157,7 @@ class TransferQueue(_OnTransferQueue):
     async def _load(self, restore: Restore) -> dict[str, dict[str, Location]]:
         saved = restore.saved()
         contents = read_contents(saved, snapshot_id(restore))
-        # Its files are pickles, and it was a while ago that the store verified them.
+        # Verify the pickles again, because time has passed since the store did so.
         root = saved.path.absolute().parents[1]
         await restore.in_thread(partial(check_bytes, root, snapshot_id(restore), saved.files()))
         self._spoilt = True
@@ -162,13 +173,18 @@ class TransferQueue(_OnTransferQueue):
         return {}
 
     async def rollback(self, restore: Restore) -> None:
-        """Empty what was loaded. After a load that failed or still runs nothing is certain."""
+        """Delete the rows that this restore loaded, and put back those that it replaced.
+
+        Raises:
+            Refused: A load failed or is still running, so TransferQueue's state is unknown. The
+                code is `fresh_start_needed`.
+        """
         if self._spoilt:
             raise _fresh_start("an earlier load did not come to its end")
         await super().rollback(restore)
 
     async def _watched(self, saving: Coroutine[Any, Any, None]) -> None:
-        """A storage unit that dies meanwhile never answers."""
+        """Await the save, but raise OSError if a process dies, because the save would then hang."""
         task = asyncio.ensure_future(saving)
         try:
             while not (await asyncio.wait({task}, timeout=LOOK_S))[0]:
@@ -180,6 +196,7 @@ class TransferQueue(_OnTransferQueue):
             await asyncio.wait({task})
 
     def _must_fit(self, saved: Topology) -> None:
+        """Raise `Refused` unless this TransferQueue can load a checkpoint of this topology."""
         if self._spoilt:
             raise _fresh_start("an earlier load did not come to its end")
         ours, theirs = asdict(self.plane.topology), asdict(saved)
@@ -190,26 +207,31 @@ class TransferQueue(_OnTransferQueue):
 
     @classmethod
     def inspect(cls, saved: SavedPart) -> Mapping[str, Any]:
-        """Row counts and topology, from our document alone."""
+        """Return the row counts and the topology of a saved part, without unpickling anything."""
         return inspect(saved)
 
 
 class TransferQueueRows(_OnTransferQueue):
-    """Saves the rows behind `plane`, and not its read cursors and samplers.
+    """The participant that saves a TransferQueue's rows, but not its read cursors and samplers.
 
-    For trainers that read by key, as `RlController` does. Refused("other_partitions"): rows in
-    partitions that are not ours, which somebody else may read by cursor.
+    Use it for trainers that read by key, as `RlController` does. It raises `Refused` with the code
+    `other_partitions` if a partition other than `train` and `capture` has rows, because other code
+    may read those by cursor.
 
     Rows are written before the pause, and snapshots share those that have not changed. A packed row
-    has a version in its tag. Others can overwrite a plain column without a trace, so rows that have
-    any are read in every pause, and compared by checksum.
+    has a version in its tag. Other code can overwrite a plain column without changing the tag, so
+    rows with plain columns are read in every pause and compared by checksum.
+
+    Args:
+        plane: The plane whose rows are saved.
     """
 
     def __init__(self, plane: TransferQueuePlane) -> None:
         super().__init__(plane)
-        # By partition and key, of rows with plain columns.
+        # The checksums of rows with plain columns, by partition and key.
         self._checksums = defaultdict[str, dict[str, bytes]](dict)
-        # Renewed whenever a row is written that differs from its checksum.
+        # Part of a row's version. It is replaced whenever the row is written with content that
+        # differs from its checksum.
         self._salts = defaultdict[str, dict[str, object]](dict)
 
     @property
@@ -217,7 +239,7 @@ class TransferQueueRows(_OnTransferQueue):
         return True
 
     async def _write(self, attempt: Attempt, part: PartWriter, held: Listing) -> None:
-        self._checksums.clear()  # A precopy may go by old checksums, but the cut must not.
+        self._checksums.clear()  # A precopy may rely on old checksums, but the cut must not.
         await super()._write(attempt, part, held)
 
     async def _write_changes(
@@ -243,7 +265,10 @@ class TransferQueueRows(_OnTransferQueue):
     async def _read_checked(
         self, attempt: Attempt, held: Listing, read: RowReader, partition: str, keys: Iterable[str]
     ) -> AsyncIterator[Mapping[str, Any]]:
-        """A row may change after its checksum was taken, and change back before the cut."""
+        """Yield rows from `read`, and invalidate the version of any that differs from its checksum.
+
+        A row may change after its checksum was taken, and change back before the cut.
+        """
         known = self._checksums[partition]
         async for rows in read(partition, keys):
             plain = {key: row for key, row in rows.items() if key in known}
@@ -263,6 +288,7 @@ class TransferQueueRows(_OnTransferQueue):
                     yield rows
 
     def _with_checksums(self, held: Listing) -> Listing:
+        """Return the listing with checksums as the versions of rows that have plain columns."""
         versions = {}
         for name in PARTITIONS:
             salts, checksums = self._salts[name], self._checksums[name]
@@ -274,7 +300,8 @@ class TransferQueueRows(_OnTransferQueue):
         return evolve(held, versions=versions)
 
     async def _load(self, restore: Restore) -> dict[str, dict[str, Location]] | None:
-        # Rows may hold pickles, and it was a while ago that the store verified them.
+        # Verify the files again, because rows may hold pickles and time has passed since the store
+        # did so.
         await restore.in_thread(partial(_read_to_the_end, restore.saved()))
         self._checksums.clear()
         return await super()._load(restore)
@@ -324,7 +351,7 @@ def _rows(
 
 
 def _read_to_the_end(saved: SavedPart) -> None:
-    """There digests are checked."""
+    """Read all records, because a file's digest is checked when its end is reached."""
     for partition in (TRAIN, CAPTURE):
         for _ in saved.records(partition):
             pass
@@ -335,11 +362,11 @@ def _lost(gone: Sequence[str]) -> str:
 
 
 def _save(folder: Path) -> None:
-    if not folder.parent.is_dir():  # TransferQueue would make it anew
+    if not folder.parent.is_dir():  # TransferQueue would create it again.
         raise FileNotFoundError(f"{folder.parent} is gone: this save comes after its attempt ended")
     try:
         tq.save_checkpoint(folder)
-    except RuntimeError as error:  # what it raises for a full disk and for a dead unit alike
+    except RuntimeError as error:  # It raises this for both a full disk and a dead storage unit.
         raise OSError(f"TransferQueue could not save into {folder}: {error}") from error
 
 

@@ -1,9 +1,11 @@
-"""TransferQueuePlane: `data_plane.DataPlane` over TransferQueue's key-value calls.
+"""A `DataPlane` built on TransferQueue's key-value calls.
 
-A put is four calls of which the tag is the last, so the tag is the commit mark: a key without tag
-is half-born, its writer died or is still writing. TransferQueue's calls have no time-out (a dead
-controller never answers) and serialise on the event loop that awaits them. So they run on a loop
-of their own, in a thread that never keeps the process alive, each with our deadline.
+A put consists of four calls, and the last one writes the tag. The tag is therefore the commit mark.
+A key without one is uncommitted ("half-born"), because its writer died or is still writing.
+
+TransferQueue's calls have no timeout, so they hang if its controller is dead. They also serialize
+data on the event loop that awaits them. This module therefore runs them on a separate loop in a
+daemon thread, each with a timeout.
 """
 
 from __future__ import annotations
@@ -41,20 +43,24 @@ from quiesce.participants.transfer_queue.contents import Topology
 from quiesce.participants.transfer_queue.packed_rows import PackedRows, TaggedRows
 
 T = TypeVar("T")
-LOOK_S = 5.0  # for a connection to a process that may be dead
+LOOK_S = 5.0  # the timeout and interval for checking that a process is alive
 START_ANEW = "call quiesce.transfer_queue.stop(plane), then start() and restore() as after a crash"
 
 
 class TransferQueuePlane:
-    """Rows in a running TransferQueue; get one from `cluster.start` or `cluster.connect`.
+    """A `DataPlane` that stores rows in a running TransferQueue. Get one from `start` or `connect`.
 
-    timeout_s: of each call. After a TimeoutError nothing is known of what the call did; to repeat
-    a put is safe, its key is the same. Overwriting a row is not atomic: until the new tag is
-    there, the new columns stand under the old one.
+    Capture rows are packed, so that each token is stored once, and only a plane can read them.
+    `put_rows` and `put_batch` write plain columns, which TransferQueue's own API can read too.
 
-    Capture rows are packed: each token is stored once, and only a plane can read them. `put_rows`
-    and `put_batch` write plain columns, which TransferQueue's own API can read too.
-    pack_training_rows: whether the controller's training rows are packed, or plain.
+    After a TimeoutError, the effect of the call is unknown. Repeating a put is safe, because it
+    uses the same key. Overwriting a row is not atomic. Until the new tag is written, the new
+    columns appear under the old tag.
+
+    Args:
+        topology: The configuration of the running TransferQueue.
+        timeout_s: The timeout of each call.
+        pack_training_rows: Whether the controller's training rows are packed instead of plain.
     """
 
     def __init__(
@@ -71,7 +77,7 @@ class TransferQueuePlane:
         self._thread.start()
 
     def close(self) -> None:
-        """End the thread, and calls under way. TransferQueue goes on (`cluster.stop` ends it)."""
+        """Stop the plane's thread and cancel its calls. TransferQueue runs on until `stop`."""
         if not self._loop.is_closed():
             self._loop.call_soon_threadsafe(self._loop.stop)
             self._thread.join()
@@ -93,10 +99,16 @@ class TransferQueuePlane:
     async def put_batch(
         self, partition: str, keys: Sequence[str], batch: TensorDict, tags: Sequence[Tag]
     ) -> None:
-        """Put a trainer's TensorDict; dense columns are converted, whatever their size.
+        """Store a trainer's TensorDict. Dense columns of any size are converted to jagged ones.
 
-        batch: of size (len(keys), ...). tags: one per key. Raises ValueError for sizes that
-        differ, or a column whose dtype is another than before.
+        Args:
+            partition: Where to store the rows.
+            keys: The key of each row.
+            batch: The rows. Its first dimension must be `len(keys)`.
+            tags: The tag of each row.
+
+        Raises:
+            ValueError: The sizes differ, or a column has a different dtype than in earlier rows.
         """
         if len(tags) != len(keys):
             raise ValueError(f"{len(tags)} tags for {len(keys)} keys")
@@ -120,7 +132,7 @@ class TransferQueuePlane:
             await self.sweep()
 
     async def listing(self, partition: str | None = None) -> Listing:
-        """Every key of this partition, or of all of them. Only packed rows have versions."""
+        """List the keys of one partition, or of all of them. Only packed rows have versions."""
         listed = await self._call("list keys", _listed(partition))
         tags, half_born, versions = {}, {}, {}
         for name, stored in listed.items():
@@ -130,19 +142,19 @@ class TransferQueuePlane:
     # -- packed rows ---------------------------------------------------------------------------
 
     async def put_capture(self, key: str, row: PackedRow, base: SharedPrefix | None) -> None:
-        """Like `put`, for quiesce's own packed rows."""
+        """Store a capture row like `put`, but in quiesce's packed form."""
         await self._put_checked(CAPTURE, {key: row}, {}, base.key if base else None)
 
     async def put_packed(self, partition: str, rows: Mapping[str, PackedRow], tag: Tag) -> None:
-        """Like `put_rows`, for quiesce's own packed rows."""
+        """Store rows like `put_rows`, but accept quiesce's packed form."""
         await self._put_checked(partition, rows, tag, None)
 
     async def get_packed(self, partition: str, keys: Iterable[str]) -> dict[str, PackedRow]:
-        """Like `get_rows`, but lists of numbers may be packed."""
+        """Return rows like `get_rows`, except that lists of numbers may be packed."""
         return await self._rows(partition, keys)
 
     async def sweep(self) -> None:
-        """Delete the tokens that no row refers to. `clear` does this whenever it is worth it."""
+        """Delete the tokens that no row refers to. `clear` calls this once enough have piled up."""
         await self._call("delete unused tokens", self._packed.sweep())
 
     def packs(self, partition: str) -> bool:
@@ -152,8 +164,11 @@ class TransferQueuePlane:
     # -- rows as they are, and their servers ---------------------------------------------------
 
     async def stored(self, partition: str, keys: Iterable[str]) -> AsyncIterator[dict[str, Stored]]:
-        """Rows with the types that TransferQueue keeps, and what others put beside ours: some at a
-        time. Raises KeyError for one that is not there."""
+        """Yield rows in batches, with TransferQueue's own types and any columns that others added.
+
+        Raises:
+            KeyError: A row is missing.
+        """
         async for rows in self.export_rows(partition, keys):
             yield {
                 key: row if isinstance(row, Stored) else columns.expanded(key, row)
@@ -163,7 +178,13 @@ class TransferQueuePlane:
     async def export_rows(
         self, partition: str, keys: Iterable[str], *, missing_ok: bool = False
     ) -> AsyncIterator[dict[str, Stored | PackedRow]]:
-        """Like `stored`, but a packed row stays packed unless somebody has added a column to it."""
+        """Yield rows like `stored`, but leave a row packed unless other code added a column to it.
+
+        Args:
+            partition: Where the rows are.
+            keys: The rows to read.
+            missing_ok: Whether to skip the rows that are not found, instead of raising KeyError.
+        """
         plain = None
         for some in batches(dict.fromkeys(keys)):
             found, packed = await self._call("get rows", self._packed.read(partition, some))
@@ -183,23 +204,23 @@ class TransferQueuePlane:
             yield rows
 
     async def import_packed(self, partition: str, rows: TaggedRows) -> None:
-        """Put back the packed rows of `export_rows`, each with its tag."""
+        """Store the packed rows that `export_rows` returned, each with its tag."""
         kinds, normalized = self._kinds.setdefault(partition, {}), {}
         for key, (tag, row) in rows.items():
-            own: dict[str, str] = {}  # Rows that several planes put may differ in their types.
+            own: dict[str, str] = {}  # Rows from different planes may have different column types.
             normalized[key] = tag, columns.normalized({key: row}, own)[key]
             kinds |= own
         await self._put_packed(partition, normalized, None)
 
     async def keys_with_plain_columns(self, partition: str) -> set[str]:
-        """Return the rows that others can change without a trace in their tags."""
+        """Return the keys of the rows that other code can change without changing their tags."""
         if not (plain := await self._call("find columns", calls.plain_columns(partition))):
             return set()
         keys = tq.get_client().async_kv_retrieve_keys(list(plain), partition)
         return set(await self._call("find rows", keys))
 
     async def put_stored(self, partition: str, rows: Mapping[str, tuple[Tag, Stored]]) -> None:
-        """The reverse of `stored`, each row with its tag."""
+        """Store the rows that `stored` returned, each with its tag."""
         kinds = self._kinds.setdefault(partition, {})
         alike: dict[frozenset[str], dict[str, Mapping[str, Any]]] = {}
         for key, (_, row) in rows.items():
@@ -216,14 +237,14 @@ class TransferQueuePlane:
                 await self._call("put rows", put)
 
     async def serve_again(self) -> None:
-        """Give readers by cursor every row again that is there."""
+        """Reset the read cursors of all partitions, so that consumers get every row again."""
         client = tq.get_client()
         for partition in await self._call("list partitions", client.async_get_partition_list()):
             if not await self._call("reset cursors", client.async_reset_consumption(partition)):
                 raise OSError(f"TransferQueue did not reset the cursors of partition {partition!r}")
 
     async def unreadable(self) -> list[str]:
-        """Columns that TransferQueue would save, and could not load again."""
+        """Describe the columns that TransferQueue could save in a checkpoint but not load again."""
         client, found = tq.get_client(), list[str]()
         for partition in await self._call("list partitions", client.async_get_partition_list()):
             for name, field in (await self._call("find columns", calls.schema(partition))).items():
@@ -232,8 +253,10 @@ class TransferQueuePlane:
         return found
 
     async def gone(self) -> list[str]:
-        """Processes of TransferQueue that accept no connection, by name and address. One that is
-        only busy accepts it."""
+        """Return the name and address of each TransferQueue process that accepts no connection.
+
+        A process that is only busy still accepts one.
+        """
         client = tq.get_client()
         units: Mapping[str, Any] = getattr(client.storage_manager, "get_zmq_server_info", dict)()
         servers = [("the controller", client._controller, "request_handle_socket")]
@@ -277,6 +300,7 @@ class TransferQueuePlane:
             await self._put_plain(partition, put)
 
     async def _put_packed(self, partition: str, rows: TaggedRows, base_key: str | None) -> None:
+        """Store rows packed, except those whose keys already have plain columns."""
         for some in batches(rows):
             put = self._packed.put(partition, {key: rows[key] for key in some}, base_key)
             if refused := await self._call("put rows", put):
@@ -329,7 +353,7 @@ class TransferQueuePlane:
         try:
             get = tq.async_kv_batch_get(keys, partition, names)
             batch: TensorDict = await self._call("get rows", get)
-        except ValueError as error:  # cleared since they were found
+        except ValueError as error:  # A row was cleared after it was looked up.
             raise KeyError(f"partition {partition!r} lacks one of {keys}: {error}") from error
         except OSError as error:
             if isinstance(error.__cause__, StorageKeyNotFoundError):
@@ -340,6 +364,7 @@ class TransferQueuePlane:
         return batch
 
     async def _call(self, what: str, call: Coroutine[Any, Any, T]) -> T:
+        """Run a call on the plane's own loop, with a timeout. `what` names it in error messages."""
         future = asyncio.run_coroutine_threadsafe(call, self._loop)
         try:
             async with asyncio.timeout(self._timeout_s):
@@ -372,10 +397,11 @@ def _split(
     for key, stored in listed.items():
         if unreadable and cells.is_packed(stored) and cells.version_of(stored) in unreadable:
             half_born.append(key)
-        elif cells.is_bare_mark(stored):  # Nearly all rows, so it has to be fast.
+        elif cells.is_bare_mark(stored):  # This is nearly every row, so it must be fast.
             tags[key], versions[key] = {}, stored[cells.MARK]
         elif cells.is_packed(stored):
-            # Anybody may change the tag, and a put that fails leaves its pin there.
+            # The whole tag is the version, because other code may change it, and a failed put
+            # leaves its pin there.
             tags[key], versions[key] = columns.read_tag(stored)[0], repr(stored)
         elif cells.is_committed(stored):
             tags[key] = columns.read_tag(stored)[0]
@@ -392,7 +418,7 @@ def _shapes(
     *,
     missing_ok: bool = False,
 ) -> dict[str, Shape | None]:
-    """Raises KeyError for a row that is missing, uncommitted or unreadable."""
+    """Return each row's shape. Raise KeyError if one is missing, uncommitted or unreadable."""
     shapes: dict[str, Shape | None] = {}
     for key in keys:
         stored = found.tags.get(key, {})
@@ -413,13 +439,13 @@ async def _accepts(ip: str, port: int) -> bool:
     try:
         async with asyncio.timeout(LOOK_S):
             _, writer = await asyncio.open_connection(ip, port)
-    except OSError:  # TimeoutError is one
+    except OSError:  # This includes TimeoutError.
         return False
     writer.close()
     return True
 
 
 def _serve(loop: asyncio.AbstractEventLoop) -> None:
-    """Run the loop until it is stopped; the runner then ends what is left in it."""
+    """Run the loop until it is stopped, and then cancel its remaining tasks."""
     with asyncio.Runner(loop_factory=lambda: loop) as runner:
         runner.get_loop().run_forever()

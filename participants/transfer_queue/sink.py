@@ -1,4 +1,4 @@
-"""Where a policy server in another process puts its token-capture rows."""
+"""Lets a policy server in another process store its token-capture rows in TransferQueue."""
 
 from __future__ import annotations
 
@@ -11,10 +11,11 @@ from quiesce.participants.transfer_queue.plane import TransferQueuePlane
 
 
 class TransferQueueSink:
-    """`data_plane.CaptureSink`; joins the trainer's Ray by address at the first row.
+    """A `CaptureSink` that connects to the trainer's Ray cluster when it gets its first row.
 
-    address: host:port of the Ray in which TransferQueue runs. timeout_s: of each put.
-    Raises `Unavailable` when nothing runs there, OSError or TimeoutError for a put that failed.
+    Args:
+        address: The `host:port` of the Ray cluster in which TransferQueue runs.
+        timeout_s: The timeout of each put.
     """
 
     def __init__(self, address: str, timeout_s: float = 60.0) -> None:
@@ -23,15 +24,20 @@ class TransferQueueSink:
         self._plane: TransferQueuePlane | None = None
 
     async def put(self, key: str, row: Row) -> None:
-        """The row is there, with its commit mark, when this returns."""
+        """Store a capture row. It is committed by the time this returns.
+
+        Raises:
+            Unavailable: No TransferQueue runs at the address.
+            OSError: The put failed. It may be a TimeoutError.
+        """
         await (await self.joined()).put(key, row)
 
     async def put_capture(self, key: str, row: PackedRow, base: SharedPrefix | None) -> None:
-        """Like `put`, for a row with arrays. Only its new tokens are sent."""
+        """Store a packed capture row like `put`. Only its new tokens are sent."""
         await (await self.joined()).put_capture(key, row, base)
 
     async def joined(self) -> TransferQueuePlane:
-        """The plane behind this sink, joined now if it is not yet; takes some seconds."""
+        """Return the underlying plane. The first call connects, which takes a few seconds."""
         async with self._joining:
             if self._plane is None:
                 self._plane = await asyncio.to_thread(
@@ -40,7 +46,7 @@ class TransferQueueSink:
             return self._plane
 
     def close(self) -> None:
-        """Let go of the plane. TransferQueue goes on."""
+        """Close the underlying plane. TransferQueue keeps running."""
         if self._plane is not None:
             self._plane.close()
             self._plane = None

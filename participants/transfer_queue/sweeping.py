@@ -16,12 +16,13 @@ LOCK_EXPIRY_S = 900.0  # Longer than a sweep, and than the difference between ho
 
 
 async def sweep() -> int:
-    """Return how many chunks there are afterwards.
+    """Delete the unreferenced chunks, and return how many chunks remain.
 
     TransferQueue lists all partitions at one instant, and writers pin their chunks before they
-    write them. So what this listing cannot reach is never referred to again.
+    write them. So a chunk that is unreachable in this listing is never referred to again.
     """
-    # Two processes must not clear the same key: the second might clear the next row at its index.
+    # Take a lock. If two processes cleared the same key, the second might clear a new row that
+    # reuses its index.
     lock = f"{LOCK}{time.time()} {cells.unique_name()}"
     try:
         await calls.find(CHUNKS, [lock], create=True)
