@@ -1,4 +1,4 @@
-"""What is said when a history goes on from an earlier point (specs/branch.md). Data only."""
+"""The messages for continuing a history from an earlier point (specs/branch.md)."""
 
 from __future__ import annotations
 
@@ -8,28 +8,37 @@ from attrs import field, frozen
 
 from quiesce.participants.gym.protocol.wire import PREFIX, RunReply
 
-LOOKUP = f"{PREFIX}/lookup"  # optional, of agent and resource servers
-OFFER = f"{PREFIX}/offer"  # optional, of resource servers
+LOOKUP = f"{PREFIX}/lookup"  # an optional route of agent and resource servers
+OFFER = f"{PREFIX}/offer"  # an optional route of resource servers
 
 # Headers of resource calls.
-BRANCH = "x-quiesce-branch"  # beside `recovery.REWIND`: nobody is lost, so no recall comes first
+# Sent with `recovery.REWIND`. It allows a rewind without a recall, because no server was lost.
+BRANCH = "x-quiesce-branch"
 FORK = "x-quiesce-fork"  # the caller is a fork, and may send its parent's ids and cookies
 
-ALIGNING = "aligning"  # in an agent's counts, unless 0: saved branches that are not aligned yet
+# In an agent's counts, unless it is 0: saved branches whose sessions do not match their journals
+# yet.
+ALIGNING = "aligning"
 NOT_FORKABLE, UNKNOWN_ROLLOUT = "not_forkable", "unknown_rollout"
 
 
 @frozen(kw_only=True)
 class Lookup:
-    """Copy what this server has of a rollout. It holds nobody, and changes nothing."""
+    """Return a copy of this server's state for a rollout, without pausing or changing anything."""
 
     rollout_id: str
 
 
 @frozen(kw_only=True)
 class Copy:
-    """Answer to `Lookup`; empty if the server has nothing. journal, attempt_index: of an unfinished
-    run. reply: a result that is not acknowledged yet. session: a line of `sessions.jsonl`."""
+    """The response to `Lookup`. It is empty if the server has no state for the rollout.
+
+    Attributes:
+        journal: The journal of an unfinished run.
+        attempt_index: The number of that run.
+        reply: A result that has not been acknowledged yet.
+        session: The rollout's session, as a line of `sessions.jsonl`.
+    """
 
     journal: dict[str, Any] | None = field(default=None, repr=False)
     attempt_index: int = 0
@@ -39,8 +48,11 @@ class Copy:
 
 @frozen(kw_only=True)
 class Offer:
-    """This rollout is a fork; a server that cannot have one refuses with not_forkable. session: its
-    parent's, as in `Copy`, from which the fork's may begin."""
+    """Announce a fork. A server that cannot fork sessions refuses with `not_forkable`.
+
+    Attributes:
+        session: The parent's session, as in `Copy`. The fork's session may start from it.
+    """
 
     rollout_id: str
     lineage: int

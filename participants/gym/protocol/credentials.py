@@ -1,4 +1,4 @@
-"""What a caller is known by: the tokens of our own routes, and what loops send to their tools."""
+"""Validates the bearer tokens of our own routes, and removes credentials from recorded calls."""
 
 from __future__ import annotations
 
@@ -13,28 +13,29 @@ _CREDENTIAL = re.compile(
     "|client[-_]?secret",
     re.IGNORECASE,
 )
-# What a server gave its caller belongs to the session: cookies, session ids, tokens against CSRF,
-# tokens of the next page. So does how many tokens a model may say.
+# These are not credentials. Values that the server issued, such as cookies, session ids, CSRF
+# tokens and pagination tokens, belong to the session. So do limits on the number of model tokens.
 _OF_THE_SESSION = "[cx]srf|(page|next|continuation)[-_]?token|tokens"
 _IN_HEADERS = re.compile(
     f"(?!.*({_OF_THE_SESSION})).*(token|secret|password|credential|authorization|bearer|-auth$)",
     re.IGNORECASE,
 )
 _ARGUMENT = re.compile("(?<![^?&])([^?&=/]+)=([^&]*)")
-# Bodies are recorded for people only, so nothing breaks if too much is left out of one.
+# Bodies are recorded only for people to read, so redacting too much breaks nothing.
 _IN_BODIES = re.compile(
     f"{_CREDENTIAL.pattern}|authorization|password|secret|(refresh|id|session|bearer)[-_]?token",
     re.IGNORECASE,
 )
-# From the end of a JSON member's name: a pattern that begins with a literal is many times faster.
+# Match from the end of the member's name, because a pattern that starts with a literal is much
+# faster.
 _MEMBER = re.compile(r'''":(?<=(?i:key|ken|ret|ion|ord)":)\s*"[^"\\]*(?:\\.[^"\\]*)*"''')
 
 
 def bearer(token: str | None, argument: str = "token") -> bytes | None:
-    """The authorization header that says this token; None for None.
+    """Return the value of the authorization header for this token, or None if there is none.
 
-    Raises ValueError for one that could not be sent, and never says it: the HTTP library would, in
-    the error of every request.
+    Raises ValueError if the token cannot be sent in a header. The error does not quote the token,
+    whereas the HTTP library would quote it in the error of every request.
     """
     if token is None:
         return None
@@ -49,23 +50,28 @@ def bearer(token: str | None, argument: str = "token") -> bytes | None:
     return f"Bearer {text}".encode()
 
 
-@functools.lru_cache(256)  # the names are the same in nearly all calls
+@functools.lru_cache(256)  # nearly all calls have the same header names
 def is_credential(header: str) -> bool:
-    """Is this a header such as x-api-key?"""
+    """Return whether a header of this name, such as x-api-key, holds a credential."""
     return bool(_CREDENTIAL.search(header) or _IN_HEADERS.match(header))
 
 
 def without_credentials(route: str) -> str:
-    """A route or a query, for a record: arguments such as api_key have no value. A bare `key`,
-    `token` or `password` has: it may be what a tool is asked."""
+    """Return a route or query with the values of arguments such as `api_key` removed.
+
+    A plain `key`, `token` or `password` keeps its value, because it may be the tool's real input.
+    """
     if "=" not in route:
         return route
     return _ARGUMENT.sub(lambda of: f"{of[1]}=" if _CREDENTIAL.search(of[1]) else of[0], route)
 
 
 def recorded_body(body: bytes) -> str:
-    """A request's body, for people: members of JSON and form fields such as api_key have no value,
-    and of binary data and multipart forms only the size is said."""
+    """Return a request body as text for people to read, without credentials.
+
+    JSON members and form fields such as `api_key` lose their values. Binary data and multipart
+    forms are replaced by their size.
+    """
     try:
         text = body.decode()
     except UnicodeDecodeError:
@@ -83,6 +89,6 @@ def _without_secret(member: re.Match[str]) -> str:
 
 
 def with_credentials(query: str, present: str) -> str:
-    """The reverse: such arguments have the values that they have in the query of a present call."""
+    """Undo `without_credentials`, taking the values from `present`, the query of a current call."""
     given = {name: value for name, value in _ARGUMENT.findall(present) if _CREDENTIAL.search(name)}
     return _ARGUMENT.sub(lambda of: f"{of[1]}={of[2] or given.get(of[1], '')}", query)

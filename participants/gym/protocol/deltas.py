@@ -1,7 +1,7 @@
-"""Long lists of which only the changes are said again (W20): both sides of it.
+"""Delta encoding, which sends only the changes to long lists (W20).
 
-The sender remembers what it said last, the receiver what came last. Who does not know the other's
-last word says or asks for everything: a restart on either side costs one long answer.
+The sender remembers the last version that it sent, and the receiver the last one that it received.
+If the two differ, the complete lists are sent. So a restart on either side costs one long message.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ MAPPINGS, TUPLES = ("revisions", "rows"), ("continuations", "finished")
 
 
 class DeltaSender:
-    """Says lists to one receiver."""
+    """Tracks which changes one receiver has yet to get."""
 
     def __init__(self, books: TrackedDicts) -> None:
         self._books = books
@@ -30,7 +30,7 @@ class DeltaSender:
         self.now = ""
 
     def changes_since(self, known: str) -> tuple[Lists, wire.Delta]:
-        """What to say to somebody who knows `known`."""
+        """Return the changes since version `known`, or everything if it is not the latest."""
         since = known if known == self.now else ""
         changed, gone, self.now = Lists(), dict[str, tuple[str, ...]](), uuid4().hex
         for name, book in self._books.items():
@@ -44,20 +44,22 @@ class DeltaSender:
         return changed, wire.Delta(since, self.now, gone)
 
     def forget(self) -> None:
-        """Next time everything is said."""
+        """Make the next message contain the complete lists."""
         self.now = ""
 
 
 class DeltaReceiver:
-    """Knows the lists of one sender."""
+    """Rebuilds one sender's complete lists from its deltas."""
 
     def __init__(self) -> None:
         self.books: dict[str, TrackedDict[Any]] = defaultdict(TrackedDict)
         self.now = ""
 
     def apply(self, said: Mapping[str, Mapping[str, Any]], delta: wire.Delta) -> TrackedDicts:
-        """Everything, by what was said. Raises Refused(unknown_delta) for changes to what was
-        never heard."""
+        """Apply a message, and return the complete lists.
+
+        Raises Refused(unknown_delta) if its changes apply to a version that this receiver lacks.
+        """
         if delta.since and delta.since != self.now:
             self.forget()
             raise Refused(wire.UNKNOWN_DELTA, "it is relative to what was not heard: say all of it")
@@ -77,6 +79,7 @@ class DeltaReceiver:
 
 
 def lists_of(report: wire.Report) -> Lists:
+    """Return the report's delta-encoded lists, each as a dict by rollout id."""
     lists: Lists = {name: getattr(report, name) for name in MAPPINGS}
     return lists | {
         name: {line.rollout_id: line for line in getattr(report, name)} for name in TUPLES
@@ -92,6 +95,6 @@ def with_lists(
 
 
 def completed(report: wire.Report, receiver: DeltaReceiver) -> wire.Report:
-    """All that was said, by a report that says what has changed."""
+    """Apply a report that may contain only changes, and return it with complete lists."""
     books = receiver.apply(lists_of(report), report.delta)
     return with_lists(report, {name: book.entries for name, book in books.items()}, wire.Delta())

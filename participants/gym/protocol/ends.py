@@ -1,7 +1,7 @@
-"""The kinds of end that a rollout can have (W50).
+"""The ways in which a rollout can end (W50).
 
-An outage travels in the first words of `RunReply.error`, not in a key of its own: a trainer that
-knows nothing of outages still reads the reply, and sees that it has no result.
+An outage is encoded as a prefix of `RunReply.error`, not as a key of its own. So a trainer that
+does not know about outages can still parse the reply, and sees that it has no result.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ OUTAGES: Mapping[Cause, str] = {
     TOOL_SERVER: "a tool server failed",
     MODEL_SERVER: "the model server failed",
 }
-HEADER = "x-quiesce-outage"  # in a tool's reply: a cause
+HEADER = "x-quiesce-outage"  # in a tool's reply; its value is a `Cause`
 
 
 class Outage(QuiesceError):
@@ -40,6 +40,7 @@ class Outage(QuiesceError):
 
 
 def end_of(error: str | None) -> End:
+    """Classify a run's end by its `RunReply.error`."""
     if error is None:
         return "result"
     for cause, words in OUTAGES.items():

@@ -1,4 +1,4 @@
-"""Of what only grows: how much of it is as it was, and what has come since."""
+"""Splits a list that mostly grows at its end into an unchanged prefix and the new items."""
 
 from __future__ import annotations
 
@@ -11,24 +11,30 @@ T = TypeVar("T")
 
 @frozen
 class GrowingList(Generic[T]):
-    """kept: of a part of one, how many items before it count."""
+    """A list, or an increment to one.
+
+    Attributes:
+        kept: For an increment, how many items of the earlier list come before `items`.
+    """
 
     items: tuple[T, ...]
     kept: tuple[int] = (0,)
 
     def since(self, before: GrowingList[T]) -> GrowingList[T]:
-        """The part that makes this of `before`."""
+        """Return the increment that turns `before` into this list."""
         kept = kept_of(before.items, self.items)
         return GrowingList(self.items[kept:], (kept,))
 
     def then(self, part: GrowingList[T]) -> GrowingList[T]:
-        """The reverse: this and the part that follows it."""
+        """Return this list with an increment applied. This is the inverse of `since`."""
         return GrowingList(self.items[: part.kept[0]] + part.items, self.kept)
 
 
 def kept_of(before: tuple[Any, ...], now: tuple[Any, ...]) -> int:
-    """With how many items of `before` does `now` begin? Looks from the end, in growing steps: it is
-    nearly always all but the last, and may be a few less than there are."""
+    """Return the length of a common prefix, which may be shorter than the longest one.
+
+    It searches from the end in doubling steps, because usually only the last item differs.
+    """
     kept, step = len(before), 1
     while before[:kept] != now[:kept]:
         kept, step = max(0, kept - step), 2 * step

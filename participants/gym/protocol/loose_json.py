@@ -1,4 +1,4 @@
-"""JSON that others wrote, read loosely: what is something else than expected is empty, no error."""
+"""Lenient readers for third-party JSON. An unexpected value reads as empty instead of raising."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from quiesce.fsm.ports.strict import is_shallow, is_too_deep
 
 
 def json_of(body: bytes) -> Any:
-    """None for what is not JSON, or is nested too deeply to be looked into by recursion."""
+    """Parse JSON, or return None if it is invalid or too deeply nested for recursive code."""
     try:
         value = _loads(body)
     except (ValueError, RecursionError):
@@ -24,7 +24,7 @@ def json_of(body: bytes) -> Any:
 
 
 def _loads(body: bytes) -> Any:
-    """msgspec is faster, but refuses NaN, lone surrogates and other encodings than UTF-8."""
+    """Parse with msgspec for speed, or with `json` for NaN, lone surrogates and non-UTF-8."""
     try:
         return msgspec.json.decode(body)
     except ValueError:
@@ -36,11 +36,11 @@ def mapping(value: Any) -> Mapping[str, Any]:
 
 
 def mappings(value: Any) -> list[dict[str, Any]]:
-    """The objects of a JSON list; none of what is something else."""
+    """Return the objects in a JSON list, or an empty list if the value is not a list."""
     return [item for item in value if isinstance(item, dict)] if isinstance(value, list) else []
 
 
 def finite(value: Any) -> float | None:
-    """None for what is no finite number, and for a bool."""
+    """Return the value as a float, or None if it is a bool or not a finite number."""
     is_number = isinstance(value, int | float) and not isinstance(value, bool)
     return float(value) if is_number and abs(value) <= sys.float_info.max else None

@@ -1,4 +1,7 @@
-"""What the answers of several Gym servers say together. Pure functions, no I/O."""
+"""Pure functions that combine the reports of several Gym servers.
+
+Throughout, `out` maps each rollout that is left out, and so starts over, to the reason.
+"""
 
 from __future__ import annotations
 
@@ -18,16 +21,21 @@ from quiesce.participants.gym.protocol.recovery import Outlook
 
 _NAME = attrgetter("rollout_id")
 _MADE_AGAIN = (wire.REVISION_MISMATCH, wire.LINEAGE_LOST)
-MAX_NAMES = 100  # in one message
+MAX_NAMES = 100  # the most names that one message lists
 
 Reports = Mapping[str, wire.Report]
 
 
 @frozen
 class SavedFacts:
-    """What a snapshot says of Gym's part. restarts: rollouts that start over, and why. ledgers: do
-    its policy servers say which calls they know? recover: rollouts that go on as recovered runs.
-    displaced: services whose rollouts may be away from home (L8)."""
+    """What a snapshot's manifest records about Gym's part.
+
+    Attributes:
+        restarts: The rollouts that start over, with the reason for each.
+        ledgers: Whether its policy servers saved a ledger of their calls.
+        recover: The rollouts that continue as recovered runs.
+        displaced: The services whose rollouts may be saved on a replica other than their home (L8).
+    """
 
     restarts: dict[str, str] = field(factory=dict)
     ledgers: bool = False
@@ -36,7 +44,7 @@ class SavedFacts:
 
     @classmethod
     def read(cls, facts: Mapping[str, Mapping[str, Any]], files: Iterable[FileEntry]) -> SavedFacts:
-        """facts: of the manifest, by participant. Raises ValueError for what we never said."""
+        """Parse the manifest's facts, by participant. Raises ValueError if they are malformed."""
         ours = facts.get("gym", {})
         said = {key: ours[key] for key in ("restarts", "recover", "displaced") if key in ours}
         said["ledgers"] = placement.has_ledger(files)
@@ -45,14 +53,14 @@ class SavedFacts:
 
 
 def some(names: Iterable[str]) -> str:
-    """At most MAX_NAMES of them, and how many more there are."""
+    """Join at most MAX_NAMES names for a message, and say how many more there are."""
     listed = sorted(set(names))
     more = f" and {len(listed) - MAX_NAMES} more" if len(listed) > MAX_NAMES else ""
     return ", ".join(listed[:MAX_NAMES]) + more
 
 
 def continuations(reports: Reports) -> tuple[wire.Continuation, ...]:
-    """The agents' indexes as one, without rollouts that two of them claim."""
+    """Return all agents' continuations, except those of rollouts that two agents claim."""
     lines: Iterator[wire.Continuation] = chain.from_iterable(
         report.continuations for report in reports.values()
     )
@@ -62,7 +70,7 @@ def continuations(reports: Reports) -> tuple[wire.Continuation, ...]:
 
 
 def restarts(reports: Reports) -> dict[str, str]:
-    """Rollouts that start over, and why: by anyone's word."""
+    """Return the rollouts that start over according to any report, with the reason for each."""
     reasons = dict.fromkeys(_doubled(reports), wire.TWO_OWNERS)
     for report in reports.values():
         reasons |= {restart.rollout_id: restart.reason for restart in report.restarts}
@@ -70,8 +78,10 @@ def restarts(reports: Reports) -> dict[str, str]:
 
 
 def lost_by_all(policies: Reports) -> dict[str, wire.Report]:
-    """The policy servers' reports: a history that one of them has is not lost because the others,
-    which were told of every continuation, never saw it."""
+    """Remove `lineage_lost` from policy servers' reports if one of them has that history.
+
+    Every policy server receives every continuation, so each reports those of the others as lost.
+    """
     known = {rollout for report in policies.values() for rollout in report.rows}
 
     def stands(restart: wire.Restart) -> bool:
@@ -84,17 +94,18 @@ def lost_by_all(policies: Reports) -> dict[str, wire.Report]:
 
 
 def _doubled(reports: Reports) -> set[str]:
+    """Return the rollouts that more than one agent server claims."""
     both = ((*report.continuations, *report.finished) for report in reports.values())
     holders = [set(map(_NAME, lines)) for lines in both if lines]
     seen = set[str]().union(*holders)
     if len(seen) == sum(map(len, holders)):
-        return set()  # as nearly always
+        return set()  # the fast path for the usual case
     counts = Counter(chain.from_iterable(holders))
     return {name for name, count in counts.items() if count > 1}
 
 
 def _on_two_replicas(reports: Reports) -> set[str]:
-    """Rollouts with a session or a ledger on two replicas, after one took the other's place."""
+    """Return the rollouts that have a session or a ledger on two replicas, as after a failover."""
     doubled = set[str]()
     for replicas in placement.services(reports).values():
         seen = set[str]()
@@ -108,9 +119,11 @@ def _on_two_replicas(reports: Reports) -> set[str]:
 def contradictions(
     reports: Reports, out: Mapping[str, str], *, ledgers: bool
 ) -> dict[str, dict[str, str]]:
-    """Rollouts whose parts do not belong together, by the reason's code, then why: a save leaves
-    them out (S13), a restore refuses them (R2). out: those that start over anyway. ledgers: do the
-    policy servers say which calls they know?"""
+    """Return the rollouts whose parts disagree, as {reason code: {rollout: explanation}}.
+
+    A save leaves them out (S13), and a restore refuses them (R2). Model calls are checked only if
+    `ledgers` is true, which means that the policy servers report their calls.
+    """
     return {
         wire.REVISION_MISMATCH: revision_mismatches(reports, out),
         wire.LINEAGE_LOST: lost_calls(reports, out) if ledgers else {},
@@ -118,8 +131,7 @@ def contradictions(
 
 
 def revision_mismatches(reports: Reports, out: Mapping[str, str]) -> dict[str, str]:
-    """Rollouts whose sessions are not at the revision that their continuation depends on. out:
-    those that start over."""
+    """Describe the rollouts whose sessions are not at the revision that they need."""
     saved = _revisions(reports)
     return {
         line.rollout_id: f"needs revision {revision} of {service!r}, which saved {found}"
@@ -131,15 +143,16 @@ def revision_mismatches(reports: Reports, out: Mapping[str, str]) -> dict[str, s
 
 
 def lost_calls(reports: Reports, out: Mapping[str, str]) -> dict[str, str]:
-    """Rollouts whose last model call no policy server knows."""
-    # An agent names rows too: those that it needs.
+    """Describe the rollouts whose last model call no policy server has."""
+    # Skip the agents' reports, which list the rows that they need and not rows that exist.
     known = rows({name: report for name, report in reports.items() if not report.continuations}, {})
     none = ("",)
     return {
         line.rollout_id: f"stands after {last}, which no policy server has"
         for line in continuations(reports)
         if (last := line.last_committed_model_call_id)
-        # Nearly always it is the last one, and thousands are looked at in the pause.
+        # Try the last key first. It nearly always matches, and this runs thousands of times in the
+        # pause.
         and (keys := known.get(line.rollout_id) or none)[-1] != f"{line.capture_key}/{last}"
         and not any(key.endswith(f"/{last}") for key in keys)
         and line.rollout_id not in out
@@ -147,12 +160,12 @@ def lost_calls(reports: Reports, out: Mapping[str, str]) -> dict[str, str]:
 
 
 def named(problems: Mapping[str, str]) -> str:
-    """By rollout, for people."""
+    """Format each rollout's problem for an error message."""
     return some(f"{rollout} {why}" for rollout, why in problems.items())
 
 
 def _revisions(reports: Reports) -> dict[str, dict[str, int]]:
-    """By service, then by rollout."""
+    """Return the saved session revisions by service, then by rollout."""
     found: dict[str, dict[str, int]] = {}
     for name, report in reports.items():
         if report.revisions:
@@ -161,7 +174,7 @@ def _revisions(reports: Reports) -> dict[str, dict[str, int]]:
 
 
 def blockers(reports: Reports) -> str:
-    """What is waited for, by server; empty if everyone is quiet."""
+    """Describe what each server is waiting for, or return "" if all are quiet."""
     waiting = {name: report for name, report in reports.items() if not report.quiet}
     return "; ".join(
         f"{name} waits for {report.blocker_count}: {', '.join(report.blockers[:MAX_NAMES])}"
@@ -170,20 +183,24 @@ def blockers(reports: Reports) -> str:
 
 
 def waited_for(reports: Reports) -> list[str]:
-    """Who is not parked yet, by server, for `status`; at most MAX_NAMES."""
+    """Return up to MAX_NAMES blockers, each with its server's name, for the status display."""
     names = [f"{name}: {who}" for name, report in reports.items() for who in report.blockers]
     return names[:MAX_NAMES]
 
 
 def commit_facts(reports: Reports, outlooks: Sequence[Outlook] = ()) -> dict[str, Any]:
-    """For the manifest; keys with "_" are for later steps of the same attempt only."""
+    """Return Gym's facts for the manifest.
+
+    Keys that start with "_" are only for later steps of the same save.
+    """
     out = dict.fromkeys(_on_two_replicas(reports), wire.TWO_OWNERS) | restarts(reports)
     ledgers = placement.has_ledger(file for report in reports.values() for file in report.files)
     ledgers = ledgers or any(report.counts.get(wire.LEDGERS) for report in reports.values())
     for code, rollouts in contradictions(reports, out, ledgers=ledgers).items():
         out |= dict.fromkeys(rollouts, code)
     losses = any(outlook.losses for outlook in outlooks)
-    aligning = any(report.counts.get(branching.ALIGNING) for report in reports.values())  # B3
+    # A branch that is not aligned yet is saved as a run to be recovered (B3).
+    aligning = any(report.counts.get(branching.ALIGNING) for report in reports.values())
     recover = _recoverable(reports, out) if losses or aligning else []
     for name in recover:
         del out[name]
@@ -213,7 +230,7 @@ def _runs(reports: Reports) -> dict[str, tuple[str, int] | None]:
 
 
 def _recoverable(reports: Reports, out: Mapping[str, str]) -> list[str]:
-    """L13: those whose journals are saved, and which lack only what a recovery makes again."""
+    """Return the rollouts with a saved journal that lack only what a recovery rebuilds (L13)."""
     if not (lacking := {name for name, why in out.items() if why in _MADE_AGAIN}):
         return []
     restarts = (restart for report in reports.values() for restart in report.restarts)
@@ -223,14 +240,19 @@ def _recoverable(reports: Reports, out: Mapping[str, str]) -> list[str]:
 
 
 def _standing(out: Mapping[str, str], lists: Iterable[tuple[Any, ...]]) -> int:
-    """How many do not start over. out: who is on two lists is there, too."""
+    """Count the rollouts in these lists that do not start over.
+
+    A rollout that is on two lists is in `out`, so none is counted twice.
+    """
     lines = list(chain.from_iterable(lists))
     return len(lines) - (sum(line.rollout_id in out for line in lines) if out else 0)
 
 
 def restore_facts(reports: Reports, said: SavedFacts) -> dict[str, Any]:
-    """For the controller's join. said: of the snapshot. Raises ValueError where the parts of a
-    rollout do not belong together: nothing of it could go on (R2)."""
+    """Return the facts that the controller joins with its own state during a restore.
+
+    Raises ValueError if the parts of a rollout disagree, because it could not continue (R2).
+    """
     doubled = dict.fromkeys(_doubled(reports) - said.restarts.keys(), "is on two agent servers")
     out = {**said.restarts, **restarts(reports)}
     problems = dict[str, str](doubled)
@@ -255,6 +277,7 @@ def restore_facts(reports: Reports, said: SavedFacts) -> dict[str, Any]:
 
 
 def standing_continuations(reports: Reports, out: Mapping[str, str]) -> dict[str, dict[str, Any]]:
+    """Return the position of each unfinished rollout that does not start over."""
     return {
         line.rollout_id: {
             "attempt_index": line.attempt_index,
@@ -269,6 +292,7 @@ def standing_continuations(reports: Reports, out: Mapping[str, str]) -> dict[str
 
 
 def finished(reports: Reports, out: Mapping[str, str]) -> dict[str, dict[str, Any]]:
+    """Describe the retained result of each rollout that does not start over."""
     return {
         result.rollout_id: {
             "attempt_index": result.attempt_index,
@@ -282,11 +306,12 @@ def finished(reports: Reports, out: Mapping[str, str]) -> dict[str, dict[str, An
 
 
 def rows(reports: Reports, out: Mapping[str, str]) -> dict[str, tuple[str, ...]]:
-    """Token-capture rows that each rollout's history names; each key once, in order."""
+    """Return the keys of each rollout's token-capture rows, in order and without duplicates."""
     named: dict[str, tuple[str, ...]] = {}
     for report in reports.values():
         said = report.rows
-        # Agents and policy servers nearly always say the same: no loop of Python's for that.
+        # Agents and policy servers nearly always agree, so find the differences without a Python
+        # loop.
         differ = compress(said, map(ne, map(named.get, said, said.values()), said.values()))
         both = {name: tuple(dict.fromkeys((*named[name], *said[name]))) for name in differ}
         named |= said | both
@@ -294,7 +319,7 @@ def rows(reports: Reports, out: Mapping[str, str]) -> dict[str, tuple[str, ...]]
 
 
 def hold_problems(reports: Reports, fence: Fence, phases: frozenset[str]) -> list[str]:
-    """Servers whose hold does not stand as it should (S4)."""
+    """Describe the servers that have another fence or phase, or whose state has changed (S4)."""
     problems = []
     for name, report in reports.items():
         if report.fence != fence:

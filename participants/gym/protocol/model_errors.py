@@ -1,27 +1,27 @@
-"""Tells the errors that a request caused from the failures of a model server (W50)."""
+"""Distinguishes errors that a request caused from failures of the model server (W50)."""
 
 from __future__ import annotations
 
 import re
 
-# The pauses after each try of a call. They add up to about a minute, which is how long a server
+# The delay after each attempt of a call. They add up to about a minute, which is how long a server
 # takes to restart.
 RETRY_PAUSES_S = (0.05, 0.1, 0.2, 0.5, *[1.0] * 55, None)
 
 _REQUEST_STATUSES = frozenset({400, 413, 415, 422})
-# Servers and gateways give a context overflow any status, 500 included.
+# Servers and gateways report a context overflow with any status, including 500.
 _OVERFLOW = re.compile(
     r"context.?(length|window|size)|maximum (model|context) length|max_model_len"
     r"|(prompt|input) is too long|(exceeds?|longer than) the [\w' ]{0,20}context",
     re.IGNORECASE,
 )
-# Some also answer 400 when the request was fine.
+# Some servers also return 400 for their own failures.
 _SERVER_FAULT = re.compile(
     r"engine.?(core.?)?(is.)?dead|out of memory|overloaded|shutting down|loading model"
     r"|(request|generation) (is |was )?aborted|background loop has errored",
     re.IGNORECASE,
 )
-# An error inside a stream has the stream's status, and names its own in its body.
+# An error inside a stream arrives with the stream's status. Its real status is in its body.
 _REQUEST_KIND = re.compile(
     r'"(code|status|status_code)": ?"?(400|413|415|422)\b'
     r'|"(type|code|error_type)": ?"(invalid_(request|prompt)|bad.?request|validation)',

@@ -1,4 +1,4 @@
-"""Long messages are read and written in a thread: the event loop has others to serve."""
+"""Processes long messages in a thread, so that they do not block the event loop."""
 
 from __future__ import annotations
 
@@ -14,8 +14,10 @@ LONG_BYTES, LONG_LISTS = 1 << 16, 500  # a few ms of work
 
 
 async def offload_if_long(message: Any, work: Callable[[], T]) -> T:
-    """What `work` makes of a message, or a message of. Nobody may change it meanwhile. message: or
-    several, by name of server."""
+    """Return `work()`, running it in a thread if the message that it processes is long.
+
+    `message` may also be a dict of messages by server name. It must not change meanwhile.
+    """
     return await offload_if(_is_long(message), work)
 
 

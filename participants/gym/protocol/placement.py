@@ -1,8 +1,8 @@
-"""Where the state of each rollout is: services, their replicas, and their folders in a snapshot.
+"""Maps rollouts to replicas, and servers to their folders in a snapshot.
 
-A Gym server called `tools/2` is replica `2` of the service `tools`; one called `tools` is the only
-one. Replicas are alike: the same loop, environment or model. Agent servers, resource servers and
-the trainer's side all place rollouts by `home`, so that they agree without asking each other
+A Gym server named `tools/2` is replica `2` of the service `tools`. One named `tools` is that
+service's only server. All replicas run the same loop, environment or model. Agent servers, resource
+servers and the trainer all place rollouts with `home`, so they agree without communicating
 (specs/adr/0021).
 """
 
@@ -20,13 +20,15 @@ from quiesce.storage.format import names
 
 
 def service_of(server: str) -> str:
-    """`tools` for `tools/2` and for `tools`."""
+    """Return the server's service, such as `tools` for both `tools/2` and `tools`."""
     return server.partition("/")[0]
 
 
 def services(servers: Iterable[str]) -> dict[str, tuple[str, ...]]:
-    """Servers by service, both in order of their names. Raises ValueError where one of several
-    replicas has the service's own name."""
+    """Group servers by service, sorted by name.
+
+    Raises ValueError if one of several replicas has the service's own name.
+    """
     found: dict[str, list[str]] = {}
     for server in sorted(servers):
         found.setdefault(service_of(server), []).append(server)
@@ -37,13 +39,16 @@ def services(servers: Iterable[str]) -> dict[str, tuple[str, ...]]:
 
 
 def home(rollout_id: str, replicas: Iterable[str]) -> str:
-    """The replica that has this rollout: the one with the greatest digest of both names. The order
-    of `replicas` does not matter; one more or less of n moves about 1/n of the rollouts."""
+    """Return the replica that owns this rollout, by rendezvous hashing.
+
+    The order of `replicas` does not matter. Adding or removing one of n replicas moves about 1/n of
+    the rollouts.
+    """
     return max(replicas, key=lambda name: hashlib.sha256(f"{name} {rollout_id}".encode()).digest())
 
 
 def check_server(name: str) -> str:
-    """`name` if a server may be called so. Raises ValueError."""
+    """Return `name` if it is a valid server name, and raise ValueError otherwise."""
     if len(names.check_parts(name)) > 2:
         raise ValueError(f"{name!r}: a replica is called <service>/<replica>, as in 'tools/2'")
     return name
@@ -53,24 +58,24 @@ def check_server(name: str) -> str:
 
 
 def place_of(kind: str, server: str) -> str:
-    """The folder of a server's part, below the snapshot's."""
+    """Return the folder of a server's part, relative to the snapshot."""
     return f"gym/{kind}/{server}"
 
 
 def read_path(path: str) -> tuple[str, str, str]:
-    """Kind, server and name of a file of Gym's part."""
+    """Split the path of a file in Gym's part into the kind, the server and the file name."""
     folder, _, file = path.rpartition("/")
     _, kind, server = folder.split("/", 2)
     return kind, server, file
 
 
 def service_at(path: str) -> str:
-    """Whose part a file is of."""
+    """Return the service that saved this file."""
     return service_of(read_path(path)[1])
 
 
 def has_ledger(files: Iterable[FileEntry]) -> bool:
-    """Did a policy server save which calls it knows? One that is not ours need not."""
+    """Return whether a policy server saved a ledger of its calls. Third-party servers need not."""
     found = (read_path(entry.path) for entry in files)
     return any(kind == "policy" and names.records_in(file) == "ledger" for kind, _, file in found)
 
@@ -78,7 +83,7 @@ def has_ledger(files: Iterable[FileEntry]) -> bool:
 def parts_of(
     kind: str, service: str, files: Iterable[FileEntry]
 ) -> dict[str, tuple[FileEntry, ...]]:
-    """The files of one service, by the server that saved them."""
+    """Return the files of one service, by the server that saved them."""
     found: dict[str, tuple[FileEntry, ...]] = {}
     for entry in files:
         its_kind, server, _ = read_path(entry.path)
@@ -88,10 +93,12 @@ def parts_of(
 
 
 def share(kind: str, server: str, servers: Iterable[str], stage: Stage) -> Stage:
-    """What one server reads of a snapshot. servers: all that there are now. As long as the replicas
-    of a service are those that saved, nothing moves; otherwise each reads the parts of all, and
-    keeps the rollouts that it is home to among them. So it is for the services that `stage.among`
-    names, whose rollouts may have been saved away from home (L8)."""
+    """Narrow `stage` to what one server has to read. `servers` lists all current servers.
+
+    If a service still has the replicas that saved, each reads only its own part. Otherwise each
+    reads the parts of all, and keeps the rollouts whose home it is. The same happens for the
+    services in `stage.among`, whose rollouts may have been saved on other replicas (L8).
+    """
     service = service_of(server)
     saved, now = parts_of(kind, service, stage.files), services(servers)[service]
     if not saved or (saved.keys() == set(now) and service not in stage.among):

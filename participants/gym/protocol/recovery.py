@@ -1,4 +1,4 @@
-"""What is said when a server is lost and the job goes on (specs/recover.md). Data only."""
+"""The messages for continuing a job after a server is lost (specs/recover.md)."""
 
 from __future__ import annotations
 
@@ -9,23 +9,31 @@ from quiesce.participants.gym.protocol.wire import PREFIX
 
 RECALL = f"{PREFIX}/recall"  # optional: without it, rollouts start over
 LINKS = f"{PREFIX}/links"  # optional: without it, a broken link looks like a slow call
-INVENTORY = f"{PREFIX}/inventory"  # optional: without it, a missed `retire` is not made up for
+INVENTORY = f"{PREFIX}/inventory"  # optional: without it, a missed `retire` is never repeated
 DATA_PLANE = "the data plane"  # in `Links`; no server can have this name
 
 # Headers.
-REPEAT = "x-quiesce-repeat"  # of /run: an earlier try of this run may have arrived
-RECOVERING = "x-quiesce-recovering"  # of a call: an earlier run may have made it
-CHAIN = "x-quiesce-chain"  # of a resource server's reply: digest of the session's calls and answers
+REPEAT = "x-quiesce-repeat"  # on /run: an earlier request for this run may have arrived
+RECOVERING = "x-quiesce-recovering"  # on a call: an earlier run may have made it already
+CHAIN = "x-quiesce-chain"  # on a resource reply: a digest of the session's calls and responses
 EXPECT_CHAIN = "x-quiesce-expect-chain"
-REWIND = "x-quiesce-rewind"  # do not make this call: put the session back to this revision at most
+REWIND = "x-quiesce-rewind"  # skip this call, and rewind the session to at most this revision
 
 
 @frozen(kw_only=True)
 class Recall:
-    """Read these parts of `snapshot`, and keep them for rollouts that come to be recovered. It
-    holds nobody, and changes nothing that runs. lost: the replicas that nobody calls.
-    among: of their parts, this server takes the rollouts that it is home to among these. forget:
-    this server was given up, and drops all that it has. incarnation: as in `Retire`."""
+    """Read parts of a snapshot, and cache them for rollouts that may need to be recovered.
+
+    It pauses nothing, and does not change running rollouts.
+
+    Attributes:
+        incarnation: As in `Retire`.
+        files: The files of `snapshot` to read.
+        lost: The replicas that must no longer be called.
+        among: The remaining replicas. From the parts of lost ones, this server takes the rollouts
+            whose home it is among these.
+        forget: This server was declared lost, and must drop all its state.
+    """
 
     incarnation: int
     snapshot: str = ""
@@ -37,10 +45,17 @@ class Recall:
 
 @frozen
 class Outlook:
-    """What the actor knows of its servers. lost: given up. silent: not answering, and not given up.
-    held: in a save, a pause or a restore. losses: was any lost or started anew since the restore?
-    reading: is any still busy with a recall? displaced: services that have had to go on without a
-    replica. loss_count: grows whenever a server is lost or restarted."""
+    """What the actor knows about the health of its servers.
+
+    Attributes:
+        lost: The servers that were declared lost.
+        silent: The servers that are unreachable or cut off, but not declared lost.
+        held: The servers that are in a save, a pause or a restore.
+        losses: Whether any server was lost or restarted since the restore.
+        reading: Whether any server is still processing a recall.
+        displaced: The services that have had to continue without one of their replicas.
+        loss_count: Increases whenever a server is lost or restarted.
+    """
 
     lost: frozenset[str] = frozenset()
     silent: frozenset[str] = frozenset()
@@ -60,7 +75,7 @@ class CheckLinks:
 
 @frozen
 class Links:
-    """The answer to `CheckLinks`: the servers that did not respond in time, or `DATA_PLANE`."""
+    """The response to `CheckLinks`: the servers that did not respond in time, or `DATA_PLANE`."""
 
     unreachable: tuple[str, ...] = ()
 
@@ -74,6 +89,6 @@ class TakeInventory:
 
 @frozen
 class Inventory:
-    """The answer to `TakeInventory`."""
+    """The response to `TakeInventory`."""
 
     rollouts: tuple[str, ...] = ()

@@ -1,4 +1,4 @@
-"""What a server answered, and the names of requests: shared by every server and by who replays."""
+"""HTTP responses and the ids and digests of requests, as all servers and the replay use them."""
 
 from __future__ import annotations
 
@@ -11,20 +11,24 @@ from attrs import frozen
 
 from quiesce.participants.gym.protocol.loose_json import json_of
 
-# Fields of a JSON body that name the run: they differ from run to run of one history.
+# Fields of a JSON body that identify the run, and so differ between the runs of one history.
 IDENTITY_FIELDS = frozenset({"_ng_rollout_id", "_ng_attempt_index"})
 _OF_THE_CONNECTION = frozenset(
     {"connection", "content-length", "date", "keep-alive", "server", "transfer-encoding"}
 )
-# Of every request: a loop's client may know codings that cannot be undone here (W37).
+# Sent with every request, because a loop's client may accept encodings that we cannot decode (W37).
 UNCOMPRESSED = {"accept-encoding": "identity"}
-MAX_DIGITS = 18  # of a number in a header: it fits into 64 bits
+MAX_DIGITS = 18  # so that a number in a header fits into 64 bits
 
 
 @frozen
 class Reply:
-    """What a server answered. body: decoded, unless a header says otherwise; headers: without
-    those of the connection."""
+    """A server's complete HTTP response.
+
+    Attributes:
+        headers: The headers, except those that describe the connection.
+        body: The decoded body, unless `headers` still has a content encoding.
+    """
 
     status: int
     headers: tuple[tuple[str, str], ...]
@@ -36,8 +40,10 @@ class Reply:
 
 
 def headers_of(raw: Iterable[tuple[bytes, bytes]]) -> tuple[tuple[str, str], ...]:
-    """Of an answer that httpx has read, without those of its connection. As Latin-1, so that every
-    byte comes back."""
+    """Return the headers for a `Reply`, from those of a response that httpx has read.
+
+    They are decoded as Latin-1, which preserves every byte.
+    """
     pairs = ((name.decode("latin-1").lower(), value.decode("latin-1")) for name, value in raw)
     return tuple(
         (name, value)
@@ -48,7 +54,7 @@ def headers_of(raw: Iterable[tuple[bytes, bytes]]) -> tuple[tuple[str, str], ...
 
 @functools.lru_cache(16)
 def _undone(codings: str) -> bool:
-    """httpx undoes those that it asks for, which depends on what is installed."""
+    """Return whether httpx decodes this content encoding, which depends on what is installed."""
     import httpx
 
     known = httpx.Client(transport=httpx.BaseTransport()).headers["accept-encoding"].split(", ")
@@ -56,13 +62,13 @@ def _undone(codings: str) -> bool:
 
 
 def whole_number(text: str) -> int | None:
-    """What a header says, if it is a whole number >= 0."""
+    """Parse a header value as a non-negative integer, or return None if it is not one."""
     is_one = text.isascii() and text.isdigit() and len(text) <= MAX_DIGITS
     return int(text) if is_one else None
 
 
 def body_digest(body: bytes) -> str:
-    """Digest of a request's body without identity fields."""
+    """Return the digest of a request body, ignoring the identity fields."""
     if may_name_the_run(body):
         body = _without_identity(body)
     return hashlib.sha256(body).hexdigest()
@@ -86,7 +92,7 @@ def call_id(number: int) -> str:
 
 
 def call_number(call_id: str) -> int:
-    """3 for `call-3`. Raises ValueError on anything else."""
+    """Return the number in a call id, such as 3 for `call-3`, or raise ValueError."""
     digits = call_id.removeprefix("call-")
     if call_id != f"call-{digits}" or not digits.isascii() or not digits.isdigit():
         raise ValueError(f"{call_id[:80]!r} is not a model call such as 'call-3'")

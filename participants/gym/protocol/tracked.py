@@ -1,7 +1,7 @@
-"""Values by rollout, for readers who come back for what has changed.
+"""A dict by rollout id that tells its readers which entries have changed.
 
-In a pause nobody looks at what did not change: with thousands of parked rollouts, comparing each
-with what is saved of it took longer than saving the few that moved (specs/adr/0022).
+It lets a pause skip unchanged rollouts. With thousands of parked rollouts, comparing each with its
+saved state takes longer than saving the few that changed (specs/adr/0022).
 """
 
 from __future__ import annotations
@@ -12,19 +12,21 @@ from operator import is_not
 from typing import Any, Generic, TypeVar
 
 V = TypeVar("V")
-Changes = dict[str, None]  # names, in the order of their changes
+Changes = dict[str, None]  # an ordered set of the names whose entries have changed
 
 
 class TrackedDict(Generic[V]):
-    """entries: to be read only; who changes them does it here."""
+    """A dict that records changes. Read `entries` directly, but change it only through methods."""
 
     def __init__(self) -> None:
         self.entries: dict[str, V] = {}
         self._readers: list[Changes] = []
 
     def changes(self) -> Changes:
-        """Names whose entries are new, changed or gone: at first all. The reader takes out what it
-        has dealt with."""
+        """Register a reader, and return its live set of added, changed and removed names.
+
+        The set starts with all names. The reader removes those that it has processed.
+        """
         news = dict.fromkeys(self.entries)
         self._readers.append(news)
         return news
@@ -34,19 +36,21 @@ class TrackedDict(Generic[V]):
         self.stir(name)
 
     def drop(self, name: str) -> None:
-        """Safe to repeat."""
+        """Remove the entry, if there is one."""
         if name in self.entries:
             del self.entries[name]
             self.stir(name)
 
     def stir(self, name: str) -> None:
-        """Something in the entry has changed."""
+        """Mark the entry as changed for all readers."""
         for news in self._readers:
             news[name] = None
 
     def become(self, entries: Mapping[str, V]) -> None:
-        """All of them at once. By identity first: who keeps a value that did not change makes this
-        fast."""
+        """Replace all entries, and mark those that differ as changed.
+
+        Values are compared by identity first, so this is fast if the caller reuses unchanged ones.
+        """
         old, self.entries = self.entries, dict(entries)
         others = compress(entries, map(is_not, map(old.get, entries), entries.values()))
         for name in [name for name in others if name not in old or old[name] != entries[name]]:
@@ -56,4 +60,4 @@ class TrackedDict(Generic[V]):
                 self.stir(name)
 
 
-TrackedDicts = Mapping[str, TrackedDict[Any]]  # by what they are about
+TrackedDicts = Mapping[str, TrackedDict[Any]]  # by the name of the list, such as "rows"

@@ -1,7 +1,7 @@
-"""How a user's value becomes JSON: a task, a loop's result, a step's result, a training row (W39).
+"""Converts users' values to JSON: tasks, results of loops and steps, and training rows (W39).
 
-These go one way, so an array may arrive as a list. Saved state has to come back as it was, and has
-the stricter rule of `strict.encoded` (S12).
+The conversion is one-way, so an array may arrive as a list. Saved state has to come back unchanged,
+and follows the stricter rules of `strict.encoded` (S12).
 """
 
 from __future__ import annotations
@@ -23,27 +23,34 @@ from quiesce.fsm.ports.outcome import BadValue
 from quiesce.storage.format.jsontext import strict_loads
 
 _SCALARS = frozenset({str, int, float, bool, NoneType})
-_TIMES = ("M", "m")  # kinds of numpy's dtypes, of which `tolist` may make bare nanoseconds
+_TIMES = ("M", "m")  # numpy's time dtypes, which `tolist` may turn into bare nanoseconds
 
 
 def as_json(value: Any, name: str, where: str = "") -> Any:
-    """A value as its receiver reads it. Raises `BadValue` with the path of keys to what JSON has no
-    form for. name: what the value is; the path begins with it. where: how the error begins."""
-    where, message = where or f"the {name} is not JSON", {name: value}  # as deep as it is sent
+    """Return the value as its receiver will read it after a round trip through JSON.
+
+    Args:
+        name: What the value is, such as "task". The path in an error begins with it.
+        where: The start of the error message.
+
+    Raises:
+        BadValue: Part of the value has no JSON form. The error has the path of keys to it.
+    """
+    # Wrap the value, so that it is nested as deeply as in the message that carries it.
+    where, message = where or f"the {name} is not JSON", {name: value}
     try:
         message = to_builtins(message)
         text = json.dumps(message, allow_nan=False).encode()
         read = strict_loads(text)
         if strict.is_too_deep(read, text):
             raise ValueError("nested too deeply")
-    except Exception as error:  # its members may be of somebody's classes
+    except Exception as error:  # the user's classes may raise anything
         raise _refusal(message, where, error) from error
     return read[name]
 
 
 def dumps(value: Any, name: str) -> str:
-    """The JSON text of what only Python reads: NaN and the infinities are kept. Otherwise as
-    `as_json`."""
+    """Return JSON text for a Python reader. Like `as_json`, but NaN and infinities are allowed."""
     try:
         return json.dumps(to_builtins(value))
     except (TypeError, ValueError, RecursionError):
@@ -51,15 +58,19 @@ def dumps(value: Any, name: str) -> str:
 
 
 def to_builtins(value: Any) -> Any:
-    """Python's own types for all that means a number, a text, a list or a mapping; the rest stays
-    as it is. Libraries are known by their methods, so that none has to be imported."""
+    """Convert everything like a number, string, list or mapping to the built-in type.
+
+    Other values are returned unchanged. Types of libraries are recognized by their methods, so that
+    no library has to be imported.
+    """
     if type(value) in _SCALARS or isinstance(value, bytes | bytearray | memoryview | type):
         return value
     if isinstance(value, Enum):
         return to_builtins(value.value)
     if isinstance(value, PurePath | UserString):
         return str(value)
-    if hasattr(value, "keys") and hasattr(value, "__getitem__"):  # what `dict` takes for a mapping
+    # what `dict()` accepts as a mapping
+    if hasattr(value, "keys") and hasattr(value, "__getitem__"):
         members = dict(value)
         made = dict(zip(map(_key, members), map(to_builtins, members.values()), strict=True))
         return made if len(made) == len(members) else members
@@ -68,7 +79,7 @@ def to_builtins(value: Any) -> Any:
         listed = value if is_time else value.tolist()
         return value if type(listed) is type(value) else to_builtins(listed)
     if isinstance(value, Sequence) and not isinstance(value, str):
-        flat = _SCALARS.issuperset(map(type, value))  # token ids: no call for each
+        flat = _SCALARS.issuperset(map(type, value))  # a fast path for token ids
         return list(value if flat else map(to_builtins, value))
     if attrs.has(type(value)):
         return to_builtins(attrs.asdict(value, recurse=False))
@@ -78,7 +89,7 @@ def to_builtins(value: Any) -> Any:
 
 
 def _refusal(message: Any, where: str, error: Exception) -> BadValue:
-    """By key, unless looking for the key fails too."""
+    """Return an error that names the bad key, or a general one if the key cannot be found."""
     with suppress(Exception):
         try:
             strict.encoded(message, where)

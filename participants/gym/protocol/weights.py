@@ -8,23 +8,24 @@ from attrs import frozen
 from quiesce.fsm.ports.store import Fence
 from quiesce.participants.gym.protocol import wire
 
-STOP_CLOCKS = f"{wire.PREFIX}/stop_clocks"  # of agent servers; optional (U7)
-FREEZE = f"{wire.PREFIX}/freeze"  # of policy servers (U6)
-POLICY_VERSION = f"{wire.PREFIX}/policy_version"  # of policy servers (U8)
+STOP_CLOCKS = f"{wire.PREFIX}/stop_clocks"  # an optional route of agent servers (U7)
+FREEZE = f"{wire.PREFIX}/freeze"  # a route of policy servers (U6)
+POLICY_VERSION = f"{wire.PREFIX}/policy_version"  # a route of policy servers (U8)
 # Optional routes of policy servers, just before the trainer's block and after the weights change.
 BEFORE_UPDATE, AFTER_UPDATE = f"{wire.PREFIX}/before_update", f"{wire.PREFIX}/after_update"
-HEADER = "x-quiesce-weights"  # a `WeightsState`
+HEADER = "x-quiesce-weights"  # its value is an encoded `WeightsState`
 UNKNOWN_VERSION = -1
 STATELESS_CALLS = "stateless_calls"  # in the counts of an agent server's drain
-CANNOT_FREEZE = "cannot_freeze"  # it knows no way to pause its model server, or that said no
+CANNOT_FREEZE = "cannot_freeze"  # the model server has no known way to pause, or refused to
 CACHE_NOT_RESET = "cache_not_reset"  # a prefix cache may still hold what older weights computed
 
 
 @frozen(kw_only=True)
 class BeforeUpdate(wire.Control):
-    """The trainer's block is about to run.
+    """Announce that the trainer's block, which may update the weights, is about to run.
 
-    wait_for_tools: stateless tools are still working, and may be using the model (U6).
+    Attributes:
+        wait_for_tools: Whether stateless tools are still working, and may be using the model (U6).
     """
 
     wait_for_tools: bool = False
@@ -63,7 +64,7 @@ class WeightsState:
 
     @classmethod
     def decoded(cls, text: str | bytes) -> WeightsState | None:
-        """Return None for anything that `encoded` cannot have returned."""
+        """Parse the output of `encoded`, or return None if the text is not valid."""
         try:
             state = msgspec.json.decode(text, type=cls)
         except ValueError:
@@ -71,6 +72,7 @@ class WeightsState:
         return state if UNKNOWN_VERSION <= (state.version or 0) < 1 << 63 else None
 
     def follows(self, other: WeightsState | None) -> bool:
+        """Return whether this state replaces `other`, because it is newer or of another root."""
         if other is None or other.fence.root != self.fence.root:
             return True
         return (self.fence, self.change) > (other.fence, other.change)

@@ -1,7 +1,8 @@
-"""Every message between the NemoGym actor and the Gym servers (specs/wire.md).
+"""The messages between the NemoGym actor and the Gym servers (specs/wire.md).
 
-Data only. Times on the wire are durations in seconds, never instants: hosts disagree about the
-time (H3). Servers and the actor both import this module, so it imports neither side.
+This module holds only data. Times are sent as durations in seconds, never as timestamps, because
+the clocks of hosts differ (H3). Both the servers and the actor import this module, so it imports
+neither of them.
 """
 
 from __future__ import annotations
@@ -20,72 +21,75 @@ SCHEMA_VERSION = 1
 PREFIX = "/ng-control/v1"
 CAPABILITIES = f"{PREFIX}/capabilities"
 CHECKPOINT = f"{PREFIX}/checkpoint"  # + /status, /prepare, /drain, ... one route per operation
-ACKNOWLEDGE, RETIRE = f"{PREFIX}/acknowledge", f"{PREFIX}/retire"  # the first of agents only
+# only agent servers have ACKNOWLEDGE
+ACKNOWLEDGE, RETIRE = f"{PREFIX}/acknowledge", f"{PREFIX}/retire"
 CHECK_ROOT = f"{PREFIX}/check_root"  # optional (W41)
 
-# Headers. The first marks a caller as our client: such a caller understands a refusal (H7).
-ROLLOUT = "x-quiesce-rollout"  # p7_g2
+# Headers. ROLLOUT also marks the caller as our own client, which understands a refusal (H7).
+ROLLOUT = "x-quiesce-rollout"  # the rollout id, such as p7_g2
 RUN = "x-quiesce-run"  # "<incarnation>.<attempt_index>"
 LINEAGE = "x-quiesce-lineage"  # attempt_index of the run in which this history began
-CALL = "x-quiesce-call"  # call-3: the model call of this rollout's history
-AFTER = "x-quiesce-after"  # call-2: the last model call whose reply the caller has; absent: none
-REQUEST = "x-quiesce-request"  # one id per resource call; a repeat gets the recorded answer
+CALL = "x-quiesce-call"  # such as call-3: the number of this model call in the history
+AFTER = "x-quiesce-after"  # such as call-2: the last call whose reply the caller has, if any
+REQUEST = "x-quiesce-request"  # one id per resource call; a retry gets the recorded response
 EXPECT_REVISION = "x-quiesce-expect-revision"
-REVISION = "x-quiesce-revision"  # of the session, in a resource server's reply
+REVISION = "x-quiesce-revision"  # the session's revision, in a resource server's reply
 ROW = "x-quiesce-row"  # key of the token-capture row, in a policy server's reply
 MODEL_ERROR = "x-quiesce-model-error"  # in a policy server's reply: it failed despite its status
 DURING_PAUSE = "x-quiesce-during-pause"  # `RunRequest.during_pause` of the calling run
 STATELESS = "x-quiesce-stateless"  # from the trainer: the stateless services, comma-separated
-# A route of policy servers: the caller has stopped waiting for the call that its headers name.
+# A route of policy servers. It cancels the model call that the request's headers identify.
 ABANDON = "/x-quiesce/abandon"
 
 # Counts that let a server write its part after the release (H23).
-CAPTURES = "captures"  # in the response to prepare: it has the routes `capture` and `sync`
+CAPTURES = "captures"  # in the response to prepare: the server supports `capture` and `sync`
 LEDGERS = "ledgers"  # in the response to capture: its files will include a ledger
 
 # Counts in the response to a release (H22).
-WAITED_US = "waited_us"  # the sum over all calls that the hold has stopped
-LIVE_RUNS = "live_runs"  # of agent servers
+WAITED_US = "waited_us"  # the total waiting time of all calls that the hold has stopped
+LIVE_RUNS = "live_runs"  # the unfinished runs of an agent server
 
 NONFINITE_LOGPROB = -9999.0  # in a row, in place of a logprob that is not a finite number
 
 KINDS = ("policy", "agent", "resource")
 Kind = Literal["policy", "agent", "resource"]
 Isolation = Literal["per_session", "shared"]
-# The one place where the order inside Gym is written down (S5): callers first.
+# The only definition of the order in which servers are stopped and reopened. Callers stop first
+# (S5).
 STOP_ORDER: tuple[Kind, ...] = ("policy", "agent", "resource")
 OPEN_ORDER: tuple[Kind, ...] = ("resource", "policy", "agent")
 
-# Codes of error bodies: {"error": {"code": ..., "detail": ...}}. 409 unless said.
+# Codes of error bodies: {"error": {"code": ..., "detail": ...}}. The status is 409 unless noted.
 STALE_FENCE, LEASE_EXPIRED = hold.STALE_FENCE, hold.LEASE_EXPIRED
 CONFLICT, INVALID_PHASE, FOREIGN_ROOT = hold.CONFLICT, hold.INVALID_PHASE, hold.FOREIGN_ROOT
 PARKED = "checkpoint_parked"
 STALE_ATTEMPT, LINEAGE_LOST = "stale_attempt", "lineage_lost"
 REVISION_MISMATCH, NO_CONTINUATION = "revision_mismatch", "no_continuation"
-UNKNOWN_DELTA = "unknown_delta"  # relative to what this server was never told, or forgot
+UNKNOWN_DELTA = "unknown_delta"  # the server never received the delta's base, or has lost it
 REPLAY_MISMATCH, UNCERTAIN, BUSY = "replay_mismatch", "uncertain", "busy"
 TOKENS_MISSING = "tokens_missing"  # 422: the reply has no token ids, and they are required
-# 503 and 502: the model server answered with a good status, but did not finish the generation.
+# 503 and 502: the model server returned a success status, but did not finish the generation.
 GENERATION_ABORTED, GENERATION_FAILED = "generation_aborted", "generation_failed"
-NOT_PARKED, RESTART_ONLY, TWO_OWNERS = "not_parked", "restart_only", "two_owners"  # in no refusal
+# These are reasons for a rollout to start over, rather than errors of a control request.
+NOT_PARKED, RESTART_ONLY, TWO_OWNERS = "not_parked", "restart_only", "two_owners"
 SERVER_LOST, SERVER_AWAY = "server_lost", "server_away"  # the run may be recovered
-GIVEN_UP = "given_up"  # said by the actor of an agent server
+GIVEN_UP = "given_up"  # raised by the actor when it has declared an agent server lost
 UNAUTHORIZED, BAD_REQUEST, BAD_STATE = "unauthorized", "bad_request", "invalid_checkpoint_state"
-BAD_ANSWER = "bad_answer"  # said by the trainer's side of a server that it does not understand
+BAD_ANSWER = "bad_answer"  # raised in the trainer for a response that it cannot use
 IO_ERROR = "io_error"  # 500: the disk failed, or the capture sink did
-# Refusals after which a history cannot go on: the rollout starts over.
+# After one of these refusals a history cannot continue, so the rollout starts over.
 LOST = frozenset({STALE_ATTEMPT, LINEAGE_LOST, REVISION_MISMATCH, CONFLICT, UNCERTAIN})
 NO_ROUTE, TOO_LARGE, UNREACHABLE = "no_route", "too_large", "upstream_unreachable"  # 404, 413, 502
-FOREIGN, NOT_JSON = "foreign", "not_json"  # 403: a web page calls; 415: another content type
-# How `RunReply.error` begins where the loop ended well, with a result that cannot be sent (W39).
+FOREIGN, NOT_JSON = "foreign", "not_json"  # 403: sent by a web page; 415: wrong content type
+# The prefix of `RunReply.error` if the loop returned a result that cannot be sent as JSON (W39).
 UNSENDABLE = "the loop's result is not JSON"
 # Keys of /run that are sent only if they are set.
 _OPTIONAL = frozenset({"with_journal", "past", "go_back", "during_pause", "journal", "resumptions"})
 # The ways in which a run continues a history that an earlier run began.
 RESUMPTIONS = ("restored", "recovered", "went_back", "handed_off", "forked")
 
-# Why a rollout starts over (`Restart.reason`), for people who know neither the source nor the
-# protocol. Agent and resource servers decide in their `start_over_reason`.
+# Why a rollout starts over (`Restart.reason`), worded for users who know neither the source nor the
+# protocol. Agent and resource servers choose the reason in their `start_over_reason`.
 START_OVER = {
     NOT_PARKED: "one of its calls outlasted the save; the trainer's log names the server",
     RESTART_ONLY: "its agent or a server that it used cannot be saved; see that server's log",
@@ -106,19 +110,22 @@ START_OVER = {
 
 
 def explained(reason: str) -> str:
-    """A reason for people. The controller's own are words already."""
+    """Describe a reason code for users. The controller's reasons are plain text already."""
     return f"{START_OVER[reason]} ({reason})" if reason in START_OVER else reason
 
 
 def capture_key(rollout_id: str, attempt_index: int) -> str:
-    """`p7_g2` for run 0, `p7_g2-a1` for run 1: the key of a run in ledgers and row names."""
+    """Return a run's key in ledgers and row names: `p7_g2` for run 0, `p7_g2-a1` for run 1."""
     return rollout_id if attempt_index == 0 else f"{rollout_id}-a{attempt_index}"
 
 
 @frozen(order=True)
 class RunId:
-    """One run of a rollout: restoring a snapshot twice gives run n+1 twice, told apart by the
-    incarnation of the controller (R3)."""
+    """Identifies one run of a rollout.
+
+    Restoring a snapshot twice starts run n+1 twice. The controller's incarnation tells the two
+    apart (R3).
+    """
 
     incarnation: int
     attempt_index: int
@@ -128,7 +135,7 @@ class RunId:
 
     @classmethod
     def parse(cls, text: str) -> RunId:
-        """Raises ValueError on anything but `<int>.<int>`."""
+        """Parse `<incarnation>.<attempt_index>`. Raises ValueError for anything else."""
         incarnation, _, attempt = text.partition(".")
         if not (text.isascii() and incarnation.isdigit() and attempt.isdigit()):
             raise ValueError(f"{text[:80]!r} is not a run such as '3.0'")
@@ -137,7 +144,7 @@ class RunId:
 
 @frozen
 class Continuation:
-    """One line of `continuations.jsonl`: where a parked rollout stands."""
+    """The position of a parked rollout. It is one line of `continuations.jsonl`."""
 
     schema_version: int
     rollout_id: str
@@ -149,8 +156,14 @@ class Continuation:
 
 @frozen
 class Capabilities:
-    """Answer to GET capabilities. `mode`: what a snapshot can do with the server's state.
-    format_version: of what its codec writes. calls: names of the servers that its loops call."""
+    """The response to GET capabilities, in which a server describes itself.
+
+    Attributes:
+        mode: What a snapshot can do with the server's state.
+        instance: An id that changes each time the server's process starts.
+        format_version: The version of the format that its codec writes.
+        calls: The names of the servers that its agent loops call.
+    """
 
     schema_version: int
     kind: Kind
@@ -159,7 +172,7 @@ class Capabilities:
     isolation: Isolation
     num_workers: int
     phase: str
-    instance: str  # a new one with every process start
+    instance: str
     live_runs: int
     format_version: int = 1
     calls: tuple[str, ...] = ()
@@ -167,7 +180,12 @@ class Capabilities:
 
 @frozen(kw_only=True)
 class Control:
-    """What every control message carries. `label` is for people, the fence decides (H1)."""
+    """The fields that every control message has.
+
+    Attributes:
+        fence: Identifies the hold. Servers reject older fences (H1).
+        label: A name for logs and error messages. It has no other effect.
+    """
 
     fence: Fence
     label: str
@@ -177,6 +195,8 @@ class Control:
 
 @frozen(kw_only=True)
 class Prepare(Control):
+    """Stop accepting new work. The server responds at once, and `drain` does the waiting."""
+
     lease_s: float
     drain: Literal["calls", "none"] = "calls"
     straggler: Literal["abort", "start_over"] = "abort"
@@ -184,18 +204,25 @@ class Prepare(Control):
 
 @frozen(kw_only=True)
 class Drain(Control):
-    """Wait up to timeout_s until nothing moves; answers either way."""
+    """Wait up to `timeout_s` for work in flight to stop. `Report.quiet` says whether it did."""
 
 
 @frozen(kw_only=True)
 class Renew(Control):
+    """Extend the hold's lease to `lease_s` seconds from now."""
+
     lease_s: float
 
 
 @frozen
 class Delta:
-    """What of a list is said (W20). since: only what changed after that; "": everything. now: how
-    both sides call what they know then. gone: names that are no more, by list."""
+    """Says whether the lists in a message are complete, or contain only changes (W20).
+
+    Attributes:
+        since: The id of the version that the changes apply to, or "" if the lists are complete.
+        now: The id of the version that results from this message.
+        gone: For each list, the rollouts that were removed from it.
+    """
 
     since: str = ""
     now: str = ""
@@ -204,10 +231,15 @@ class Delta:
 
 @frozen(kw_only=True)
 class Precopy(Control):
-    """Before anybody is held: write what has changed, and say it, so that little is left for the
-    pause (H11). continuations: to policy servers, the agents' indexes: which turns the ledger must
-    hold; `delta` says which of them. known: the last `Report.delta.now` of this server that its
-    asker has; the answer is relative to it where the server knows it too."""
+    """Write and report what has changed before the hold begins, to shorten the pause (H11).
+
+    Attributes:
+        continuations: The agents' continuations. They tell a policy server which turns its ledger
+            must contain.
+        delta: Whether `continuations` is complete or contains only changes.
+        known: The last `Report.delta.now` that the sender received from this server. If the server
+            still knows that version, its response contains only the changes since then.
+    """
 
     continuations: tuple[Continuation, ...] = ()
     delta: Delta = Delta()
@@ -216,14 +248,22 @@ class Precopy(Control):
 
 @frozen(kw_only=True)
 class Commit(Precopy):
-    """folder: name of the unpublished folder below the server's own root (F5: never a path)."""
+    """Write the server's part of the snapshot.
+
+    Attributes:
+        folder: The name of the unpublished folder below the server's own root, never a path (F5).
+    """
 
     folder: str
 
 
 @frozen(kw_only=True)
 class FenceOff(Control):
-    """Before a restore: hold what lives, refuse older incarnations. take_over: of another root."""
+    """Before a restore, hold all running work and start to reject older incarnations.
+
+    Attributes:
+        take_over: Whether to proceed even if the server has live rollouts of another root.
+    """
 
     lease_s: float
     take_over: bool = False
@@ -231,12 +271,17 @@ class FenceOff(Control):
 
 @frozen(kw_only=True)
 class Stage(Control):
-    """Restore: read, check and stage the part of `snapshot` (a folder name below the root).
-    files: what the manifest says of this server's part. among: not empty where the snapshot was
-    taken with other replicas: `files` are the parts of all of them, and this server takes the
-    rollouts that it is home to among these. without: rollouts that start over, whatever was saved.
-    snapshot "": a start from nothing, which stages nothing; its resume closes the runs of older
-    incarnations."""
+    """Read, check and stage the server's part of a snapshot, for a restore.
+
+    Attributes:
+        snapshot: The name of the snapshot's folder below the root. "" means a fresh start, which
+            stages nothing. The resume that follows still closes the runs of older incarnations.
+        files: The manifest's entries for this server's part.
+        among: The current replicas, if the snapshot was taken with different ones. `files` then
+            lists the parts of all replicas that saved, and this server takes the rollouts whose
+            home it is among the current ones.
+        without: The rollouts that start over, whatever was saved for them.
+    """
 
     snapshot: str
     files: tuple[FileEntry, ...]
@@ -246,20 +291,24 @@ class Stage(Control):
 
 @frozen(kw_only=True)
 class Discard(Control):
-    """Drop what is staged for these rollouts: they start over, or nobody knows them."""
+    """Drop what is staged for these rollouts, which start over or are unknown to the controller."""
 
     rollouts: tuple[str, ...]
 
 
 @frozen(kw_only=True)
 class Release(Control):
-    """resume and rollback. activate: the resume of a restore, which is refused where nothing is
-    staged: a server that was started meanwhile must not look restored (R1)."""
+    """End a hold. This is the body of both `resume` and `rollback`.
+
+    Attributes:
+        activate: Whether this resume completes a restore. It is then refused if nothing is staged,
+            so that a server that restarted meanwhile does not appear restored (R1).
+    """
 
     activate: bool = False
 
 
-# What each checkpoint route takes, by the last part of its path.
+# The message type of each checkpoint route, by the last segment of its path.
 OPERATIONS: Mapping[str, type[Control]] = {
     "status": Control,
     "precopy": Precopy,
@@ -277,7 +326,7 @@ OPERATIONS: Mapping[str, type[Control]] = {
 
 @frozen
 class Restart:
-    """A rollout that is left out of the snapshot and starts over, with the reason's code."""
+    """A rollout that is left out of the snapshot and starts over, with a code for the reason."""
 
     rollout_id: str
     reason: str
@@ -285,7 +334,7 @@ class Restart:
 
 @frozen
 class Finished:
-    """A result that an agent server keeps until it is acknowledged."""
+    """Identifies a result that an agent server retains until it is acknowledged."""
 
     rollout_id: str
     attempt_index: int
@@ -294,14 +343,21 @@ class Finished:
 
 @frozen
 class Report:
-    """Answer to every control operation; each fills in what it has.
+    """The response to every control operation. Each operation fills in the fields that apply.
 
-    moved: something changed since commit (S4). blockers: at most 100 names of what is waited
-    for, of blocker_count in all. files, counts, continuations, revisions ({rollout: revision}),
-    rows ({rollout: capture rows that its history names}), finished (retained results; in the answer
-    to `Acknowledge`, those that are over), restarts: from drain, commit and restore. delta: how
-    much of these four lists is said.
-    instance: as in Capabilities; "": whoever wants to know asks for them.
+    The fields from `files` to `restarts` are set by drain, commit and restore.
+
+    Attributes:
+        moved: Whether anything in the server's part has changed since the commit (S4).
+        blockers: The names of what the server is waiting for, at most 100.
+        blocker_count: The total number of blockers.
+        revisions: The revision of each rollout's session.
+        rows: The keys of the token-capture rows in each rollout's history.
+        finished: The retained results. In the response to `Acknowledge`, the results whose rollouts
+            are over.
+        delta: Whether `continuations`, `revisions`, `rows` and `finished` are complete or contain
+            only changes.
+        instance: As in `Capabilities`. If it is "", the caller has to request the capabilities.
     """
 
     phase: str
@@ -322,7 +378,10 @@ class Report:
 
 
 def _task(given: Mapping[str, Any]) -> dict[str, Any]:
-    """Here, so that every sender's task is converted, or refused by key (W39)."""
+    """Convert a task to JSON data, or raise an error that names the bad key (W39).
+
+    As a converter of `RunRequest`, it covers every sender.
+    """
     task: dict[str, Any] = as_json(given, "task")
     return task
 
@@ -420,9 +479,13 @@ def resumptions_by_kind(resumptions: Iterable[tuple[str, int]]) -> dict[str, tup
 
 @frozen(kw_only=True)
 class Acknowledge:
-    """Results that are durable in RL; unknown ones are fine (200). incarnation: whose books say
-    so. What an older one sends may arrive after a restore, which has such a result again: it is
-    answered, and changes nothing (R4, R9)."""
+    """Drop these results, which the trainer has stored durably. Unknown results are no error.
+
+    Attributes:
+        incarnation: The incarnation of the controller that sends it. A message from an older one
+            may arrive after a restore has brought such a result back, so it succeeds but changes
+            nothing (R4, R9).
+    """
 
     incarnation: int
     results: tuple[Finished, ...]
@@ -430,16 +493,26 @@ class Acknowledge:
 
 @frozen(kw_only=True)
 class Retire:
-    """Cancel and close these runs: their group was dropped. To policy and resource servers: forget
-    these rollouts, which are over. incarnation: as in `Acknowledge`; newer runs live on."""
+    """Forget these rollouts.
+
+    An agent server cancels and closes their runs, because their group was dropped. A policy or
+    resource server drops its state for them, because they are over.
+
+    Attributes:
+        incarnation: The incarnation of the controller that sends it. Runs of later incarnations are
+            not affected.
+    """
 
     incarnation: int
     rollouts: tuple[str, ...]
 
 
 def record_of(message: RunRequest | RunReply) -> dict[str, Any]:
-    """As `strict.write`, for values of any depth that JSON can have, and without optional keys that
-    are not set: a reader that does not know a key refuses it."""
+    """Convert a message to JSON data, leaving out the optional keys that are not set.
+
+    Older readers refuse keys that they do not know. Unlike `strict.write`, this handles values of
+    any depth that JSON can have.
+    """
     said = asdict(message, recurse=False).items()
     plain = {key: list(value) if key == "rows" else value for key, value in said}
     if isinstance(message, RunReply):
