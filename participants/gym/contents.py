@@ -1,7 +1,7 @@
-"""What Gym's folder in a snapshot holds, read without any server (`quiesce show`, `verify`).
+"""Reads Gym's part of a snapshot without any server, for `quiesce show` and `quiesce verify`.
 
-Each part is read by the code with which its server stages it at a restore, so that what one of them
-would refuse is refused here too. Parts of servers that are not ours are their own affair.
+Each part is read by the same code that stages it at a restore, so whatever a server would refuse is
+refused here too. The parts of third-party servers are skipped.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from quiesce.participants.gym.servers.resource import sessions
 from quiesce.participants.gym.servers.runs.saved import checked as checked_agent
 from quiesce.storage.format import names
 
-# By kind: the records by which our own servers are known, and with what such a server checks them.
+# For each kind of server: the file that marks a part as ours, and the function that checks it.
 OURS: Mapping[str, tuple[str, Callable[[Read], tuple[Any, wire.Report]]]] = {
     "agent": ("journals", checked_agent),
     "policy": ("ledger", ledger.checked),
@@ -30,7 +30,7 @@ OURS: Mapping[str, tuple[str, Callable[[Read], tuple[Any, wire.Report]]]] = {
 
 
 def part(saved: SavedPart) -> Mapping[str, Any]:
-    """{"rollouts": {rollout: where it stands}, "finished": {rollout: server}, "sessions": count}.
+    """Return {"rollouts": {rollout: position}, "finished": {rollout: server}, "sessions": count}.
 
     Raises `SnapshotRejected` for a part that its server would refuse.
     """
@@ -57,7 +57,7 @@ def part(saved: SavedPart) -> Mapping[str, Any]:
 
 
 def _reports(saved: SavedPart) -> dict[str, wire.Report]:
-    """By server."""
+    """Check each server's part, and return its report by server name."""
     parts: dict[tuple[str, str], set[str | None]] = {}
     for entry in saved.files():
         kind, server, file = placement.read_path(entry.path)

@@ -1,4 +1,4 @@
-"""Gym as one participant: the engine's hooks, turned into calls of one or more NemoGym actors."""
+"""The Gym participant, which turns the engine's hooks into calls to NemoGym actors."""
 
 from __future__ import annotations
 
@@ -44,9 +44,9 @@ log = logger("quiesce.gym")
 T = TypeVar("T")
 DISCOVER_TIMEOUT_S = 30.0
 SAY_EVERY_S = 5.0
-CHECK_EVERY_S = 1.5  # while a step of a hold takes longer
-SHORT_ROUND_S = 0.2  # of the precopy: what changes in that time is left to the pause
-# What each finished step makes of a server: a hold in another phase does not stand (S4).
+CHECK_EVERY_S = 1.5  # between health checks, while a step of a hold is still running
+SHORT_ROUND_S = 0.2  # a precopy round that is this short is not repeated
+# The phases that a server may be in after each step. In any other, its hold is lost (S4).
 CLOSED = frozenset({hold.CLOSING, hold.HELD, hold.COMMITTED})
 QUIET = frozenset({hold.HELD, hold.COMMITTED})
 FENCED = frozenset({hold.FENCING, hold.FENCED, hold.STAGED})
@@ -78,15 +78,17 @@ class Gym(Participant):
         self._discover_timeout_s = discover_timeout_s
         self._phases: frozenset[str] = frozenset()
         self._saving: Fence | None = None  # from prepare to release
-        self._files: tuple[FileEntry, ...] = ()  # of the last commit
+        self._files: tuple[FileEntry, ...] = ()  # the files of the last commit
         self._refused: Fence | None = None  # a restore that ended before any server was fenced
         self._versions, self._weights = VersionHistory(), WeightsLog()
         self._updating: Fence | None = None  # the pause whose block has been allowed to run
-        self._cache_problems: set[str] = set()  # those of the last update
+        self._cache_problems: set[str] = set()  # the problems that the last update reported
 
     async def describe(self) -> Mapping[str, Any]:
-        """The services and what each can do, without what changes while they live. How many
-        replicas one has is part of it only where their state cannot be distributed anew."""
+        """Return the properties of each service that must be the same at a restore.
+
+        A service's replicas are included only if its state cannot be redistributed.
+        """
         limit_s, held = self._discover_timeout_s, self._saving
         found = await self._ask(
             None, lambda actor: actor.discover_checkpoint_capabilities(limit_s, held)
@@ -96,13 +98,16 @@ class Gym(Participant):
     # -- save ----------------------------------------------------------------------------------
 
     async def precopy(self, attempt: Attempt) -> None:
-        """Copy again after a long round, because many rollouts have taken a turn meanwhile."""
+        """Have the servers write what has changed, before they are held.
+
+        A long round is repeated, because many rollouts have taken another turn meanwhile.
+        """
         before_s, took_s = math.inf, await self._precopy_round(attempt)
         while SHORT_ROUND_S < took_s < min(before_s, attempt.remaining_s()) / 2:
             before_s, took_s = took_s, await self._precopy_round(attempt)
 
     async def _precopy_round(self, attempt: Attempt) -> float:
-        """Return how many seconds it took."""
+        """Run one round of the precopy, and return how many seconds it took."""
         left_s, message = attempt.remaining_s(), wire.Precopy(**_control(attempt))
         await self._ask(attempt, lambda actor: actor.precopy(message))
         return left_s - attempt.remaining_s()
@@ -115,7 +120,8 @@ class Gym(Participant):
             drain=attempt.drain,
             straggler=attempt.straggler,
         )
-        # U6: a tool that hangs may be given up; a generation would go on under new weights.
+        # A pause may skip a tool that hangs, but not a generation, which would continue under the
+        # new weights (U6).
         for_policies = {"straggler": "abort"} if isinstance(attempt, Pause) else {}
         await self._ask(attempt, lambda actor: actor.prepare_checkpoint(message, **for_policies))
         if _freezes(attempt):
@@ -130,7 +136,9 @@ class Gym(Participant):
         self._phases = QUIET
         if isinstance(attempt, Pause):
             await self._before_update(attempt, reports)
-        if _freezes(attempt):  # only now: a tool may need the model to end its turn (H7)
+        # Freeze the models only after the drain, because a tool may need one to finish its turn
+        # (H7).
+        if _freezes(attempt):
             control = wire.Control(**_control(attempt))
             await self._ask(attempt, lambda actor: actor.freeze_models(control))
         self._updating = attempt.fence if isinstance(attempt, Pause) else None
@@ -152,6 +160,7 @@ class Gym(Participant):
 
     @contextlib.asynccontextmanager
     async def _syncing(self, attempt: Attempt) -> AsyncIterator[None]:
+        """After the block, wait until the captured parts are fsynced, and note their files."""
         yield
         message = wire.Control(**_control(attempt))
         reports = await self._ask(attempt, lambda actor: actor.sync_checkpoint(message))
@@ -197,7 +206,7 @@ class Gym(Participant):
         self._cache_problems = problems
 
     async def _end_pause(self, pause: Pause) -> None:
-        """Never keep the release from following."""
+        """Tell the servers that the pause is over. Refusals are ignored, so the release follows."""
         with contextlib.suppress(Refused):
             if self._updating == pause.fence:  # the block may have changed the weights at its end
                 self._updating = None
@@ -205,12 +214,16 @@ class Gym(Participant):
             await self._announce(pause, paused=False)
 
     async def _announce(self, context: Attempt | Restore, *, paused: bool) -> None:
+        """Record the current state of the weights, and have the actors send it from now on."""
         state = await self._weights.add(context, self._versions, paused=paused)
         await self._each(lambda at: at.announce_weights(state), offers="announce_weights")
 
     async def _renew_all(self, message: wire.Renew) -> dict[str, wire.Report]:
-        """U3: past servers that are lost. Nothing is written, so it is no matter what moved: the
-        trainer may acknowledge results and drop groups inside of its block."""
+        """Renew the holds of a pause on all servers, even if some of them fail (U3).
+
+        `moved` is ignored, because a pause writes nothing. The trainer may acknowledge results and
+        drop groups inside its block.
+        """
         calls = {name: at.renew(message, past_losses=True) for name, at in self._actors.items()}
         return {
             name: evolve(report, moved=False)
@@ -221,8 +234,11 @@ class Gym(Participant):
     # -- restore -------------------------------------------------------------------------------
 
     async def fence(self, restore: Restore) -> None:
-        """Hold everything. A start from nothing stages nothing, so that `resume` closes the runs
-        of older incarnations as it does after a restore (R4)."""
+        """Hold all servers for a restore.
+
+        A fresh start also stages an empty snapshot here, so that `resume` closes the runs of older
+        incarnations as it does after a restore (R4).
+        """
         if restore.root is not None:
             await self._check_roots(restore)
         self._phases = FENCED
@@ -235,7 +251,10 @@ class Gym(Participant):
             await self._stage(restore, "", (), merge.SavedFacts())
 
     async def _check_roots(self, restore: Restore) -> None:
-        """W41: a start from nothing reads no file, so only the first save would notice."""
+        """Check that every server has the trainer's root (W41).
+
+        A fresh start reads no file, so otherwise only the first save would notice.
+        """
         timeout_s = min(self._discover_timeout_s, restore.remaining_s() / 10)
         message = wire.Control(fence=restore.fence, label=restore.label, timeout_s=timeout_s)
         if wrong := await self._ask(restore, lambda actor: actor.wrong_roots(message)):
@@ -249,15 +268,22 @@ class Gym(Participant):
             log.warning("every save will fail: %s", detail)
 
     async def _keep(self, restore: Restore) -> None:
-        """Renew while the fence waits: the engine begins when it has answered, and a model call may
-        take longer than a lease (H3)."""
+        """Keep renewing the leases while `fence` waits (H3).
+
+        The engine starts to renew only after `fence` returns, and a model call may outlast a lease.
+        """
         while True:
             await asyncio.sleep(restore.lease_s / 3)
-            with contextlib.suppress(Refused):  # the fence itself says what is wrong
+            with contextlib.suppress(Refused):  # `fence` reports the error itself
                 await self.renew(restore)
 
     async def restore(self, restore: Restore) -> Facts:
-        """Raises SnapshotRejected also for parts that are whole and contradict each other."""
+        """Have every server read, check and stage its part of the snapshot.
+
+        Raises:
+            SnapshotRejected: A part is damaged or has no server, or the parts contradict each
+                other.
+        """
         snapshot = restore.snapshot
         if snapshot is None:
             return {}
@@ -292,7 +318,7 @@ class Gym(Participant):
             )
 
     async def reconcile(self, restore: Restore) -> None:
-        """Drop what the controller's join leaves over, and what starts over by Gym's own word."""
+        """Discard the staged rollouts that the controller does not continue, or that start over."""
         join = restore.facts.get("controller", {}).get("discard", ())
         own = restore.facts.get(self.name, {}).get("_restarts", {})
         leftovers = tuple(sorted({*join, *own}))
@@ -302,7 +328,7 @@ class Gym(Participant):
 
     async def rollback(self, restore: Restore) -> None:
         if restore.fence == self._refused:
-            return  # its fence would lock out the trainer that these servers belong to
+            return  # Sending the fence would lock out the trainer that owns these servers.
         message = wire.Release(**_control(restore))
         await self._let_go(restore, lambda actor: actor.rollback(message))
 
@@ -336,21 +362,29 @@ class Gym(Participant):
 
         async def check(limit_s: float) -> None:
             found.extend(await self._each(lambda actor: actor.look(limit_s), offers="look"))
-            # S16: raises Unavailable, naming a silent server that nobody can stand in for.
+            # This raises Unavailable for an unreachable server that no replica can replace (S16).
             await self._each(lambda actor: actor.discover_checkpoint_capabilities(limit_s))
 
         try:
             await check(timeout_s)
         except Unavailable:  # A replica may have failed between the two steps.
             await check(timeout_s / 2)
-        if any(found):  # L3: a save with a deadline has no precopy that would catch up
-            with contextlib.suppress(TimeoutError):  # The moving rollouts ask for it too.
+        if any(found):  # Recover now, because a save with a deadline has no precopy to do it (L3).
+            with contextlib.suppress(TimeoutError):  # The affected rollouts request it too.
                 async with asyncio.timeout(timeout_s / 2):
                     await self._each(lambda actor: actor.recover(), offers="recover")
         return [name for names in found for name in names]
 
     async def check_stand_ins(self, names: Sequence[str], timeout_s: float) -> None:
-        """Raises ValueError unless other replicas can take the rollouts of these servers now."""
+        """Check that other replicas can take the rollouts of these servers now.
+
+        Args:
+            names: The servers to be replaced.
+            timeout_s: How long a server may take to respond.
+
+        Raises:
+            ValueError: A server is unknown, or no other replica can replace it.
+        """
         async with self.handing_over(names, timeout_s):
             pass
 
@@ -367,7 +401,7 @@ class Gym(Participant):
 
     @contextlib.asynccontextmanager
     async def handing_over(self, names: Sequence[str], timeout_s: float) -> AsyncIterator[None]:
-        """Like `check_stand_ins`. During the block, no hand-over can rely on these servers."""
+        """Run `check_stand_ins`, and keep these servers from replacing others during the block."""
         try:
             await self._find_stand_ins(names, timeout_s)
             yield
@@ -375,14 +409,20 @@ class Gym(Participant):
             await self._each(lambda actor: actor.stay(names), offers="stay")
 
     async def leave(self, names: Sequence[str]) -> None:
+        """Move the rollouts of these servers to their replicas, until the servers restart (L11)."""
         await self._each(lambda actor: actor.leave(names))
 
     # -- both ----------------------------------------------------------------------------------
 
     async def renew(self, attempt: Attempt | Restore) -> None:
-        """Refused("hold_lost") if a server is in another phase, held by another, or has moved."""
-        phases = self._phases  # as they are when we ask: a step may end while we wait
-        # A lease is at least three renewals long, so that one that is late does no harm (H3).
+        """Extend the lease on every held server, and check that its hold is intact.
+
+        Raises:
+            Refused: A server is in an unexpected phase, is held for another attempt, or has changed
+                since its commit. The code is `hold_lost`.
+        """
+        phases = self._phases  # read now, because a step may finish while we wait
+        # A lease lasts at least three renewal intervals, so one late renewal does no harm (H3).
         message = wire.Renew(
             fence=attempt.fence,
             label=attempt.label,
@@ -419,6 +459,7 @@ class Gym(Participant):
             await self._report_wait(attempt)
 
     async def _report_wait(self, attempt: Attempt) -> None:
+        """Report how long the hold made the average rollout wait, if all servers measured it."""
         answers = await self._each(lambda actor: actor.last_waits(), offers="last_waits")
         servers = [counts for answer in answers for counts in answer]
         if servers and all(wire.WAITED_US in counts for counts in servers):
@@ -428,8 +469,13 @@ class Gym(Participant):
 
     @classmethod
     def inspect(cls, saved: SavedPart) -> Mapping[str, Any]:
-        """Where each saved rollout stands; `_reports`: what its servers would say at a restore.
-        Raises `SnapshotRejected` for what one of them would refuse."""
+        """Read the position of each saved rollout from Gym's part, without any server.
+
+        The key `_reports` holds the reports that the servers would return at a restore.
+
+        Raises:
+            SnapshotRejected: A server would refuse its part.
+        """
         from quiesce.participants.gym import contents
 
         return contents.part(saved)
@@ -441,7 +487,7 @@ class Gym(Participant):
         attempt: Attempt | Restore | None,
         call: Callable[[NemoGymActor], Coroutine[Any, Any, dict[str, Any]]],
     ) -> dict[str, Any]:
-        """Every actor's answers by name of server; the first failure ends the others."""
+        """Call all actors and merge their results by server. A failure cancels the rest."""
         async with self._watching(attempt), meanwhile(self._name_silent(attempt)):
             answers = await together({name: call(actor) for name, actor in self._actors.items()})
         merged: dict[str, Any] = {}
@@ -482,13 +528,13 @@ class Gym(Participant):
     async def _each(
         self, call: Callable[[NemoGymActor], Coroutine[Any, Any, T]], offers: str = "take_over"
     ) -> list[T]:
-        """offers: a method that whatever stands in for an actor may lack."""
+        """Call every actor that has the method `offers`, which a substitute for one may lack."""
         calls = {name: call(it) for name, it in self._actors.items() if hasattr(it, offers)}
         return [*(await together(calls)).values()]
 
     async def _name_silent(self, attempt: Attempt | Restore | None) -> None:
-        """For `status`: "gym" may be hundreds of servers."""
-        with contextlib.suppress(Refused):  # who asked them is told what is wrong
+        """Keep reporting which servers a step waits for, because "gym" may be hundreds of them."""
+        with contextlib.suppress(Refused):  # the step itself reports the error
             while attempt is not None:
                 await asyncio.sleep(SAY_EVERY_S)
                 calls = {name: actor.unanswered() for name, actor in self._actors.items()}
@@ -500,6 +546,7 @@ class Gym(Participant):
         attempt: Attempt | Restore,
         call: Callable[[NemoGymActor], Coroutine[Any, Any, tuple[Timing, ...]]],
     ) -> None:
+        """Release through every actor, even if some fail. Raises `NotReleased` if any did."""
         self._saving = None
 
         async def let_go(actor: NemoGymActor) -> None:
@@ -521,7 +568,7 @@ class Gym(Participant):
 
 @contextlib.asynccontextmanager
 async def meanwhile(work: Coroutine[Any, Any, None]) -> AsyncIterator[None]:
-    """`work` goes on for as long as the block does."""
+    """Run `work` in the background, and cancel it when the block ends."""
     task = asyncio.create_task(work)
     try:
         yield
@@ -544,8 +591,11 @@ def _freezes(attempt: Attempt) -> bool:
 
 
 def _control(attempt: Attempt | Restore) -> dict[str, Any]:
-    """What every control message carries. It ends a little before the step's own deadline, so
-    that an answer that names who is late still arrives."""
+    """Return the fields of `wire.Control` for this attempt.
+
+    The timeout ends a little before the step's deadline, so that a response which names the late
+    server or rollout still arrives in time.
+    """
     left_s = attempt.remaining_s()
     return {
         "fence": attempt.fence,

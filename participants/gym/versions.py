@@ -23,14 +23,14 @@ MAX_RECENT = 64
 
 @frozen
 class VersionHistory:
-    """What a snapshot says about the versions of the weights.
+    """What a snapshot records about the versions of the weights.
 
     Attributes:
         version: The last one that the trainer set, UNKNOWN_VERSION, or None if it never set one.
         step: The step of the trainer's newest checkpoint at that time.
         checkpoint_version: The newest version that is not newer than that checkpoint.
-        recent: The last versions that are above that step. A checkpoint that is written in the
-            background may turn out to be of one of them.
+        recent: The latest versions that are greater than that step. A checkpoint that is being
+            written in the background may turn out to contain one of them.
         rollbacks: An incarnation and a version for each restore that lost weights. Turns of earlier
             incarnations with a higher version came from weights that no longer exist.
     """
@@ -95,7 +95,7 @@ class WeightsLog:
         self._root: Path | None = None
 
     async def after_restore(self, restore: Restore) -> VersionHistory:
-        """Return the restored history. Its version is known only if nothing else can be true."""
+        """Return the restored history, with UNKNOWN_VERSION if the weights may differ."""
         history, self._root = VersionHistory.restored(restore), restore.root
         last = self._state if self._root is None else await to_daemon(_read, self._root)
         if last is not None and last.fence.root != restore.fence.root:

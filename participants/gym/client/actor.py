@@ -1,8 +1,8 @@
-"""The NemoGym actor: the one place on the trainer's side that talks HTTP to Gym servers.
+"""The NemoGym actor, through which the trainer makes all HTTP requests to Gym servers.
 
-The class runs in process, or as a Ray actor (`start_actor`): its methods are coroutines, their
-arguments and answers plain attrs data. Orders between kinds of server come from `wire.STOP_ORDER`
-and `wire.OPEN_ORDER` only (S5). Several actors may be driven at once, each for its own servers.
+The class runs in process or as a Ray actor (`start_actor`), so its methods are coroutines that take
+and return plain attrs data. The order between kinds of server comes only from `wire.STOP_ORDER` and
+`wire.OPEN_ORDER` (S5). A job may have several actors, each with its own servers.
 """
 
 from __future__ import annotations
@@ -30,16 +30,16 @@ from quiesce.participants.gym.protocol.tracked import TrackedDict
 
 M = TypeVar("M", bound=wire.Control)
 P = TypeVar("P", bound=wire.Precopy)
-Reports = dict[str, wire.Report]  # by name of server
+Reports = dict[str, wire.Report]  # by server name
 LeftS = Callable[[], float]
 
 LOST_AFTER_S = 60.0
-RECHECK_S = 2.0  # for a server that was silent when it was last asked
+RECHECK_S = 2.0  # the timeout for a server that failed its last health check
 RELEASE_POLL_S = 0.5
 POLL_S = 1.0  # one long poll of a drain
-POLL_UP_S, UP_PAUSE_S = 5.0, 0.2  # of a server that starts
-POLL_PAUSE_S = 0.02  # between polls: a server that answers at once must not be asked in a circle
-# What these codes say of a hold is what a release is for: it is over, or never was (H1, H3).
+POLL_UP_S, UP_PAUSE_S = 5.0, 0.2  # the timeout and the delay for polling a server that starts
+POLL_PAUSE_S = 0.02  # between polls, to avoid a busy loop if a server responds at once
+# These codes mean that the hold has ended or never began, so a release has succeeded (H1, H3).
 LET_GO = frozenset({wire.STALE_FENCE, wire.LEASE_EXPIRED, wire.FOREIGN_ROOT})
 
 
@@ -74,13 +74,15 @@ class NemoGymActor(RolloutCalls, WeightUpdates):
         client = GymClient(servers, token, run_token=run_token, transport=transport, **pauses)
         super().__init__(client, lost_after_s)
         self._notified = Notified()
-        self._settled: tuple[Fence | None, frozenset[str]] = None, frozenset()  # as of precopy
-        self._capabilities: dict[str, wire.Capabilities] = {}  # as each server said them last
+        # The fence of the last precopy, and `Presence.emptied` at that time.
+        self._settled: tuple[Fence | None, frozenset[str]] = None, frozenset()
+        self._capabilities: dict[str, wire.Capabilities] = {}  # the latest of each server
         self._waits: dict[str, Mapping[str, int]] = {}  # each server's counts at the last release
-        self._captures = set[str]()  # the servers that offered this at the last prepare
-        self._captured: dict[Fence, set[str]] = {}  # those that have yet to name their files
+        self._captures = set[str]()  # the servers that supported `capture` at the last prepare
+        # the servers that have yet to report their files
+        self._captured: dict[Fence, set[str]] = {}
         self._receivers = {name: DeltaReceiver() for name in self._client.servers}
-        self._index = TrackedDict[wire.Continuation]()  # of all agents
+        self._index = TrackedDict[wire.Continuation]()  # the continuations of all agents
         self._senders = {
             policy.name: DeltaSender({"continuations": self._index})
             for policy in self._client.of("policy")
@@ -89,10 +91,16 @@ class NemoGymActor(RolloutCalls, WeightUpdates):
     async def discover_checkpoint_capabilities(
         self, timeout_s: float, held: Fence | None = None
     ) -> dict[str, wire.Capabilities]:
-        """What each server can do. Refused("not_checkpointable"): every problem, its way out.
+        """Return each server's capabilities, and check that the servers can be saved together.
 
-        held: rollouts wait under this hold. What confirmed it is the process that was asked before,
-        nearly always, and is not asked again.
+        Args:
+            timeout_s: How long each server may take to respond.
+            held: The fence of the current hold, if any. To shorten the pause, cached capabilities
+                are used for each server process that confirmed this hold.
+
+        Raises:
+            Refused: The servers cannot be saved together. The code is `not_checkpointable`, and the
+                message lists every problem and its fix.
         """
         servers, holders = self._presence.members(held), self._notified.confirmed(held)
         known = {
@@ -135,17 +143,22 @@ class NemoGymActor(RolloutCalls, WeightUpdates):
     # -- save ----------------------------------------------------------------------------------
 
     async def precopy(self, message: wire.Precopy) -> Reports:
-        """Before anybody is held: servers write what has changed, and say it (H11)."""
+        """Have the servers write and report what has changed, before they are held (H11)."""
         reports = await self._collect(lambda _: "precopy", message)
         self._settled = message.fence, frozenset(self._presence.emptied)
         await self._recalling.catch_up()
         return reports
 
     async def prepare_checkpoint(self, message: wire.Prepare, **for_policies: Any) -> Reports:
-        """Close the servers; answers at once. `drain` waits. for_policies: keys that differ."""
+        """Have the servers stop accepting new work. This returns at once, and `drain` waits.
+
+        Args:
+            message: The request for all servers.
+            **for_policies: Fields of the message to override for policy servers.
+        """
         self._health.before_hold()
         if not all(map(self._presence.answers, self._presence.members(message.fence))):
-            # Nobody is held for a server that is known to be in trouble (L15).
+            # Do not hold the others while one server is known to be unhealthy (L15).
             await self.check_members(message.fence, min(RECHECK_S, message.timeout_s / 4))
         reports = await self._stop("prepare", message, **for_policies)
         self._captures = {name for name, it in reports.items() if it.counts.get(wire.CAPTURES)}
@@ -153,18 +166,25 @@ class NemoGymActor(RolloutCalls, WeightUpdates):
         agents = {agent.name for agent in self._presence.of("agent", message.fence)}
         if fence == message.fence and (anew := agents & self._presence.emptied - emptied):
             why = f"{merge.some(anew)} was started anew just now: its rollouts are not back yet"
-            raise Unavailable(why)  # L13
+            raise Unavailable(why)  # The snapshot would lack those rollouts (L13).
         return reports
 
     async def drain(self, message: wire.Drain) -> Reports:
-        """Wait until nothing moves: policy and agents, then resources freeze.
+        """Wait until policy and agent servers are quiet, and then until resource servers are.
 
-        Refused("not_parked") at the deadline, naming at most 100 rollouts.
+        Raises:
+            Refused: Work is still in flight at the deadline. The code is `not_parked`, and the
+                message names at most 100 rollouts of each server.
         """
         return await self._drain(message, "not_parked")
 
     async def renew(self, message: wire.Renew, *, past_losses: bool = False) -> Reports:
-        """Prolong the lease on every server that confirmed its hold."""
+        """Extend the lease on every server that confirmed its hold.
+
+        Args:
+            message: The request for all servers.
+            past_losses: Whether to complete the other requests after one has failed.
+        """
         held = self._notified.confirmed(message.fence).keys() - self._presence.leaving
         return await (client.to_their_ends if past_losses else together)(
             {
@@ -174,13 +194,16 @@ class NemoGymActor(RolloutCalls, WeightUpdates):
         )
 
     async def commit_checkpoint(self, message: wire.Commit) -> Reports:
-        """Each server writes its part: agents and resources; policy, with the agents' indexes.
-        `merge.commit_facts` says which rollouts are left out."""
+        """Have each server write its part, and return the reports by server name.
+
+        Agent and resource servers go first, because policy servers need the agents' continuations.
+        `merge.commit_facts` derives from the reports which rollouts are left out.
+        """
         self._captures = set()
         return await self.capture_checkpoint(message)
 
     async def capture_checkpoint(self, message: wire.Commit) -> Reports:
-        """Like `commit_checkpoint`, but servers that can do so write after they respond (H23)."""
+        """Commit, but let servers that support it write their files after they respond (H23)."""
         reports = await self._collect(
             lambda name: "capture" if name in self._captures else "commit", message
         )
@@ -199,11 +222,16 @@ class NemoGymActor(RolloutCalls, WeightUpdates):
         )
 
     async def resume_checkpoint(self, message: wire.Release) -> tuple[Timing, ...]:
-        """Let go. Tries every server that was told (S6), past failures. Returns what was slowest
-        since the attempt began.
+        """Release every server that was sent this hold, even if some of them fail (S6).
 
-        With `message.activate`, a hold that is over means that nothing was activated.
-        Raises `NotReleased` with the names of those that did not confirm.
+        A hold that has already ended counts as released. With `message.activate` it is a failure
+        instead, because that server has activated nothing.
+
+        Returns:
+            The timings of the slowest requests since the attempt began.
+
+        Raises:
+            NotReleased: Some servers did not confirm the release. The error has their names.
         """
         over = frozenset[str]() if message.activate else LET_GO
         return await self._release("resume", message, over)
@@ -213,13 +241,16 @@ class NemoGymActor(RolloutCalls, WeightUpdates):
         return list(self._waits.values())
 
     async def abort_checkpoint(self, message: wire.Release) -> tuple[Timing, ...]:
-        """The same routes in the same order as `resume_checkpoint`."""
+        """Release the servers after an aborted save, exactly as `resume_checkpoint` does."""
         return await self.resume_checkpoint(message)
 
     # -- restore -------------------------------------------------------------------------------
 
     async def wrong_roots(self, message: wire.Control) -> dict[str, str]:
-        """The servers that lack the trainer's root, and why (W41). `fence` reports other faults."""
+        """Return the servers that lack the trainer's root, each with the reason (W41).
+
+        Other failures are ignored here, because `fence` reports them.
+        """
         tell, servers = self._client.tell, self._presence.members(message.fence).items()
         refusals = await past_failures(
             {name: tell(at, wire.CHECK_ROOT, message, message.timeout_s) for name, at in servers}
@@ -227,16 +258,21 @@ class NemoGymActor(RolloutCalls, WeightUpdates):
         return {name: why.detail for name, why in refusals.items() if why.code == wire.IO_ERROR}
 
     async def fence(self, message: wire.FenceOff) -> Reports:
-        """Hold what still lives, and wait for it. Refused("busy"): what does not end, and nobody
-        can get past (H8)."""
+        """Hold all servers for a restore, and wait until they are quiet.
+
+        Raises:
+            Refused: Work that cannot be skipped did not end in time. The code is `busy` (H8).
+        """
         left_s = countdown(message.timeout_s)
         await self._stop("fence", message)
         drain = wire.Drain(fence=message.fence, label=message.label, timeout_s=left_s())
         return await self._drain(drain, wire.BUSY, "; if this persists, restart that server")
 
     async def restore_checkpoint(self, message: wire.Stage) -> Reports:
-        """Policy, agents, resources read and stage; each gets the files of its own part, or its
-        share of what other replicas saved."""
+        """Have the policy, agent and resource servers stage the snapshot, in that order.
+
+        Each server gets the files of its own part, or its share of what other replicas saved.
+        """
 
         async def stage(server: GymServer, whole: wire.Stage) -> wire.Report:
             members = self._presence.members(whole.fence)
@@ -246,8 +282,10 @@ class NemoGymActor(RolloutCalls, WeightUpdates):
         return await self._in_order(message, stage)
 
     async def take_over(self, fence: Fence) -> tuple[str, ...]:
-        """Another actor staged under this fence: its holds are this one's to renew and release.
-        The actor that staged them itself knows them already. Returns the servers' names."""
+        """Adopt the holds of a restore that another actor staged, and return the servers' names.
+
+        This actor can then renew and release them. The actor that staged them needs no such call.
+        """
         for name in self._client.servers:
             self._notified.add(fence, name)
             self._notified.confirm(fence, name)
@@ -258,7 +296,10 @@ class NemoGymActor(RolloutCalls, WeightUpdates):
         return await self._in_order(message, partial(self._client.operate, "discard"))
 
     async def rollback(self, message: wire.Release) -> tuple[Timing, ...]:
-        """Drop what is staged, lift the fence, let go. As `resume_checkpoint`, past failures."""
+        """Drop what is staged and release every server, even if some of them fail.
+
+        It returns and raises the same as `resume_checkpoint`.
+        """
         return await self._release("rollback", message, LET_GO)
 
     # -- fan-out -------------------------------------------------------------------------------
@@ -270,14 +311,18 @@ class NemoGymActor(RolloutCalls, WeightUpdates):
         message: M,
         call: Callable[[GymServer, M], Coroutine[Any, Any, wire.Report]],
     ) -> Reports:
+        """Call all servers of one kind concurrently, with the remaining time as their timeout."""
         timed = evolve(message, timeout_s=left_s())
         return await together(
             {at.name: call(at, timed) for at in self._presence.of(kind, message.fence)}
         )
 
     async def _collect(self, operation_of: Callable[[str], str], message: P) -> Reports:
-        """Agents and resources; then policy, with the agents' indexes. Both sides say only what the
-        other does not know yet (W20)."""
+        """Send a precopy or a commit to all servers, and return their complete reports.
+
+        Policy servers go last, because they need the agents' continuations. Both sides send only
+        what the other does not have yet (W20).
+        """
 
         async def ask(server: GymServer, timed: P) -> wire.Report:
             try:
@@ -285,7 +330,7 @@ class NemoGymActor(RolloutCalls, WeightUpdates):
             except Refused as refusal:
                 if refusal.code != wire.UNKNOWN_DELTA:
                     raise
-                return await ask_for_news(server, timed)  # it was started anew: all of it is said
+                return await ask_for_news(server, timed)  # it restarted, so send everything
 
         async def ask_for_news(server: GymServer, timed: P) -> wire.Report:
             receiver, operation = self._receivers[server.name], operation_of(server.name)
@@ -295,7 +340,7 @@ class NemoGymActor(RolloutCalls, WeightUpdates):
             try:
                 return completed(await self._client.operate(operation, server, known), receiver)
             except BaseException:
-                receiver.forget()  # nobody knows what came: next time everything is said
+                receiver.forget()  # it is unknown what arrived, so exchange everything next time
                 if server.kind == "policy":
                     self._senders[server.name].forget()
                 raise
@@ -311,6 +356,7 @@ class NemoGymActor(RolloutCalls, WeightUpdates):
         return both["agent"] | policies | both["resource"]
 
     def _with_index(self, policy: str, message: P) -> P:
+        """Add the continuations that this policy server does not have yet to the message."""
         changed, delta = self._senders[policy].changes_since(self._senders[policy].now)
         return evolve(message, continuations=tuple(changed["continuations"].values()), delta=delta)
 
@@ -326,7 +372,8 @@ class NemoGymActor(RolloutCalls, WeightUpdates):
 
     async def _stop(self, operation: str, message: wire.Control, **for_policies: Any) -> Reports:
         async def tell(server: GymServer, timed: wire.Control) -> wire.Report:
-            self._notified.add(message.fence, server.name)  # S6: before it is sent
+            # before sending, so no release misses it (S6)
+            self._notified.add(message.fence, server.name)
             own = evolve(timed, **for_policies) if server.kind == "policy" else timed
             report = await self._client.operate(operation, server, own)
             self._notified.confirm(message.fence, server.name, report.instance)
@@ -336,7 +383,8 @@ class NemoGymActor(RolloutCalls, WeightUpdates):
 
     async def _drain(self, message: wire.Drain, code: str, way_out: str = "") -> Reports:
         left_s, reports = countdown(message.timeout_s), Reports()
-        # Policy and agents wait for each other; resources freeze when nobody calls them any more.
+        # Policy and agent servers wait for each other. Resource servers freeze last, when no
+        # rollout calls them any more.
         for kinds in (wire.STOP_ORDER[:2], wire.STOP_ORDER[2:]):
             servers = [
                 server for kind in kinds for server in self._presence.of(kind, message.fence)
@@ -349,7 +397,7 @@ class NemoGymActor(RolloutCalls, WeightUpdates):
         return reports
 
     async def _quiet(self, server: GymServer, message: wire.Drain, left_s: LeftS) -> wire.Report:
-        """Polls until the server is quiet, or the deadline has passed."""
+        """Poll until the server is quiet or the deadline has passed."""
         while True:
             poll = evolve(message, timeout_s=min(POLL_S, left_s()))
             report = await self._client.operate("drain", server, poll)
@@ -361,6 +409,8 @@ class NemoGymActor(RolloutCalls, WeightUpdates):
     async def _release(
         self, operation: str, message: wire.Release, over: frozenset[str]
     ) -> tuple[Timing, ...]:
+        """Release the servers, kind by kind. The error codes in `over` count as success."""
+
         async def let_go(server: GymServer, timed: wire.Release) -> None:
             try:
                 report = await self._client.operate(operation, server, timed)
@@ -371,11 +421,12 @@ class NemoGymActor(RolloutCalls, WeightUpdates):
             self._notified.remove(message.fence, server.name)
 
         targets = self._notified.to_release(message.fence, self._client.servers)
-        targets -= self._presence.lost  # their leases end their holds
+        targets -= self._presence.lost  # their holds end when their leases expire
         left_s, silent = countdown(message.timeout_s), dict[str, Refused]()
         self._waits = {}
         for kinds_left, kind in zip((3, 2, 1), wire.OPEN_ORDER, strict=True):
-            # A silent server uses up the share of its kind, not the time of those after it.
+            # Each kind gets a share of the time, so that an unreachable server cannot use up all of
+            # it.
             timed = evolve(message, timeout_s=left_s() / kinds_left)
             servers = [server for server in self._client.of(kind) if server.name in targets]
             is_restore = operation == "rollback" or message.activate
@@ -417,7 +468,7 @@ class NemoGymActor(RolloutCalls, WeightUpdates):
 
 
 def countdown(timeout_s: float) -> LeftS:
-    """Seconds left of one deadline that several calls share."""
+    """Return a function that gives the seconds left until a deadline that several calls share."""
     now_s = asyncio.get_running_loop().time
     end_s = now_s() + timeout_s
     return lambda: max(0.0, end_s - now_s())
@@ -446,7 +497,7 @@ def start_actor(
     import ray
 
     for name, given in (("token", token), ("run_token", run_token)):
-        bearer(given, name)  # raises here what the actor would raise elsewhere
+        bearer(given, name)  # fail here, and not later in the actor's process
     ours = {"max_restarts": 0, "max_task_retries": 0, "max_concurrency": 10_000, "num_cpus": 0}
     actor = ray.remote(NemoGymActor).options(**(ours | dict(options or {})))
     return actor.remote(servers, token, run_token=run_token, lost_after_s=lost_after_s)

@@ -1,7 +1,7 @@
-"""Typed calls from the trainer's side to the Gym servers, over HTTP (specs/wire.md).
+"""The trainer's typed HTTP client for Gym servers (specs/wire.md).
 
-Messages and answers are those of `wire`. What goes wrong becomes `Refused` (the server said no) or
-`Unavailable` (nothing is known of what it did); both name the server and say what to do.
+Requests and responses are the messages of `wire`. A failure raises `Refused` if the server
+declined, or `Unavailable` if the outcome is unknown. Both name the server and say what to do.
 """
 
 from __future__ import annotations
@@ -30,10 +30,11 @@ from quiesce.storage.format.jsontext import loads
 
 T = TypeVar("T")
 
-# Control messages may be repeated (H2), so a lost connection is tried again, within the deadline.
+# Control requests are idempotent (H2), so they are retried after a connection error, until the
+# deadline.
 RETRY_PAUSES_S = (0.05, 0.2, 0.8)
 NEVER_SENT = (httpx.ConnectError, httpx.ConnectTimeout, httpx.PoolTimeout)
-REPLY_SLACK_S = 7.0  # for the answer to a drain; a health check gives its verdict sooner (L15)
+REPLY_SLACK_S = 7.0  # extra time for a drain's response; a health check fails sooner (L15)
 
 
 @frozen
@@ -65,11 +66,18 @@ class GymServer:
 
 
 class GymClient:
-    """HTTP calls to a list of servers.
+    """Makes HTTP requests to a list of servers.
 
-    token: bearer token of the control routes; None where they need none. run_token: of POST /run.
-    transport: in place of the network, for tests; one that does not mind being closed.
-    Raises ValueError for two servers of one name.
+    Args:
+        token: The bearer token of the control routes, or None if they need none.
+        run_token: The bearer token of POST /run.
+        transport: A transport in place of the network, for tests. It must tolerate being closed.
+
+    Attributes:
+        heard: Called with a server's name and instance id when it responds to a control request.
+
+    Raises:
+        ValueError: Two servers have the same name.
     """
 
     def __init__(
@@ -84,7 +92,8 @@ class GymClient:
         self.servers = {server.name: server for server in _checked(servers)}
         self.timings = Timings()
         self.heard: Callable[[str, str], None] = lambda _server, _instance: None
-        self.unanswered: dict[str, wire.RunId] = {}  # runs that may have reached their servers
+        # By rollout id, the runs that got no response but may have reached their server.
+        self.unanswered: dict[str, wire.RunId] = {}
         self.context: dict[str, str] = {}  # headers of every request
         self._pauses_s = (*retry_pauses_s, None)
         sockets = {
@@ -112,8 +121,11 @@ class GymClient:
     async def operate(
         self, operation: str, server: GymServer, message: wire.Control
     ) -> wire.Report:
-        """Send a message to its checkpoint route (`wire.OPERATIONS`). A drain answers at the end of
-        its own time-out; `quiet` says which way it ended."""
+        """Send a message to its checkpoint route (`wire.OPERATIONS`), and record the timing.
+
+        A drain may respond only when its own timeout ends, so it gets extra time. `Report.quiet`
+        says whether it succeeded.
+        """
         route = f"{wire.CHECKPOINT}/{operation}"
         slack_s = REPLY_SLACK_S if operation == "drain" else 0.0
         with self.timings.timing(message.fence, operation, server.name):
@@ -122,6 +134,7 @@ class GymClient:
     async def tell(
         self, server: GymServer, route: str, message: Any, timeout_s: float
     ) -> wire.Report:
+        """POST a control message, and return the server's report."""
         report = await self.ask(server, route, message, wire.Report, timeout_s)
         self.heard(server.name, report.instance)
         return report
@@ -129,15 +142,16 @@ class GymClient:
     async def ask(
         self, server: GymServer, route: str, message: Any, kind: type[T], timeout_s: float
     ) -> T:
+        """POST a control message, and parse the response as `kind`."""
         body = await offload_if_long(message, lambda: _encoded(strict.write(message)))
         answer = await self._ask(server, "POST", route, body, timeout_s)
         return await offload_if_long(answer.content, lambda: _read(kind, answer, server, route))
 
     async def run(self, server: GymServer, request: wire.RunRequest) -> wire.RunReply:
-        """One rollout, however long it takes. Not repeated here: the sender decides (R7)."""
+        """Run one rollout, without a time limit. The caller decides whether to retry (R7)."""
         body, ours = _encoded(wire.record_of(request)), {wire.ROLLOUT: request.rollout_id}
         if self.unanswered.get(request.rollout_id) == request.run:
-            ours[recovery.REPEAT] = "yes"  # a new process must not take it for a fresh run
+            ours[recovery.REPEAT] = "yes"  # so a restarted server does not treat it as a new run
         try:
             answer = await self._runs.request(
                 "POST", f"{server.url}/run", body, **ours, **self.context
@@ -155,7 +169,7 @@ class GymClient:
             raise Refused(wire.BAD_ANSWER, f"{what}: does a proxy in between keep answers?")
         return reply
 
-    # -- how they are sent ---------------------------------------------------------------------
+    # -- sending -------------------------------------------------------------------------------
 
     async def _ask(
         self, server: GymServer, method: str, route: str, body: bytes | None, timeout_s: float
@@ -172,6 +186,7 @@ class GymClient:
     async def _persist(
         self, server: GymServer, method: str, route: str, body: bytes | None
     ) -> httpx.Response:
+        """Send a control request, and retry it after connection errors."""
         for pause_s in self._pauses_s:
             try:
                 return await self._control.request(method, server.url + route, body, **self.context)
@@ -183,7 +198,7 @@ class GymClient:
 
 
 def _encoded(message: Any) -> bytes:
-    """ASCII only, as `json_answer`."""
+    """Encode a message as JSON in ASCII, because UTF-8 cannot represent lone surrogates."""
     return json.dumps(message, separators=(",", ":"), allow_nan=False).encode()
 
 
@@ -200,7 +215,7 @@ async def cancel_all(tasks: Iterable[asyncio.Task[Any] | None]) -> None:
 
 
 async def together(calls: Mapping[str, Coroutine[Any, Any, T]]) -> dict[str, T]:
-    """All calls at once; the first failure ends the others and is raised."""
+    """Run the calls concurrently. The first failure cancels the others and is raised."""
     try:
         async with asyncio.TaskGroup() as group:
             tasks = {name: group.create_task(call) for name, call in calls.items()}
@@ -210,7 +225,7 @@ async def together(calls: Mapping[str, Coroutine[Any, Any, T]]) -> dict[str, T]:
 
 
 async def past_failures(calls: Mapping[str, Coroutine[Any, Any, Any]]) -> dict[str, Refused]:
-    """All calls at once, each to its end. Returns the refusals by name; bugs are raised."""
+    """Run all calls to completion, and return the refusals by name. Other errors are raised."""
     answers = await asyncio.gather(*calls.values(), return_exceptions=True)
     refusals: dict[str, Refused] = {}
     for name, answer in zip(calls, answers, strict=True):
@@ -222,8 +237,10 @@ async def past_failures(calls: Mapping[str, Coroutine[Any, Any, Any]]) -> dict[s
 
 
 async def to_their_ends(calls: Mapping[str, Coroutine[Any, Any, T]]) -> dict[str, T]:
-    """As `together`, but no refusal ends the others. Raises one for all: `Unavailable` if nobody
-    said more than that."""
+    """Run all calls to completion and return their results, or raise one error for all refusals.
+
+    That error is `Unavailable` only if every refusal was.
+    """
     answers: dict[str, T] = {}
 
     async def note(name: str) -> None:
@@ -250,10 +267,11 @@ def _checked(servers: Iterable[GymServer]) -> tuple[GymServer, ...]:
 
 
 def _read(kind: type[T], answer: httpx.Response, server: GymServer, route: str) -> T:
-    """The answer as `kind`; an error body as `Refused`; anything else says what came instead."""
+    """Parse a response as `kind`. Raises `Refused` for an error or an unexpected body."""
     try:
         body = loads(answer.content)
-    except (ValueError, RecursionError):  # no JSON, a number of too many digits, nested too deeply
+    # not JSON, a number that is too long, or nested too deeply
+    except (ValueError, RecursionError):
         body = None
     if answer.status_code != httpx.codes.OK:
         raise _refusal(answer.status_code, body, server, route)

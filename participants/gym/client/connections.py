@@ -1,4 +1,4 @@
-"""HTTP connections for thousands of calls at the same time."""
+"""An HTTP connection pool for thousands of concurrent calls."""
 
 from __future__ import annotations
 
@@ -20,23 +20,29 @@ from quiesce.participants.gym.client import tls
 from quiesce.participants.gym.client.http1 import Http1Connection
 from quiesce.participants.gym.protocol.reply import UNCOMPRESSED
 
-NEW_CONNECTION = "quiesce.new_connection"  # extension of a request that takes no idle one
+NEW_CONNECTION = "quiesce.new_connection"  # a request extension that rules out idle connections
 TIMEOUT = httpx.Timeout(None, connect=5.0)
-# Idle connections of one server. Those that are idle for longer are closed with a later request.
+# Limits on the idle connections to one server. A later request closes those that have expired.
 MAX_IDLE, MAX_IDLE_S = 256, 5.0
 
 _Origin = tuple[str, str, int | None]
-_Idle = deque[tuple[float, httpx.AsyncBaseTransport]]  # since when, in seconds; the newest is last
+# Idle connections, each with the time at which it became idle. The newest is last.
+_Idle = deque[tuple[float, httpx.AsyncBaseTransport]]
 
 
 class Connections(httpx.AsyncBaseTransport):
-    """As httpx's own transport, whose pool looks at all its connections with each request, and for
-    each idle one at all of them again: with 100 idle ones a request takes 40 ms of CPU time. Here
-    each connection is a pool of its own, and whoever needs one takes the one that was used last.
+    """An httpx transport that reuses the most recently used idle connection.
 
-    retries: of connecting. sockets: by URL, the path of the Unix socket that its server listens on.
-    keep_idle: reuse a connection however long it was idle, as our own servers allow.
-    Servers are neighbours: never through a proxy. Raises ValueError for wrong files of TLS.
+    It replaces httpx's own pool, whose cost per request is quadratic: with 100 idle connections, a
+    request takes 40 ms of CPU time. It never uses a proxy, because the servers are in the cluster.
+
+    Args:
+        retries: How often to repeat a failed attempt to connect.
+        sockets: By URL, the path of the Unix socket that its server listens on.
+        keep_idle: Whether to reuse a connection however long it was idle, as our own servers allow.
+
+    Raises:
+        ValueError: A TLS file is invalid.
     """
 
     def __init__(
@@ -70,7 +76,7 @@ class Connections(httpx.AsyncBaseTransport):
         return response
 
     async def aclose(self) -> None:
-        """Close what is idle. Calls under way go on, and their connections are closed then."""
+        """Close the idle connections. Those with a call in flight are closed when it ends."""
         self._closed = True
         for idle in self._idle.values():
             while idle:
@@ -83,15 +89,17 @@ class Connections(httpx.AsyncBaseTransport):
         now_s = time.monotonic()
         idle.append((now_s, connection))
         most = 0 if self._closed else MAX_IDLE
-        # Closing one takes a while, in which others may take all that is left.
+        # Other tasks may take all remaining connections while one is being closed.
         while idle and (len(idle) > most or idle[0][0] < now_s - MAX_IDLE_S):
             await idle.popleft()[1].aclose()
 
 
 @define
 class _Lent(httpx.AsyncByteStream):
-    """The body of a reply; its connection is free again when it is closed. One whose reply nobody
-    waits for to the end is dropped."""
+    """A response body that returns its connection to the pool when it is closed.
+
+    The connection is dropped if the body was not read to its end.
+    """
 
     _stream: httpx.AsyncByteStream
     _give_back: Callable[[], Awaitable[None]] | None
@@ -118,9 +126,11 @@ class _Lent(httpx.AsyncByteStream):
 
 
 class Caller:
-    """For messages to servers, of which a save sends several to every one while rollouts wait: what
-    httpx's client does for web pages (cookies, redirects, logins) takes longer than the whole rest
-    of such a request."""
+    """A minimal HTTP client for the trainer's requests to servers.
+
+    A save sends several requests to every server while rollouts wait. The cookies, redirects and
+    authentication of httpx's client would take longer than the rest of such a request.
+    """
 
     def __init__(self, transport: httpx.AsyncBaseTransport, authorization: bytes | None) -> None:
         self.transport = transport
@@ -131,7 +141,7 @@ class Caller:
     async def request(
         self, method: str, url: str, body: bytes | None, **headers: str
     ) -> httpx.Response:
-        """The whole answer. Raises httpx.RequestError."""
+        """Send a request and read its complete response. Raises httpx.RequestError."""
         more = {"timeout": TIMEOUT.as_dict()}
         request = httpx.Request(
             method, parsed(url), headers=self._headers | headers, content=body, extensions=more
@@ -150,7 +160,7 @@ def _redact(record: logging.LogRecord) -> bool:
     return True
 
 
-# At INFO they log the URL of every request with its password, also for clients that loops make.
+# At INFO these libraries log every request's URL with its password, also for loops' own clients.
 for _library in ("httpx", "httpx2"):
     logging.getLogger(_library).addFilter(_redact)
 
@@ -164,7 +174,7 @@ def with_login(request: httpx.Request) -> httpx.Request:
 
 
 def no_cookies() -> CookieJar:
-    """For a client that many share: one's cookies must not go out with another's call."""
+    """Return a jar that stores no cookies, so that a shared client does not leak them to others."""
     return CookieJar(DefaultCookiePolicy(allowed_domains=[]))
 
 

@@ -1,5 +1,4 @@
-"""What the NemoGym actor does for forks: it fetches a parent's state, and brings it to their
-servers (specs/branch.md)."""
+"""Fetches a parent's state and delivers it to the servers of its forks (specs/branch.md)."""
 
 from __future__ import annotations
 
@@ -15,26 +14,36 @@ T = TypeVar("T")
 
 
 class ForkCalls:
+    """The methods of `NemoGymActor` for forks."""
+
     _client: GymClient
     _presence: Presence
 
     async def lookup(self, rollout_id: str, timeout_s: float) -> branching.Copy:
-        """Its journal or its result. Raises Refused(unknown_rollout)."""
+        """Return a copy of a rollout's journal, or of its result if it has finished.
+
+        Raises:
+            Refused: No agent server has the rollout. The code is `unknown_rollout`.
+        """
         copies = await self._copies(self._presence.of("agent"), rollout_id, timeout_s)
         found = [copy for copy in copies.values() if copy.journal or copy.reply]
         if not found:
             why = "it has not begun, or it is over; keep_rollouts keeps the finished ones"
             raise Refused(branching.UNKNOWN_ROLLOUT, f"no agent server has {rollout_id}: {why}")
-        # A server keeps the run that it lost to another one.
+        # A server may still have an older run of a rollout that moved, so take the latest.
         return max(found, key=lambda copy: (copy.reply or copy).attempt_index)
 
     async def sessions(self, rollout_id: str, timeout_s: float) -> dict[str, Any]:
-        """By service, those that can be copied."""
+        """Return a copy of each of the rollout's sessions that can be copied, by service."""
         copies = await self._copies(self._homes(rollout_id).values(), rollout_id, timeout_s)
         return {placement.service_of(at): it.session for at, it in copies.items() if it.session}
 
     async def offer(self, request: wire.RunRequest, timeout_s: float) -> None:
-        """Tell the resource servers of this fork. Raises Refused(not_forkable)."""
+        """Announce a fork to its resource servers, with its parent's sessions.
+
+        Raises:
+            Refused: A server cannot fork sessions. The code is `not_forkable`.
+        """
         name, homes = request.rollout_id, self._homes(request.rollout_id)
         offers = {
             homes[service]: branching.Offer(rollout_id=name, lineage=request.lineage, session=it)
@@ -68,7 +77,7 @@ class ForkCalls:
     async def _if_served(
         self, server: GymServer, route: str, message: Any, answer: type[T], timeout_s: float
     ) -> T | None:
-        """These routes are optional."""
+        """Call an optional route, and return None if the server does not have it."""
         try:
             return await self._client.ask(server, route, message, answer, timeout_s)
         except Refused as refusal:

@@ -20,23 +20,23 @@ FALSE_ALARMS = 3
 
 
 class Health:
-    """Health checks, for which a server has `patience_s`.
+    """Runs health checks, in which a server has `patience_s` to respond.
 
-    A healthy server may block its event loop for longer than that in every save. So the patience
-    doubles when one has ended three holds in a row and was alive each time. The first snapshot that
-    does not need the longer patience resets it.
+    A healthy server may block its event loop for longer than that in every save. So the timeout
+    doubles when a server has failed three holds in a row but was alive each time. The first
+    snapshot that does not need the longer timeout resets it.
     """
 
     def __init__(self, client: GymClient, presence: Presence) -> None:
         self._client, self._presence = client, presence
         self.patience_s = PATIENCE_S
-        self._suspects: dict[str, str | None] = {}  # the process that was silent, by server
+        self._suspects: dict[str, str | None] = {}  # the instance id of each server that timed out
         self._false_alarms = Counter[str]()  # since the last snapshot, by server
         self._was_slow = False
         self._without_route = set[str]()
 
     async def check(self, members: Collection[str], timeout_s: float | None = None) -> None:
-        """Raise `Unresponsive` if one of these servers is lost, silent, or cut off from another."""
+        """Raise `Unresponsive` if one of these servers is lost, unreachable, or cut off."""
         self._check_not_lost(members)
         await together(
             {
@@ -47,6 +47,7 @@ class Health:
         self._check_not_lost(members)
 
     def before_hold(self) -> None:
+        """Count the servers that were only slow, and double the timeout if that keeps happening."""
         presence = self._presence
         for name, instance in list(self._suspects.items()):
             if not presence.is_silent(name):
@@ -56,6 +57,7 @@ class Health:
                     self.patience_s = min(2 * self.patience_s, MAX_PATIENCE_S)
 
     def published(self) -> None:
+        """Reset the false alarms after a snapshot, and the timeout too if no check was slow."""
         if not self._was_slow:
             self.patience_s = PATIENCE_S
         self._was_slow = False
@@ -101,13 +103,13 @@ class Health:
     async def _update_links(self, caller: str, timeout_s: float) -> None:
         broken, began_s = self._presence.broken, now_s()
         known = {callee for its, callee in broken if its == caller}
-        with contextlib.suppress(Refused):  # The ping finds a caller that is silent itself.
+        with contextlib.suppress(Refused):  # The ping detects a caller that is unreachable itself.
             found = await self._unreachable_from(caller, 0.8 * timeout_s)
-            # A server that nobody reaches is silent, and that is no fault of a link.
+            # If the trainer cannot reach a server either, the server is at fault and not the link.
             servers = found & self._client.servers.keys()
             await self._presence.ping(servers, 0.2 * timeout_s)
             found -= {name for name in servers if self._presence.is_silent(name)}
-            if found - known:  # It may have been blocked until just now.
+            if found - known:  # Check again, because it may have been blocked until just now.
                 found &= await self._unreachable_from(caller, 0.3 * timeout_s)
             for callee in sorted(found - self._presence.lost - known):
                 if broken.setdefault((caller, callee), began_s) == began_s:

@@ -25,13 +25,14 @@ from typing import Any
 import h11
 import httpx
 
-NEXT_ADDRESS_S = 0.25  # until the next address of a host is tried beside the first
+NEXT_ADDRESS_S = 0.25  # the delay before a host's next address is tried in parallel
 RETRY_PAUSE_S = 0.5  # before the second retry of connecting; it doubles for each further one
 MAX_HEAD_BYTES = 100 * 1024
-MAX_UNREAD_CHUNKS = 4  # then the server has to wait for the reader
-# A run is one request that may take hours, and a machine that loses its power ends no connection:
-# without probes the caller waits for ever, also when that machine is back at the same address.
-# The first probe that a new machine gets ends the call, so they are frequent (L15).
+MAX_UNREAD_CHUNKS = 4  # beyond this, reading pauses until the consumer catches up
+# A run is one request that may take hours, and a machine that loses power does not close its
+# connections. Without TCP keepalive the caller would wait forever, even after that machine is back
+# at the same address. The first probe that the rebooted machine receives ends the call, so probes
+# are frequent (L15).
 KEEP_ALIVE = (
     (SOL_SOCKET, SO_KEEPALIVE, 1),
     (IPPROTO_TCP, TCP_KEEPIDLE, 5),
@@ -102,8 +103,8 @@ class Http1Connection(httpx.AsyncBaseTransport):
             )
             return protocol
         port = url.port or (443 if tls else 80)
-        # asyncio's race of addresses takes several tasks, and if it is cancelled it leaves the
-        # winner to the garbage collector.
+        # Skip happy eyeballs for an IP address. In asyncio it takes several tasks, and if it is
+        # cancelled it leaves the winning socket to the garbage collector.
         delay_s = None if _is_address(host) else NEXT_ADDRESS_S
         transport, protocol = await loop.create_connection(
             _Protocol, host, port, ssl=tls, happy_eyeballs_delay=delay_s
@@ -114,7 +115,11 @@ class Http1Connection(httpx.AsyncBaseTransport):
 
 
 class _Protocol(asyncio.Protocol):
-    """Unlike asyncio's streams, it keeps what arrived before an error, such as an early refusal."""
+    """Sends requests and parses responses with h11.
+
+    Unlike asyncio's streams, it keeps the data that arrived before an error, such as an early
+    refusal.
+    """
 
     transport: asyncio.Transport
 
@@ -184,7 +189,10 @@ class _Protocol(asyncio.Protocol):
         await self._write(head + encode(h11.EndOfMessage()), timeout_s)
 
     async def _write(self, data: bytes, timeout_s: float | None) -> None:
-        """A failure shows when the response is read: the server may have sent one all the same."""
+        """Write with backpressure, ignoring a lost connection.
+
+        The server may have sent a response anyway, so the failure is raised only by reading.
+        """
         if data and not self.transport.is_closing():
             self.transport.write(data)
         while not (self._is_writable or self._is_lost):
@@ -206,7 +214,7 @@ class _Protocol(asyncio.Protocol):
         return event
 
     def _take(self) -> bytes:
-        """Return all unread bytes, or none at the end of the connection."""
+        """Return all unread bytes, or b"" at the end of the connection."""
         if not self._unread and self._error is not None:
             raise httpx.ReadError(_reason(self._error)) from self._error
         if not self._unread and self._http.their_state is h11.SEND_RESPONSE:

@@ -1,4 +1,4 @@
-"""Who was told of a hold, for a release that leaves nobody out."""
+"""Tracks which servers were sent a hold, so that the release reaches all of them."""
 
 from __future__ import annotations
 
@@ -8,10 +8,11 @@ from quiesce.fsm.ports.store import Fence
 
 
 class Notified:
-    """Which servers know of the newest hold, by its fence, and which of them confirmed it (S6)."""
+    """The servers that were sent the newest hold, and which of them confirmed it (S6)."""
 
     def __init__(self) -> None:
-        # By name: which process of it confirmed its hold ("": it does not say), if one has.
+        # By fence and server name, the instance id of the process that confirmed the hold. It is ""
+        # if the server reported no id, and None if it has not confirmed.
         self._told: dict[Fence, dict[str, str | None]] = {}
 
     def add(self, fence: Fence, name: str) -> None:
@@ -26,10 +27,10 @@ class Notified:
         self._told.get(fence, {}).pop(name, None)
 
     def confirmed(self, fence: Fence | None) -> dict[str, str]:
-        """The process of each server that confirmed this hold; "" where it did not say."""
+        """Return the instance id of each server that confirmed this hold, or "" if it sent none."""
         told = {} if fence is None else self._told.get(fence, {})
         return {name: instance for name, instance in told.items() if instance is not None}
 
     def to_release(self, fence: Fence, everybody: Iterable[str]) -> frozenset[str]:
-        """Whom a release must reach. An actor that started afresh knows of nobody: everybody."""
+        """Return the servers to release, or all if the fence is unknown, as after a restart."""
         return frozenset(self._told.get(fence, everybody))

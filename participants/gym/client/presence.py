@@ -1,4 +1,4 @@
-"""Which Gym servers answer, which were started anew, and which are given up (L2)."""
+"""Tracks which Gym servers respond, which have restarted, and which are declared lost (L2)."""
 
 from __future__ import annotations
 
@@ -17,9 +17,16 @@ log = logger("quiesce.gym")
 
 
 class Presence:
-    """lost: replicas that the job goes on without. emptied: servers that no longer have their part
-    of the newest snapshot. ever_lost: services of which rollouts may be away from their home.
-    losses: was any server lost or started anew? said: what each said of itself last."""
+    """The actor's view of whether each server is alive.
+
+    Attributes:
+        lost: The replicas that the job continues without.
+        emptied: The servers that no longer have the state that they saved in the newest snapshot.
+        ever_lost: The services whose rollouts may be on a replica other than their home.
+        losses: Whether any server was lost or restarted.
+        said: The latest capabilities of each server.
+        runs: The /run calls in flight, which are cancelled when their server is declared lost.
+    """
 
     def __init__(self, client: GymClient, lost_after_s: float) -> None:
         if not lost_after_s > 0:
@@ -29,15 +36,15 @@ class Presence:
         self.replicas = {name for names in self.services.values() if names[1:] for name in names}
         self.lost, self.emptied, self.ever_lost = set[str](), set[str](), set[str]()
         self.losses, self.loss_count = False, 0
-        self.connections = Cutoff()  # of /run, which are made again after a restart
-        self.broken: dict[tuple[str, str], float] = {}  # since when, by caller and callee
-        self.departing = set[str]()  # being handed over, so they cannot stand in for others
+        self.connections = Cutoff()  # /run requests, which are sent again if the server restarts
+        self.broken: dict[tuple[str, str], float] = {}  # when each (caller, callee) link broke
+        self.departing = set[str]()  # being handed over, so they cannot replace others
         self.said: dict[str, wire.Capabilities] = {}
         self.instances: dict[str, str] = {}
-        self.anew = set[str]()  # started since they were given up
-        self.leaving = set[str]()  # handed over: lost, though they answer
+        self.anew = set[str]()  # restarted since they were last declared lost
+        self.leaving = set[str]()  # handed over, and treated as lost although they respond
         self._silent_since_s: dict[str, float] = {}
-        self.errors: dict[str, str] = {}  # of the last probe of each server, if it has failed
+        self.errors: dict[str, str] = {}  # the error of each server whose last probe failed
         self._heard_at_s: dict[str, float] = {}
         self._probes: dict[asyncio.Task[None], str] = {}
         self._members: tuple[Fence | None, dict[str, GymServer]] = None, {}
@@ -47,7 +54,7 @@ class Presence:
         return {name: at for name, at in self._client.servers.items() if name not in self.lost}
 
     def members(self, fence: Fence | None) -> dict[str, GymServer]:
-        """Who takes part in this save or restore. It does not change on the way (L8)."""
+        """Return the servers that take part in this hold. The set is fixed when it begins (L8)."""
         if fence is None:
             return self.present()
         if fence != self._members[0]:
@@ -63,7 +70,10 @@ class Presence:
         return responds and not self._is_cut_off(name)
 
     def _is_cut_off(self, name: str) -> bool:
-        """The caller is blamed for a broken link, unless its other end has been declared lost."""
+        """Return whether the server is blamed for a broken link.
+
+        The caller is blamed, unless the callee has been declared lost.
+        """
         return any(
             name == (callee if callee in self.lost else caller) for caller, callee in self.broken
         )
@@ -72,14 +82,16 @@ class Presence:
         return name in self._silent_since_s
 
     def miss(self, name: str, since_s: float | None = None) -> None:
-        """It is silent until it answers. Of one whose control routes have never answered, that
-        would say nothing."""
+        """Mark the server as unreachable until it responds again.
+
+        This is skipped if it has responded after `since_s`, or if its control routes never have.
+        """
         since_s = now_s() if since_s is None else since_s
         if name in self.instances and self._heard_at_s.get(name, -math.inf) <= since_s:
             self._silent_since_s.setdefault(name, since_s)
 
     def stand_ins(self, name: str) -> list[str]:
-        """Replicas that could take its rollouts now. State that sessions share cannot move."""
+        """Return the replicas that could replace this server now. Shared state cannot move."""
         replicas = self.services[placement.service_of(name)]
         gone = self.lost | self.departing | {name}
         others = [self.said[it] for it in replicas if it in self.said and it not in gone]
@@ -89,7 +101,7 @@ class Presence:
         """Return those of these servers that do not respond in time, and are not lost."""
         began_s, probes = now_s(), dict[str, asyncio.Task[None]]()
         for name in names:
-            # A probe outlives this call, so that a server which is only slow is still heard.
+            # A probe outlives this call, so that a slow server's late response still counts.
             probe = probes[name] = asyncio.create_task(self._probe(name, began_s))
             self._probes[probe] = name
             probe.add_done_callback(self._probes.pop)
@@ -103,8 +115,8 @@ class Presence:
     async def look(self, timeout_s: float, patience_s: float) -> list[str]:
         """Ping all servers, and return the names of those that are now declared lost.
 
-        A server is declared lost if it was silent or cut off for `patience_s` before this call,
-        still is after `timeout_s`, and has a healthy replica.
+        A server is declared lost if it was unreachable or cut off for `patience_s` before this
+        call, still is after `timeout_s`, and has a healthy replica.
         """
         due_s, given_up = now_s() - patience_s, []
         await self.ping(list(self.instances), timeout_s)
@@ -112,7 +124,7 @@ class Presence:
             if since_s <= due_s and self._replace(name, "does not answer"):
                 given_up.append(name)
                 for probe in [probe for probe, its in self._probes.items() if its == name]:
-                    probe.cancel()  # Nobody waits for it any longer.
+                    probe.cancel()  # Its result is no longer needed.
         for (caller, callee), since_s in list(self.broken.items()):
             if since_s <= due_s and self.lost.isdisjoint((caller, callee)):
                 if self._replace(caller, f"cannot reach {callee}"):
@@ -130,7 +142,7 @@ class Presence:
         return True
 
     def leave(self, names: Sequence[str]) -> None:
-        """Give these up until they are started anew."""
+        """Treat these servers as lost until they restart."""
         self.departing.difference_update(names)
         for name in names:
             if self._give_up(name):
@@ -165,9 +177,10 @@ class Presence:
                 self.miss(name, began_s)
                 self.errors[name] = refusal.detail
             else:
-                self._heard(name, "")  # a server that says no is there
+                self._heard(name, "")  # a refusal shows that the server is alive
 
     def _heard(self, name: str, instance: str) -> None:
+        """Record that the server has responded, and detect a restart by its new instance id."""
         self._silent_since_s.pop(name, None)
         self.errors.pop(name, None)
         self._heard_at_s[name] = now_s()
@@ -177,7 +190,7 @@ class Presence:
             self.leaving.discard(name)
             self.anew.add(name)
             self._emptied(name)
-            self.connections.cut(name)  # A host that lost its power has closed none of them.
+            self.connections.cut(name)  # A host that lost power never closed its connections.
 
     async def aclose(self) -> None:
         await cancel_all(self._probes)

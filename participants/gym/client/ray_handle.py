@@ -1,4 +1,4 @@
-"""A Ray actor handle behind the methods of the class that it runs."""
+"""Wraps a Ray actor handle, so that it can be called like a local actor."""
 
 from __future__ import annotations
 
@@ -11,14 +11,14 @@ from quiesce.participants.gym.client.actor import NemoGymActor
 
 
 def in_reach(actor: Any) -> NemoGymActor:
-    """`actor` itself if it lives in this process; a Ray handle as if it did."""
+    """Return a local actor unchanged, or wrap a Ray handle so that it behaves like one."""
     if not hasattr(actor.prepare_checkpoint, "remote"):
         return cast("NemoGymActor", actor)
     return cast("NemoGymActor", _RemoteActor(actor))
 
 
 class _RemoteActor:
-    """`await remote.method(...)` for `await handle.method.remote(...)`."""
+    """Turns `await remote.method(...)` into `await handle.method.remote(...)`."""
 
     def __init__(self, handle: Any) -> None:
         self._handle = handle
@@ -28,7 +28,7 @@ class _RemoteActor:
 
 
 async def _answer(method: Any, *args: Any, **options: Any) -> Any:
-    """What the actor returned, or the exception that it raised, without Ray's wrapping."""
+    """Call a remote method, and return its result or raise its error without Ray's wrapper."""
     import ray
     from ray import exceptions
 
@@ -36,7 +36,7 @@ async def _answer(method: Any, *args: Any, **options: Any) -> Any:
     try:
         return await reference
     except asyncio.CancelledError:
-        ray.cancel(reference)  # or the actor would go on polling for an attempt that is over
+        ray.cancel(reference)  # or the actor would keep polling for an attempt that has ended
         raise
     except exceptions.RayTaskError as failure:
         raise failure.cause from failure

@@ -1,4 +1,4 @@
-"""The scoped restore: servers read what a lost one had saved, while everybody plays on (L3)."""
+"""Has the remaining servers read what a lost one had saved, while the job keeps running (L3)."""
 
 from __future__ import annotations
 
@@ -20,13 +20,13 @@ from quiesce.participants.gym.protocol import placement, recovery, wire
 
 log = logger("quiesce.gym")
 
-LOOKS = 6  # within lost_after_s
+LOOKS = 6  # health checks within `lost_after_s`
 READ_TIMEOUT_S = 300.0
 
 
 @frozen
 class _Told:
-    """What one process of a server has heard last."""
+    """The last recall that one process of a server has received."""
 
     instance: str | None
     lost: tuple[str, ...]
@@ -34,7 +34,7 @@ class _Told:
 
 
 class Recalling:
-    """Works out what each server has to know, and tells those that do not know it yet."""
+    """Watches the servers' health, and sends each one the recall that it has not received yet."""
 
     def __init__(self, client: GymClient, presence: Presence, health: Health) -> None:
         self._client, self._presence, self._health = client, presence, health
@@ -43,13 +43,17 @@ class Recalling:
         self._told: dict[str, _Told] = {}
         self.writers: dict[str, str] = {}  # the process that wrote each part of the last commit
         self._telling: dict[str, asyncio.Task[None]] = {}
-        self._turn = asyncio.Lock()  # for telling; nobody holds it while waiting for a probe
+        self._turn = asyncio.Lock()  # held while sending recalls, but not while waiting for a probe
         self._recovering, self._begun, self._done = asyncio.Lock(), 0, 0
         self._watching: asyncio.Task[None] | None = None
         self._checking_links: asyncio.Task[None] | None = None
 
     async def remember(self, newest: recovery.Recall, *, restored: bool, unsettled: bool) -> None:
-        """This snapshot was published or restored. unsettled: it has rollouts to be recovered."""
+        """Record the snapshot that was just published or restored, as the source for recalls.
+
+        Args:
+            unsettled: Whether the restored snapshot has rollouts that need to be recovered.
+        """
         presence = self._presence
         try:
             if not restored:
@@ -64,7 +68,10 @@ class Recalling:
             presence.ever_lost &= set(map(placement.service_of, presence.lost))
 
     async def recover(self) -> recovery.Outlook:
-        """By a look that began after this call. Thousands of runs that ask at once share one."""
+        """Run a health check that begins after this call, send recalls, and return the outlook.
+
+        Concurrent callers share one check, because thousands of runs may call at once.
+        """
         asked = self._begun
         async with self._recovering:
             if self._done <= asked:
@@ -89,7 +96,7 @@ class Recalling:
         )  # fmt: skip
 
     async def catch_up(self) -> None:
-        """Before a newer snapshot takes the place of the one that has what was lost."""
+        """Send pending recalls, before a newer snapshot replaces the one with the lost state."""
         if self._has_what_was_lost():
             async with self._turn:
                 await self._tell_all()
@@ -99,7 +106,7 @@ class Recalling:
         return any(self._parts(servers[name], [name]) for name in self._presence.emptied)
 
     async def leave(self, names: Sequence[str]) -> None:
-        """L11: these servers are about to go."""
+        """Move the rollouts of these servers to other replicas, and clear their state (L11)."""
         async with self._turn:
             self._presence.leave(names)
             await self._tell_all()
@@ -108,7 +115,7 @@ class Recalling:
 
     @contextlib.asynccontextmanager
     async def watching(self, agent: str) -> AsyncIterator[None]:
-        """For a call of /run. Raises Refused(given_up) once that server is given up."""
+        """Wrap a /run call, and raise Refused(given_up) if its server is declared lost."""
         presence = self._presence
         self.watch()
         if agent not in presence.lost:
@@ -123,7 +130,7 @@ class Recalling:
         raise Refused(wire.GIVEN_UP, f"{agent} is given up")
 
     def watch(self) -> None:
-        """Look at the servers at least once more, and for as long as there is a reason."""
+        """Start background health checks, which continue as long as there is a reason for them."""
         if self._watching is None or self._watching.done():
             self._watching = asyncio.create_task(self._watch())
 
@@ -140,12 +147,17 @@ class Recalling:
                 callers = [name for name in presence.instances if not presence.is_silent(name)]
                 checking = self._health.check_links(callers, self._health.patience_s)
                 self._checking_links = asyncio.create_task(checking)
-            if presence.replicas:  # Only a replica can be given up.
+            if presence.replicas:  # Only a replica can be declared lost.
                 await self._look(wanted=False)
 
     async def _tell_all(self, *, wanted: bool = False) -> None:
-        """Agents last: they send calls to where sessions have just been read. wanted: a run waits
-        for the snapshot."""
+        """Take back lost servers that respond again, and send the pending recalls.
+
+        Agents go last, so that sessions have been read before agents send calls to them.
+
+        Args:
+            wanted: Whether a run is waiting for the snapshot to be read.
+        """
         presence, servers = self._presence, self._client.servers
         if not presence.losses:
             return
@@ -159,12 +171,12 @@ class Recalling:
             if reading := self._reading():
                 await asyncio.wait(reading.values(), timeout=self._every_s)
             if self._reading():
-                break  # the next look goes on from here
+                break  # the next health check continues from here
         for name in presence.lost:
             presence.runs.cut(name)
 
     def _reading(self) -> dict[str, asyncio.Task[None]]:
-        """Nobody waits for one that has stopped answering."""
+        """Return the recalls in flight, except those to servers that have stopped responding."""
         tasks = self._telling.items()
         return {
             name: task for name, task in tasks if not task.done() and self._presence.answers(name)
@@ -176,23 +188,25 @@ class Recalling:
             log.warning("%s is back, and takes new rollouts", server.name)
 
     async def _empty(self, server: GymServer) -> bool:
-        """L7: what it still holds goes on elsewhere."""
+        """Have a server drop its state, which has moved, and return whether it did (L7)."""
         self._presence.runs.cut(server.name)
         self._told.pop(server.name, None)
         message = recovery.Recall(incarnation=self._newest.incarnation, forget=True)
         try:
             await self._client.tell(server, recovery.RECALL, message, self._every_s)
         except Refused as refusal:
-            # One that cannot forget is as good as new only if it is new.
+            # A server without this route is empty only if it has restarted.
             return refusal.code == wire.NO_ROUTE and server.name in self._presence.anew
         return True
 
     async def _tell(self, server: GymServer, *, reads: bool) -> None:
+        """Send the server a recall, unless it has already received the same one."""
         presence, name = self._presence, server.name
         instance, lost = presence.instances.get(name), tuple(sorted(presence.lost))
         told = self._told.get(name)
         told = told if told is not None and told.instance == instance else None
-        # A resource server needs its own part too: a lost agent leaves sessions ahead of its runs.
+        # A resource server needs its own part too, because a lost agent leaves sessions that are
+        # ahead of its saved runs.
         own = [name] * (server.kind == "resource" or name in presence.emptied)
         files = self._parts(server, [*lost, *own]) if reads else ()
         if told is not None and told.lost == lost and files in ((), told.files):
@@ -202,12 +216,13 @@ class Recalling:
         try:
             await self._client.tell(server, recovery.RECALL, message, READ_TIMEOUT_S)
         except Unavailable:
-            return  # the next look finds out why
+            return  # the next health check finds out why
         except Refused as refusal:
             log.warning("rollouts go on without the snapshot: %s", refusal)
         self._told[name] = _Told(instance, lost, files)
 
     def _parts(self, server: GymServer, owners: Sequence[str]) -> tuple[FileEntry, ...]:
+        """Return the newest snapshot's files of the `owners` in this server's service."""
         service = placement.service_of(server.name)
         parts = placement.parts_of(server.kind, service, self._newest.files)
         return tuple(chain.from_iterable(parts.get(owner, ()) for owner in owners))

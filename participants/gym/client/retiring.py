@@ -13,12 +13,14 @@ from quiesce.participants.gym.client.presence import Presence
 from quiesce.participants.gym.protocol import placement, wire
 
 TIMEOUT_S = 60.0
-MAX_WAITING = 1000  # messages for one server; the oldest are dropped
+MAX_WAITING = 1000  # queued messages per server; beyond that the oldest are dropped
 
 
 class Retiring:
-    """Best effort, in the background: what a server misses, the controller's next reconciliation
-    makes up for (L16). One message at a time goes to each server."""
+    """Sends `retire` messages in the background, one at a time to each server.
+
+    Delivery is best effort. The controller's next reconciliation repeats what was missed (L16).
+    """
 
     def __init__(self, client: GymClient, presence: Presence) -> None:
         self._client, self._presence = client, presence
@@ -28,8 +30,10 @@ class Retiring:
         self._tasks: dict[str, asyncio.Task[None]] = {}
 
     def tell(self, rollouts: Collection[str], incarnation: int) -> None:
-        """Of each service the replica that is a rollout's home hears of it; all of them, once one
-        was lost."""
+        """Queue a message for each rollout's home replica in every service.
+
+        If a service has ever lost a replica, all of its remaining replicas get the message.
+        """
         at_home = defaultdict[str, list[str]](list)
         for replicas in self._services:
             if placement.service_of(replicas[0]) in self._presence.ever_lost and rollouts:
@@ -51,5 +55,5 @@ class Retiring:
                 await self._client.tell(server, wire.RETIRE, waiting.popleft(), TIMEOUT_S)
 
     async def aclose(self) -> None:
-        """What still waits is not sent."""
+        """Stop sending, and drop the queued messages."""
         await cancel_all(self._tasks.values())

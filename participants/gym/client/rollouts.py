@@ -1,4 +1,4 @@
-"""What the NemoGym actor does at any time: it runs rollouts, and goes on without lost servers."""
+"""The NemoGym actor's methods for running rollouts and for handling lost servers."""
 
 from __future__ import annotations
 
@@ -30,6 +30,8 @@ OFFER_TIMEOUT_S = 60.0
 
 
 class RolloutCalls(ForkCalls):
+    """The methods of `NemoGymActor` that may be called at any time, not only during a hold."""
+
     def __init__(self, client: GymClient, lost_after_s: float) -> None:
         self._client, self._presence = client, Presence(client, lost_after_s)
         self._retiring = Retiring(client, self._presence)
@@ -41,8 +43,16 @@ class RolloutCalls(ForkCalls):
     async def acknowledge(
         self, results: Sequence[wire.Finished], timeout_s: float, incarnation: int
     ) -> None:
-        """These results are durable in RL, say the books of that incarnation. Agents that never
-        had them answer 200. What an agent had, the other servers are told to forget (W3)."""
+        """Tell the agent servers to drop these results, which the trainer has stored durably.
+
+        An agent server that never had a result ignores it. The policy and resource servers are then
+        told to forget the rollouts that have ended (W3).
+
+        Args:
+            results: The results to drop.
+            timeout_s: How long each server may take to respond.
+            incarnation: The incarnation of the controller that stored them.
+        """
         message = wire.Acknowledge(incarnation=incarnation, results=tuple(results))
 
         async def tell(agent: GymServer) -> None:
@@ -52,8 +62,18 @@ class RolloutCalls(ForkCalls):
         await together({agent.name: tell(agent) for agent in self._presence.of("agent")})
 
     async def retire(self, rollouts: Sequence[str], timeout_s: float, incarnation: int) -> None:
-        """Cancel and close these rollouts' runs: their group was dropped. Goes past failures, and
-        then tells the other servers to forget them (W3)."""
+        """Cancel and close the runs of these rollouts, because their group was dropped.
+
+        The policy and resource servers are then told to forget them (W3).
+
+        Args:
+            rollouts: The ids of the rollouts.
+            timeout_s: How long each server may take to respond.
+            incarnation: The controller's incarnation. Runs of later ones are not affected.
+
+        Raises:
+            Refused: An agent server failed. This is raised only after all have been tried.
+        """
         message = wire.Retire(incarnation=incarnation, rollouts=tuple(rollouts))
         agents, tell = self._presence.of("agent"), self._client.tell
         for rollout_id in rollouts:
@@ -66,10 +86,10 @@ class RolloutCalls(ForkCalls):
             raise refusal
 
     async def inventory(self, timeout_s: float, incarnation: int) -> dict[str, tuple[str, ...]]:
-        """Return the rollouts that each server has state for, leaving out those that fail (L16)."""
+        """Return the rollouts that each server has state for, skipping servers that fail (L16)."""
         presence, found = self._presence, {}
         if presence.lost - presence.leaving:
-            self._recalling.watch()  # One that is back gets emptied.
+            self._recalling.watch()  # This clears the state of a lost server that is back.
 
         async def ask(server: GymServer) -> None:
             message = recovery.TakeInventory(incarnation=incarnation)
@@ -83,12 +103,13 @@ class RolloutCalls(ForkCalls):
     async def retire_on(
         self, rollouts: Mapping[str, Sequence[str]], timeout_s: float, incarnation: int
     ) -> None:
-        """Have each of these servers forget its rollouts. Failures are ignored."""
+        """Have each of these servers forget the rollouts listed for it. Failures are ignored."""
         messages = {
             self._client.servers[name]: wire.Retire(incarnation=incarnation, rollouts=tuple(over))
             for name, over in rollouts.items()
         }
-        for kinds in (("agent",), ("policy", "resource")):  # A run would make its state again.
+        # Agents go first, because a live run would recreate its state on the other servers.
+        for kinds in (("agent",), ("policy", "resource")):
             await past_failures(
                 {
                     server.name: self._client.tell(server, wire.RETIRE, message, timeout_s)
@@ -128,11 +149,14 @@ class RolloutCalls(ForkCalls):
                 self._client.unanswered[request.rollout_id] = request.run
 
     async def if_diverged(self, choice: IfDiverged) -> None:
-        """Of the last restore. It is kept here, so that it holds for any controller."""
+        """Set what runs do if their replay diverges, as chosen for the last restore.
+
+        The actor stores the choice, so that it applies with any controller.
+        """
         self._goes_back = choice == "go_back"
 
     async def unanswered(self) -> tuple[str, ...]:
-        """Servers that have owed an answer for a while, and whom others wait for."""
+        """Return the servers whose response is overdue, and what the draining servers wait for."""
         return self._client.timings.unanswered()
 
     async def close(self) -> None:
@@ -147,39 +171,52 @@ class RolloutCalls(ForkCalls):
     async def remember(
         self, newest: Recall, *, restored: bool = False, unsettled: bool = False
     ) -> None:
-        """This snapshot was published or restored: what is lost from now on comes back from it."""
+        """Record the snapshot from which the state of lost servers is recovered from now on.
+
+        Args:
+            newest: The snapshot that was just published or restored.
+            restored: Whether it was restored.
+            unsettled: Whether the restored snapshot has rollouts that need to be recovered.
+        """
         self._health.published()
         await self._recalling.remember(newest, restored=restored, unsettled=unsettled)
 
     async def recover(self) -> Outlook:
-        """Look who is there, and have them read what lost servers had saved."""
+        """Check the servers' health, and have the remaining ones read what lost ones had saved."""
         return await self._recalling.recover()
 
     async def outlook(self) -> Outlook:
-        """As of the last look."""
+        """Return what is known about the servers' health, without making any request."""
         return self._recalling.outlook()
 
     async def look(self, timeout_s: float) -> tuple[str, ...]:
-        """Give up, and name, replicas that do not answer in this time while another one does."""
+        """Declare lost the replicas that do not respond within `timeout_s`, and return their names.
+
+        A replica is declared lost only if another one of its service responds.
+        """
         return tuple(await self._presence.look(timeout_s, 0.0))
 
     async def check_members(self, fence: Fence, timeout_s: float | None = None) -> None:
-        """Raise `Unresponsive` if a server of this hold is lost, silent, or cut off from another.
+        """Check the health of the servers in a hold, and of the links between them.
 
         Args:
             fence: The hold's fence.
-            timeout_s: How long a server may take to answer. The default adapts to the servers.
+            timeout_s: How long a server may take to respond. The default adapts to the servers.
+
+        Raises:
+            Unresponsive: A server is lost, unreachable, or cut off from another.
         """
         try:
             await self._health.check(list(self._presence.members(fence)), timeout_s)
         except Refused:
-            self._recalling.watch()  # Without runs in flight, nobody would declare it lost.
+            self._recalling.watch()  # Without runs in flight, nothing else would declare it lost.
             raise
 
     async def stand_ins(self, names: Sequence[str], timeout_s: float) -> dict[str, list[str]]:
-        """For those of these servers that are ours: the other replicas that answer now.
+        """Return the healthy replicas that could replace each of these servers.
 
-        If all of them have some, they stop being stand-ins themselves until `stay` is called.
+        Servers of other actors are ignored. If every server has a replacement, none of them counts
+        as a replacement for others until `stay` is called.
         """
         await self._presence.look(timeout_s, self._presence.lost_after_s)
         ours = filter(self._client.servers.__contains__, names)
@@ -189,9 +226,9 @@ class RolloutCalls(ForkCalls):
         return found
 
     async def stay(self, names: Sequence[str]) -> None:
-        """End what `stand_ins` began for these servers."""
+        """Let these servers replace others again, after `stand_ins`."""
         self._presence.departing.difference_update(names)
 
     async def leave(self, names: Sequence[str]) -> None:
-        """Go on without those of these servers that are ours, until they are started anew."""
+        """Continue without these servers until they restart. Those of other actors are ignored."""
         await self._recalling.leave([name for name in names if name in self._client.servers])

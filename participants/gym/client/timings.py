@@ -1,4 +1,4 @@
-"""Which server took how long for what: the control messages of one attempt, for its trace."""
+"""Records how long each server took for the control requests of one attempt, for its trace."""
 
 from __future__ import annotations
 
@@ -11,15 +11,19 @@ from attrs import define, frozen
 
 from quiesce.fsm.ports.store import Fence
 
-SHOWN = 8  # of each operation the slowest: what someone looks for who has a thousand servers
+SHOWN = 8  # only the slowest servers of each operation are reported, since there may be a thousand
 BETWEEN_STEPS = frozenset({"renew", "status"})
 NO_ANSWER = "no answer yet"
-SILENT_S = 2.0  # longer than a server thinks that is asked again and again
+SILENT_S = 2.0  # longer than a healthy server takes to respond to one poll
 
 
 @frozen
 class Timing:
-    """One operation on one server, retries and polls included. ago_s: since it began."""
+    """The duration of one operation on one server, including retries and polls.
+
+    Attributes:
+        ago_s: The seconds since the operation began.
+    """
 
     server: str
     operation: str
@@ -40,7 +44,7 @@ class _Timed:
 
 
 class Timings:
-    """Kept for the newest fence only, until somebody takes them."""
+    """Collects the timings of the newest fence, until `take` is called."""
 
     def __init__(self) -> None:
         self._fence: Fence | None = None
@@ -70,11 +74,11 @@ class Timings:
             timed.ended_s = now()
 
     def heard(self, server: str, blockers: tuple[str, ...]) -> None:
-        """What a server waits for, while it drains."""
+        """Record what a draining server is waiting for."""
         self._blockers[server] = blockers
 
     def unanswered(self) -> tuple[str, ...]:
-        """Servers that have owed an answer for a while, and what the others wait for."""
+        """Return the servers whose response is overdue, and what the draining servers wait for."""
         since_s = asyncio.get_running_loop().time() - SILENT_S
         asked = (pair for servers in self._timed.values() for pair in servers.items())
         silent = [
@@ -84,7 +88,7 @@ class Timings:
         return (*silent, *waiting)
 
     def take(self) -> tuple[Timing, ...]:
-        """The slowest of each operation, in the order in which operations began."""
+        """Clear the timings, and return the slowest of each operation, earliest operation first."""
         taken, self._timed = self._timed, {}
         now_s = asyncio.get_running_loop().time()
         return tuple(

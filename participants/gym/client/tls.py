@@ -1,6 +1,6 @@
-"""TLS of a process (W33): its certificate, and the authorities that it trusts, by two variables.
+"""A process's TLS certificate and trusted authorities, from two environment variables (W33).
 
-Certificates are renewed while a job goes on: changed files are read with the next connection.
+Certificates may be renewed while a job runs, so changed files are reloaded for the next connection.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from quiesce.fsm.ports.logs import logger
 log = logger("quiesce.gym")
 
 CERT, CA = "QUIESCE_TLS_CERT_FILE", "QUIESCE_TLS_CA_FILE"
-# What to do, by a part of what OpenSSL says.
+# Advice for the user, by a substring of OpenSSL's error message.
 _ADVICE = {
     "wrong version number": "this server speaks http: write http:// in its URL",
     "record layer failure": "this server speaks http: write http:// in its URL",
@@ -27,23 +27,29 @@ _ADVICE = {
     "self-signed certificate": f"name the authority that signed it in {CA}",
 }
 _NOISE = re.compile(r"\[SSL: \w+\] |\.? \(_ssl\.c:\d+\)")
-# After a failed handshake servers close the connection, and some say nothing before.
+# After a failed handshake, some servers close the connection without sending an alert.
 _CLOSED = httpx.NetworkError | httpx.RemoteProtocolError
 
 
 def for_calls() -> ssl.SSLContext:
-    """Shared: making one takes longer than a request. Raises ValueError for a wrong file."""
+    """Return the client context. Raises ValueError for an invalid file.
+
+    The context is shared, because creating one takes longer than a request.
+    """
     return _files(False, *_named()).context()
 
 
 def check() -> None:
-    """Raises ValueError if this process was given a wrong file."""
+    """Raise ValueError if this process was given an invalid TLS file."""
     if any(_named()):
         for_calls()
 
 
 def for_servers() -> ssl.SSLContext | None:
-    """None: this process has no certificate. Raises ValueError for a wrong file."""
+    """Return the server context, or None if this process has no certificate.
+
+    Raises ValueError for an invalid file.
+    """
     cert, ca = _named()
     if cert is None:
         return None
@@ -53,13 +59,16 @@ def for_servers() -> ssl.SSLContext | None:
     def take_newest(connection: ssl.SSLObject, _name: str | None, _first: ssl.SSLContext) -> None:
         connection.context = files.context()
 
-    first.sni_callback = take_newest  # also for callers that send no name
+    first.sni_callback = take_newest  # also called for clients that send no server name
     return first
 
 
 def explain(error: httpx.TransportError, scheme: str, *, answered: bool) -> None:
-    """Add to an error what to do. answered: the server has answered before, so that http or https
-    is not the trouble."""
+    """Add advice to an error that TLS may have caused.
+
+    Args:
+        answered: Whether the server has responded before, which rules out a wrong URL scheme.
+    """
     said = _NOISE.sub("", str(error))
     if advice := _advice(said):
         error.args = (f"{said}: {advice}",)
@@ -71,7 +80,7 @@ def explain(error: httpx.TransportError, scheme: str, *, answered: bool) -> None
 
 
 def is_to_blame(error: httpx.RequestError) -> bool:
-    """Does the server run, and only its TLS does not fit?"""
+    """Return whether the error is a TLS mismatch, which shows that the server is running."""
     return bool(_advice(str(error)))
 
 
@@ -80,8 +89,10 @@ def _advice(said: str) -> str:
 
 
 class _Files:
-    """A context that is made again when its files have changed. While they are being written, the
-    last one is still good."""
+    """An SSL context that is rebuilt when its files change.
+
+    While the files are invalid, as they are during a write, the previous context stays in use.
+    """
 
     def __init__(self, serves: bool, cert: str | None, ca: str | None) -> None:
         self._serves, self._cert, self._ca = serves, cert, ca
@@ -105,7 +116,7 @@ _files = functools.cache(_Files)
 
 
 def _state(path: str | None) -> tuple[int, ...]:
-    """Changes when the file does."""
+    """Return a value that changes whenever the file does."""
     try:
         found = os.stat(path or "")
     except OSError:
@@ -114,6 +125,7 @@ def _state(path: str | None) -> tuple[int, ...]:
 
 
 def _named() -> tuple[str | None, str | None]:
+    """Return the paths of the certificate and the authorities, from the environment."""
     cert, ca = (os.path.expanduser(os.environ.get(name, "")) for name in (CERT, CA))
     return cert or None, ca or None
 
@@ -125,7 +137,8 @@ def _context(serves: bool, cert: str | None, ca: str | None) -> ssl.SSLContext:
             context.verify_mode = ssl.CERT_REQUIRED
     else:
         context = httpx.create_ssl_context()
-    load_cert = functools.partial(context.load_cert_chain, password="")  # or it asks the terminal
+    # Without a password, OpenSSL would prompt for one on the terminal.
+    load_cert = functools.partial(context.load_cert_chain, password="")
     for name, path, load, what in (
         (CERT, cert, load_cert, "a certificate and its private key, not encrypted"),
         (CA, ca, context.load_verify_locations, "certificates of authorities"),

@@ -1,6 +1,6 @@
-"""Which Gym servers there are together: whether they fit, and what a snapshot demands of them.
+"""Checks that a set of Gym servers fits together, and derives what a restore requires of it.
 
-Pure functions of what the servers say of themselves.
+These are pure functions of the servers' capabilities.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from quiesce.participants.gym.protocol import placement, wire
 
 
 def problems(servers: Mapping[str, GymServer], found: Mapping[str, wire.Capabilities]) -> list[str]:
-    """Why these servers cannot be saved together, each with the way out. Empty: they can."""
+    """Return the reasons why these servers cannot be saved together, each with its fix."""
     odd = [
         f"{servers[name]} {problem}"
         for name, capabilities in found.items()
@@ -25,6 +25,7 @@ def problems(servers: Mapping[str, GymServer], found: Mapping[str, wire.Capabili
 
 
 def _odd(server: GymServer, capabilities: wire.Capabilities) -> Iterable[str]:
+    """Yield the problems in one server's capabilities."""
     version, workers = capabilities.schema_version, capabilities.num_workers
     kind, name = capabilities.kind, capabilities.name
     if version != wire.SCHEMA_VERSION:
@@ -39,7 +40,7 @@ def _odd(server: GymServer, capabilities: wire.Capabilities) -> Iterable[str]:
 
 
 def _unlike(found: Mapping[str, wire.Capabilities]) -> Iterable[str]:
-    """Replicas that cannot stand for each other."""
+    """Yield a problem for each replica that differs from the first one of its service."""
     for replicas in placement.services(found).values():
         facts = [_must_stay(found[name], replicas) for name in replicas]
         for name, its in zip(replicas, facts, strict=True):
@@ -53,7 +54,10 @@ def _unlike(found: Mapping[str, wire.Capabilities]) -> Iterable[str]:
 def _unknown_replicas(
     servers: Mapping[str, GymServer], found: Mapping[str, wire.Capabilities]
 ) -> Iterable[str]:
-    """Agents and this side must place rollouts among the same replicas (placement.home)."""
+    """Yield a problem for each agent that calls other replicas than the actor lists.
+
+    Both must pass the same replicas to `placement.home`.
+    """
     listed = placement.services(name for name, at in servers.items() if at.kind != "agent")
     policies = {placement.service_of(name) for name, at in servers.items() if at.kind == "policy"}
     several = any(len(listed[service]) > 1 for service in policies)
@@ -65,7 +69,8 @@ def _unknown_replicas(
             continue
         for service in sorted(calls.keys() & listed.keys()):
             theirs, ours = calls[service], listed[service]
-            if theirs != ours and len(theirs + ours) > 2:  # one and one may have different names
+            # A service with a single server on both sides may have different names for it.
+            if theirs != ours and len(theirs + ours) > 2:
                 yield (
                     f"{agent} calls {', '.join(theirs)}, and listed are {', '.join(ours)}: start "
                     "it with all that are listed, under the same names"
@@ -75,7 +80,7 @@ def _unknown_replicas(
 
 
 def must_be_equal(found: Mapping[str, wire.Capabilities]) -> dict[str, dict[str, Any]]:
-    """What must be equal at restore, by service (R10)."""
+    """Return the properties of each service that must be the same at a restore (R10)."""
     return {
         service: _must_stay(found[replicas[0]], replicas)
         for service, replicas in placement.services(found).items()

@@ -1,4 +1,4 @@
-"""Checks a server's URL where it is given, instead of failing in the first call."""
+"""Validates a server's URL when it is configured, instead of failing in the first call."""
 
 from __future__ import annotations
 
@@ -10,11 +10,14 @@ from quiesce.fsm.ports.secrets import redacted_url
 from quiesce.fsm.ports.spelling import nearest
 
 SCHEMES = ("http", "https")
-_SCHEME = re.compile(r"(\w*)(?::[/\\]+|;?//)")  # as typed: `htp://`, `http:/`, `http//`
+_SCHEME = re.compile(r"(\w*)(?::[/\\]+|;?//)")  # also matches typos: `htp://`, `http:/`, `http//`
 
 
 def base_url(url: str, argument: str) -> httpx.URL:
-    """Raises ValueError that names `argument` and the fix, but never a password or a query."""
+    """Validate and parse a server's base URL.
+
+    Raises ValueError with `argument` and the fix. The error never contains a password or a query.
+    """
     if not isinstance(url, str | httpx.URL) or not (text := str(url)).strip():
         raise ValueError(f"{argument}: the URL is missing: give one such as 'http://10.0.0.7:8000'")
     if problem := _problem(text):
@@ -49,5 +52,5 @@ def _problem(text: str) -> str | None:
 
 
 def _shown(text: str) -> str:
-    """Without a valid scheme, everything before an @ may be a password."""
+    """Redact a URL. Without a valid scheme, anything before an @ may be a password."""
     return redacted_url(text if re.match(r"\w+://", text) else re.sub(r"(?s).*@", "***@", text))

@@ -1,4 +1,4 @@
-"""What a NemoGym actor says to its servers in a pause for new weights, and in no save."""
+"""The NemoGym actor's methods for a pause in which the weights are updated."""
 
 from __future__ import annotations
 
@@ -9,8 +9,10 @@ from quiesce.participants.gym.protocol import weights, wire
 
 
 class WeightUpdates:
-    """Methods of `NemoGymActor`. Each tries every server, and raises `Refused` for all that did not
-    confirm."""
+    """The methods of `NemoGymActor` for weight updates.
+
+    Each tries every server before it reports those that did not confirm.
+    """
 
     _client: GymClient
     _presence: Presence
@@ -20,6 +22,7 @@ class WeightUpdates:
         self._client.context[weights.HEADER] = state.encoded()
 
     async def before_update(self, message: weights.BeforeUpdate) -> None:
+        """Tell the policy servers that the trainer's block is about to run."""
         for refusal in await self._tell_optional("policy", weights.BEFORE_UPDATE, message):
             raise refusal
 
@@ -29,7 +32,7 @@ class WeightUpdates:
         return [refusal.detail for refusal in refusals]
 
     async def stop_clocks(self, message: wire.Control) -> None:
-        """Loops that wait for the model must not time out while it stands (U7)."""
+        """Stop the clocks of loops that wait for a frozen model, so they do not time out (U7)."""
         for refusal in await self._tell_optional("agent", weights.STOP_CLOCKS, message):
             raise refusal
 
@@ -38,6 +41,7 @@ class WeightUpdates:
         return await self._tell_policies(weights.FREEZE, message)
 
     async def set_policy_version(self, message: weights.NewWeights) -> dict[str, wire.Report]:
+        """Have the policy servers label new model calls with this version (U8)."""
         return await self._tell_policies(weights.POLICY_VERSION, message)
 
     async def _tell_policies(self, route: str, message: wire.Control) -> dict[str, wire.Report]:
@@ -49,7 +53,7 @@ class WeightUpdates:
     async def _tell_optional(
         self, kind: wire.Kind, route: str, message: wire.Control
     ) -> list[Refused]:
-        """Return the refusals, except those of servers that do not have the route."""
+        """Call an optional route, and return the refusals of the servers that have it."""
         tell, servers = self._client.tell, self._presence.of(kind, message.fence)
         refusals = await past_failures(
             {server.name: tell(server, route, message, message.timeout_s) for server in servers}
