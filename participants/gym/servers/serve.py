@@ -1,4 +1,4 @@
-"""One Gym server as a process."""
+"""Runs one Gym server as the main work of a process."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from quiesce.participants.gym.servers.http.pages import SameOrigin
 from quiesce.participants.replay.event_loop import ParkingLoop
 
 PORT_IN_USE = 2  # exit code
-SHUTDOWN_S = 2  # runs last for hours: the end of the process does not wait for them
+SHUTDOWN_S = 2  # runs can last for hours, so a shutdown does not wait for them
 
 
 def serve(
@@ -70,14 +70,14 @@ def serve(
         tell(f"cannot listen on {host}:{port}: {error.strerror}; choose another")
         raise SystemExit(PORT_IN_USE) from None
     tell_without_token(app, host)
-    # Many machines have their own name lead to 127.0.1.1.
+    # On many machines the host's own name resolves to 127.0.1.1, so allow that name too.
     named = [f"{host}:{port}", *([names] if isinstance(names, str) else names)]
     app = SameOrigin(app, named, loopback=is_loopback(listener.getsockname()[0]))
     config = configuration(app, timeout_graceful_shutdown=SHUTDOWN_S)
     config.load()
     config.ssl = context
     for name in ("uvicorn.error", "asyncio"):
-        logger(name)  # they log what an app raises: in plain text, too
+        logger(name)  # they log an app's exceptions, so escape control characters there too
     runs = asyncio.Runner(loop_factory=ParkingLoop)
     with listener, hidden_from_children(), runs as runner:
         server = uvicorn.Server(config)

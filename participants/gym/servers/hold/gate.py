@@ -1,6 +1,6 @@
-"""The gate of one Gym server: what each message of the trainer does (specs/hold.md).
+"""The gate of a Gym server, which handles the trainer's control messages (specs/hold.md).
 
-A gate knows nothing of HTTP, nor of what its server keeps: that is a `Part`.
+A gate knows nothing about HTTP. It reaches its server's state only through a `Part`.
 """
 
 from __future__ import annotations
@@ -36,10 +36,10 @@ from quiesce.storage.folder.location import root_path
 from quiesce.storage.format import names
 from quiesce.storage.format.jsontext import canonical
 
-MAX_NAMES = 100  # blockers named in one answer
-MAX_SHOWN = 80  # letters of a name that is refused
-GIVE_UP_SHARE = 0.9  # of prepare's time; in the rest the answer has to arrive (H8)
-FENCE_PATIENCE_S = 5.0  # with calls of runs that a restore is about to close (H8)
+MAX_NAMES = 100  # the most blockers that one response lists
+MAX_SHOWN = 80  # the most characters of a refused name that an error quotes
+GIVE_UP_SHARE = 0.9  # share of prepare's timeout for stragglers; the rest is for responding (H8)
+FENCE_PATIENCE_S = 5.0  # how long a restore waits for calls of runs that it will close (H8)
 RECOUNT_S = 0.01  # counting thousands of blockers after each change would stall the server
 M = TypeVar("M", bound=wire.Control)
 Work = Callable[[M], Coroutine[Any, Any, wire.Report]]
@@ -48,24 +48,24 @@ _Write = Callable[[wire.Commit, Export, threading.Event], Coroutine[Any, Any, wi
 
 @frozen
 class _Answer:
-    """H2: an operation of the present fence, its arguments, and its answer to come."""
+    """An operation of the current fence, recorded so that a retry gets the same response (H2)."""
 
     arguments: bytes
     task: asyncio.Task[wire.Report]
 
 
 class Gate(Hold):
-    """Opens and closes one server. root: the snapshot root as this server sees it."""
+    """Holds and releases one server. `root` is the snapshot root as this server sees it."""
 
     def __init__(self, part: Part[Any], root: Path | str) -> None:
         super().__init__(part)
-        self._instance = uuid4().hex  # a server that was started again is another one
+        self._instance = uuid4().hex  # lets the trainer detect a restart
         self.root = root_path(root)
         self._answers: dict[str, _Answer] = {}  # by event of HOLD
         self._give_up_at = math.inf
         place = placement.place_of(part.kind, placement.check_server(part.name))
         self._writer = Writer(self.root, place, part)
-        self._syncing: dict[Fence, Syncing] = {}  # of the last capture
+        self._syncing: dict[Fence, Syncing] = {}  # the background write of the last capture
         self._staged_lines: dict[str, SavedLines] = {}
         self._writing: asyncio.Task[wire.Report] | None = None
 
@@ -75,7 +75,7 @@ class Gate(Hold):
         isolation: wire.Isolation,
         **more: Any,
     ) -> wire.Capabilities:
-        """What the server says of itself. One worker: its state is in this process."""
+        """Describe the server. It always has one worker, because its state is in this process."""
         return wire.Capabilities(
             schema_version=wire.SCHEMA_VERSION,
             kind=self.part.kind,
@@ -91,13 +91,13 @@ class Gate(Hold):
 
     @property
     def gives_up(self) -> bool:
-        """Does this hold end without those who do not come to rest?"""
+        """Whether this hold leaves out stragglers instead of failing because of them."""
         return math.isfinite(self._give_up_at)
 
-    # -- messages that change no hold ----------------------------------------------------------
+    # -- messages that do not change the hold --------------------------------------------------
 
     async def precopy(self, message: wire.Precopy) -> wire.Report:
-        """Write ahead, and say, what has changed (H11). It holds nobody and obeys no fence."""
+        """Write and report what has changed, without a hold or a check of the fence (H11)."""
         self._lapse_if_due()
         if self.closed:
             raise self._wrong_phase("precopy")
@@ -108,14 +108,14 @@ class Gate(Hold):
         return self._report()
 
     def status(self) -> wire.Report:
-        """Where it stands. Changes nothing, whoever asks."""
+        """Report the current phase and blockers. This needs no fence, and changes nothing."""
         self._lapse_if_due()
         return self._report(blockers=self.part.blockers() if self.closed else ())
 
     # -- messages that are meant to be repeated ------------------------------------------------
 
     async def drain(self, message: wire.Drain) -> wire.Report:
-        """Wait up to timeout_s until nothing moves."""
+        """Wait up to `timeout_s` until no work is in flight."""
         self._check("drain", message)
         blockers: Sequence[str] = ()
         if not self.still:
@@ -127,21 +127,21 @@ class Gate(Hold):
         return self._report(blockers=blockers)
 
     async def renew(self, message: wire.Renew) -> wire.Report:
-        """Prolong the lease; says whether anything moved (S4)."""
+        """Extend the lease, and report whether the part has changed (S4)."""
         self._check("renew", message)
         self._renew(message.lease_s)
         return self.status()
 
     async def discard(self, message: wire.Discard) -> wire.Report:
-        """These rollouts are not continued: they start over, or nobody knows them."""
+        """Drop what is staged for rollouts that start over, or are unknown to the controller."""
         self._check("discard", message)
         self.part.discard(message.rollouts)
         return self._report()
 
-    # -- messages whose answer is recorded -----------------------------------------------------
+    # -- messages whose response is recorded ---------------------------------------------------
 
     async def prepare(self, message: wire.Prepare) -> wire.Report:
-        """Accept no new work. Answers at once; `drain` waits."""
+        """Stop accepting new work. This responds at once, and `drain` does the waiting."""
 
         async def close(message: wire.Prepare) -> wire.Report:
             give_up_s = GIVE_UP_SHARE * message.timeout_s
@@ -154,8 +154,11 @@ class Gate(Hold):
         return await self._once("prepare", message, close)
 
     async def fence_off(self, message: wire.FenceOff) -> wire.Report:
-        """Before a restore: hold what lives here. Answers at once; `drain` waits (R4). Not for the
-        model, nor for long: whoever asked may have died with the trainer."""
+        """Hold the server for a restore. This responds at once, and `drain` does the waiting (R4).
+
+        That drain skips model calls and waits only briefly for others, because their callers may
+        have died with the trainer.
+        """
 
         async def close(message: wire.FenceOff) -> wire.Report:
             patience_s = min(FENCE_PATIENCE_S, GIVE_UP_SHARE * message.timeout_s)
@@ -166,13 +169,15 @@ class Gate(Hold):
         return await self._once("fence", message, close, take_over=message.take_over)
 
     async def commit(self, message: wire.Commit) -> wire.Report:
-        """Write the part, fsynced, and answer with its files (H4): into the unpublished folder of
-        this attempt, and no other (F5.4)."""
+        """Write and fsync the part, and respond with its files (H4).
+
+        It writes only into the unpublished folder of this attempt (F5.4).
+        """
         _check_folder(message)
         return await self._once("commit", message, partial(self._commit, self._writer.commit))
 
     async def capture(self, message: wire.Commit) -> wire.Report:
-        """Like `commit`, but respond as soon as the part is in memory, without its files (H23)."""
+        """Commit, but respond as soon as the part is in memory, without its files (H23)."""
         _check_folder(message)
         return await self._once("commit", message, partial(self._commit, self._capture))
 
@@ -187,7 +192,7 @@ class Gate(Hold):
         return await self._once("restore", message, self._stage)
 
     async def resume(self, message: wire.Release) -> wire.Report:
-        """Let go: after a save or an abort; after a restore this activates (R1)."""
+        """Release the hold after a save or an abort. After a restore, activate first (R1)."""
 
         async def resume(message: wire.Release) -> wire.Report:
             if self.phase == hold.STAGED:
@@ -199,15 +204,16 @@ class Gate(Hold):
         return await self._once("activate" if message.activate else "resume", message, resume)
 
     async def rollback(self, message: wire.Release) -> wire.Report:
-        """Drop what is staged, and let go on what lived."""
+        """Drop what is staged, and let the work from before the restore continue."""
         return await self._once("rollback", message, lambda _: self._release(hold.ROLLBACK))
 
     async def _once(
         self, name: str, message: M, work: Work[M], *, take_over: bool = False
     ) -> wire.Report:
+        """Run an operation once per fence, and give a retry the same response (H2)."""
         self._admit(name, message, take_over=take_over)
         event = hold.MESSAGES[name].event
-        # How long the sender waits is not part of what it asks for.
+        # A retry may have another timeout, so that is not compared.
         arguments = canonical(strict.write(evolve(message, timeout_s=0.0)))
         known = self._answers.get(event)
         if known is None:
@@ -219,7 +225,7 @@ class Gate(Hold):
         return await asyncio.shield(known.task)
 
     async def _perform(self, name: str, message: M, work: Work[M]) -> wire.Report:
-        self._check(name, message)  # before this task began, a newer message may have come
+        self._check(name, message)  # a newer message may have arrived before this task began
         return await work(message)
 
     def _forget_failure(self, event: str, task: asyncio.Task[wire.Report]) -> None:
@@ -235,7 +241,7 @@ class Gate(Hold):
     # -- the work ------------------------------------------------------------------------------
 
     async def _wait_for_quiet(self, message: wire.Drain) -> Sequence[str]:
-        """What still moves at the end: it was counted just now."""
+        """Wait until the server is quiet or the timeout ends, and return the current blockers."""
         end_s = now_s() + message.timeout_s
         while not self.still and (blockers := self._blockers()):
             at_s = now_s()
@@ -251,7 +257,7 @@ class Gate(Hold):
         return ()
 
     def _blockers(self) -> Sequence[str]:
-        """What still moves, and is not given up."""
+        """Return the work that is still in flight, after leaving out stragglers if that is due."""
         blockers = self.part.blockers()
         if blockers and now_s() >= self._give_up_at:
             self.part.give_up()
@@ -291,12 +297,12 @@ class Gate(Hold):
         if not self._ended_by:
             self._let_go(event)
         report = evolve(self._report(), counts=counts)
-        if writing is not None:  # H4: the rollouts go on, this answer waits
+        if writing is not None:  # rollouts resume at once, but the response waits (H4)
             await asyncio.wait([writing])
         return report
 
     def _must_stand(self, message: wire.Control) -> None:
-        """After waiting: is this still the hold that the message belongs to?"""
+        """Raise `Refused` if the message's hold has ended, as it may have during an await."""
         self._check("renew", message)
 
     def _report(

@@ -1,7 +1,8 @@
-"""Records that grow with their rollout, as lines of which only the last one changes.
+"""Stores a record that grows with its rollout as several lines, of which only the last changes.
 
-A journal has all that its loop was ever told. Each turn would write all of it again, were it one
-line: so a line that has become long stays as it is, and the next one says what has come since.
+A journal holds every response that its loop has received. As a single line, all of it would be
+rewritten after each turn. So a line that has become long is closed, and the next line holds only
+the increment since then, which this module calls a part.
 """
 
 from __future__ import annotations
@@ -14,20 +15,24 @@ from attrs import define, field, frozen
 
 from quiesce.participants.gym.protocol.tracked import TrackedDict
 
-LONG_BYTES = 1 << 12  # of a line that is not written again
+LONG_BYTES = 1 << 12  # a line above this size is closed instead of being rewritten
 
 
 class History(Protocol):
-    """kept: how much of each of its lists is as it was before: where a part begins."""
+    """A record that consists of growing lists, or an increment to one.
+
+    Attributes:
+        kept: For each list, how many earlier items come before those of this increment.
+    """
 
     @property
     def kept(self) -> tuple[int, ...]: ...
 
     def since(self, before: Self) -> Self | None:
-        """The part that makes this of `before`; None where that was another history."""
+        """Return the increment from `before` to this, or None if that is a different history."""
 
     def then(self, part: Self) -> Self:
-        """The reverse: this and the part that follows it."""
+        """Return this history with an increment applied. This is the inverse of `since`."""
 
 
 H = TypeVar("H", bound=History)
@@ -51,8 +56,13 @@ class SavedParts(Generic[H]):
 
 @define(eq=False)
 class _Long(Generic[H]):
-    """Of one rollout. closed: lines that stay, each with its version. before: what they say
-    together. last: the one after them, its version and the whole, once it is long."""
+    """The lines of a rollout whose record has outgrown one line.
+
+    Attributes:
+        closed: The version and the increment of each line that is no longer rewritten.
+        before: The history that the closed lines add up to.
+        last: The open line's version and increment, and the complete history, once it is long.
+    """
 
     closed: list[tuple[Any, H]] = field(factory=list)
     before: H | None = None
@@ -68,7 +78,7 @@ class _Long(Generic[H]):
             self.last = None
 
     def reopen(self, whole: H) -> None:
-        """Give up closed lines of which something has changed."""
+        """Drop the closed lines whose contents no longer match `whole`."""
         while self.closed:
             part, (_, last) = self.part_of(whole), self.closed[-1]
             if part is not None and part.kept != last.kept and _reaches(part.kept, last.kept):
@@ -83,8 +93,13 @@ def _reaches(kept: tuple[int, ...], begin: tuple[int, ...]) -> bool:
 
 
 class GrowingRecords(Generic[H]):
-    """For `Keyed`, by rollout. whole: of a rollout at this instant, with its version. line: of a
-    part of it, by number. grows: False if each has one line, however long."""
+    """Provides the versions and lines of a `Keyed` for records that grow.
+
+    Args:
+        whole: Returns a rollout's current version and complete history.
+        line: Serializes an increment, given the rollout, the increment and its number.
+        grows: If False, each rollout has a single line, however long it is.
+    """
 
     def __init__(
         self,
@@ -98,11 +113,12 @@ class GrowingRecords(Generic[H]):
         self._long: dict[str, _Long[H]] = {}
 
     def version(self, name: str) -> Any:
-        """As it was put last."""
+        """Return the version that was last passed to `put` for this rollout."""
         long = self._long.get(name)
         return self.versions.entries.get(name if long is None else _key(name, len(long.closed)))
 
     def put(self, name: str, version: Any) -> None:
+        """Set a rollout's version, and close or reopen its lines as needed."""
         long = self._long.get(name)
         if long is None:
             self.versions.put(name, version)
@@ -136,7 +152,7 @@ class GrowingRecords(Generic[H]):
         return versions
 
     def drop(self, name: str) -> None:
-        """Safe to repeat."""
+        """Remove all lines of the rollout, if it has any."""
         self.versions.drop(name)
         if (long := self._long.pop(name, None)) is not None:
             for number in range(1, len(long.closed) + 1):
@@ -158,7 +174,7 @@ class GrowingRecords(Generic[H]):
             version, part = long.closed[number]
             return version, self._line(name, part, number)
         version, whole = self._whole(name)
-        # Another history may have begun since it was seen: then nobody reads this line.
+        # If another history has begun since the last `put`, this line is never read.
         part = long.part_of(whole) or whole
         data = self._line(name, part, number)
         long.last = (version, part, whole) if len(data) > LONG_BYTES else None
@@ -170,7 +186,7 @@ def _key(name: str, number: int) -> str:
 
 
 def rollout_of(key: str) -> str:
-    return key.partition("/")[0]  # which is in no name of a rollout
+    return key.partition("/")[0]  # rollout ids contain no slash
 
 
 def key_of(record: Any) -> str:
@@ -186,8 +202,11 @@ def key_of(record: Any) -> str:
 
 
 def put_together(lines: Iterable[tuple[str, int, S, H]]) -> Iterator[tuple[S, SavedParts[H]]]:
-    """Of each rollout what its last line says, and its history. lines: the rollout, the part's
-    number, what the line says besides, the part. Raises ValueError."""
+    """Join saved lines, and yield each rollout's last metadata with its history.
+
+    Each item of `lines` is a rollout id, the line's number, its metadata and its increment. Raises
+    ValueError if a line is missing or appears twice.
+    """
     found: dict[str, dict[int, tuple[S, H]]] = {}
     for name, number, said, part in lines:
         if found.setdefault(name, {}).setdefault(number, (said, part))[1] is not part:
@@ -203,13 +222,15 @@ def put_together(lines: Iterable[tuple[str, int, S, H]]) -> Iterator[tuple[S, Sa
 
 
 def part_key(number: int, part: History) -> dict[str, tuple[int, ...]]:
-    """What the line of a part has besides, and that of a whole history has not."""
+    """Return the `part` key for an increment's line, or nothing for a rollout's first line."""
     return {"part": (number, *part.kept)} if number else {}
 
 
 def part_in(record: Any, lists: int) -> tuple[Any, int, tuple[int, ...]]:
-    """A line without that, the part's number, and what it keeps of so many lists. Raises
-    ValueError."""
+    """Return a line without its `part` key, the line's number, and its `kept` counts.
+
+    `lists` is the expected number of counts. Raises ValueError if the key is malformed.
+    """
     if not isinstance(record, dict) or "part" not in record:
         return record, 0, (0,) * lists
     said = record["part"]

@@ -1,8 +1,10 @@
-"""The files that agent servers write ahead: `journals/<incarnation>/<rollout>.d/<run>.jsonl` below
-the root (L12). Each run has its own, so one that lives on after it was given up spoils nothing.
+"""The write-ahead journal files of agent servers (L12).
 
-These functions block. Nothing is fsynced: a file outlives its process once it is closed, and on a
-shared file system its machine too.
+They are at `journals/<incarnation>/<rollout>.d/<run>.jsonl` below the root. Each run has its own
+file, so a run that continues after it was declared lost cannot corrupt that of its successor.
+
+These functions block, and do not fsync. A closed file survives a crash of its process, and on a
+shared file system also a crash of its machine.
 """
 
 from __future__ import annotations
@@ -26,7 +28,7 @@ def append(root: Path, rollout_id: str, run: RunId, lines: bytes, *, first: bool
 
 
 def last_before(root: Path, rollout_id: str, run: RunId, lineage: int) -> list[bytes]:
-    """The whole lines of the latest earlier run of this history that has any."""
+    """Return the complete lines of the latest earlier run of this history that has any."""
     with contextlib.suppress(FileNotFoundError):
         place = _place(rollout_id, run.incarnation)
         with durable.opened(durable.open_below(root, place)) as folder:
@@ -48,13 +50,13 @@ def rollouts_up_to(root: Path, incarnation: int) -> list[str]:
 
 
 def remove(root: Path, rollouts: Iterable[tuple[str, int]]) -> None:
-    """rollouts: each with its incarnation."""
+    """Remove the files of these (rollout id, incarnation) pairs."""
     for rollout in rollouts:
         tree.remove_tree(root.joinpath(*_place(*rollout)))
 
 
 def remove_older(root: Path, incarnation: int) -> None:
-    """Every replica does this at once, so what one of them cannot remove is no error."""
+    """Remove the files of earlier incarnations, ignoring errors since all replicas race here."""
     with contextlib.suppress(OSError):
         for name in durable.names_in(root / FOLDER):
             if name.isdecimal() and int(name) < incarnation:

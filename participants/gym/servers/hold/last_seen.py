@@ -1,4 +1,4 @@
-"""What a part last saw of each rollout. A pause looks again at those that have stirred since."""
+"""Caches what a part saves for each rollout, so that a pause refreshes only those that changed."""
 
 from __future__ import annotations
 
@@ -13,20 +13,24 @@ from quiesce.participants.gym.protocol.tracked import TrackedDict
 if TYPE_CHECKING:
     from quiesce.participants.gym.servers.hold.part import Export
 
-Still = Callable[[str], bool]  # does this rollout stand still at this instant?
+Still = Callable[[str], bool]  # returns whether a rollout is idle at this instant
 
 
 class LastSeen(ABC):
-    """books: where the server keeps its rollouts. restarts: those that are left out."""
+    """The base class for a server's cached view of the state that it saves.
+
+    Args:
+        books: The dicts in which the server keeps its rollouts.
+    """
 
     def __init__(self, *books: TrackedDict[Any]) -> None:
         self._books = books
         self._news = [book.changes() for book in books]
         self._restarts: dict[str, wire.Restart] = {}
-        self._odd: set[str] = set()  # no record could be made of them as they are
+        self._odd: set[str] = set()  # rollouts whose current state cannot be serialized
 
     def see(self, name: str) -> None:
-        """Remember what is there of this rollout by now."""
+        """Refresh the cached state of this rollout, unless it is known not to serialize."""
         if name not in self._odd:
             self._see(name)
 
@@ -35,14 +39,17 @@ class LastSeen(ABC):
 
     @abstractmethod
     def _forget(self, name: str) -> None:
-        """Nothing of this rollout is saved."""
+        """Remove the rollout from what is saved."""
 
     @abstractmethod
     def export(self) -> Export:
-        """Everything as it was seen. What may not be saved is named in `restarts`."""
+        """Return the cached state. The report's `restarts` names the rollouts that are left out."""
 
     def without(self, rollouts: Collection[str]) -> Export:
-        """No record can be made of these: they start over, unless one can before the next pause."""
+        """Leave out rollouts that cannot be serialized, and return the new export.
+
+        They are tried again when they change, and before the next pause.
+        """
         self._odd.update(rollouts)
         for name in rollouts:
             self._forget(name)
@@ -50,14 +57,17 @@ class LastSeen(ABC):
         return self.export()
 
     def look(self, still: Still = lambda _: True) -> None:
-        """At whatever has stirred; what moves just now stays as it was seen."""
+        """Refresh the rollouts that are marked as changed, except those that are busy right now."""
         for news in self._news:
             for name in list(news):
                 if self._is_gone(name) or still(name):
                     self._see_now(name)
 
     def look_at_all(self, still: Still = lambda _: True) -> Iterator[None]:
-        """In small pieces, ahead of a pause: what changed without a word is found here."""
+        """Refresh all idle rollouts before a pause, yielding after each one.
+
+        This also finds changes that were never marked.
+        """
         for name in dict.fromkeys(chain(*[book.entries for book in self._books])):
             if not self._is_gone(name) and still(name):
                 self._see_now(name)
@@ -70,7 +80,7 @@ class LastSeen(ABC):
             news.pop(name, None)
 
     def _is_gone(self, name: str) -> bool:
-        for book in self._books:  # noqa: SIM110  asked of all rollouts: no generator
+        for book in self._books:  # noqa: SIM110  a generator is too slow on this hot path
             if name in book.entries:
                 return False
         return True

@@ -27,33 +27,38 @@ from quiesce.storage.parts.part import SavedFolder
 T = TypeVar("T")
 OTHER_ROOT = "is this server's snapshot root the trainer's, and is its volume mounted?"
 _FIELDS = partial(asdict, recurse=False)
-Read = Callable[[str], Iterator[Any]]  # the records of a file, by its name without .jsonl
+Read = Callable[[str], Iterator[Any]]  # yields the records of a file, given its name without .jsonl
 
 
 @frozen
 class Keyed:
-    """Records by rollout, of which only those are written that changed since the last time.
+    """Per-rollout records, of which a save writes only those that have changed.
 
-    versions: of every record that belongs to the part; equal only as long as the record is. line:
-    of one record, made at this instant, with its version; raises where none can be made of it.
+    Attributes:
+        versions: The version of every record in the part. It changes whenever the record does.
+        line: Serializes one record now, and returns its version and bytes. It raises if it cannot.
     """
 
     versions: TrackedDict[Any]
     line: Callable[[str], tuple[Any, bytes]]
 
     def read(self) -> list[Any]:
-        """Every record, as it will be read from the disk."""
+        """Return every record as it would be read back from disk."""
         return [json.loads(line) for _, line in map(self.line, self.versions.entries)]
 
 
 @frozen
 class Export:
-    """What a part hands out at commit (H4), by name of file. Records that are not `Keyed` may be
-    lazy, but over data that no longer changes. Bytes are lines already, one or many. lists: of the
-    report, in books that are the same ones each time. still: of an open server: does this rollout
-    stand still at this instant? While it does not, no line is made of it. without: what the part
-    hands out once these rollouts, of which no record can be made, are left out too. None: their
-    state is everybody's."""
+    """The state that a part gives to the writer at a commit (H4).
+
+    Attributes:
+        records: The records of each file, by its name. Those that are not `Keyed` may be lazy, but
+            their data must no longer change. A bytes item is one or more finished lines.
+        lists: The report's lists. These must be the same `TrackedDict` objects in every export.
+        still: For a precopy, returns whether a rollout is idle now. Busy ones are not serialized.
+        without: Returns the export without some rollouts that cannot be serialized. It is None if
+            rollouts share their state, so that none can be left out.
+    """
 
     records: Mapping[str, Iterable[Any] | Keyed]
     report: wire.Report
@@ -75,53 +80,63 @@ class SavedLines:
 
 
 class Part(Protocol[T]):
-    """What one kind of server keeps. All methods are synchronous and run under the gate."""
+    """The state of one kind of server. All methods are synchronous, and the gate calls them."""
 
     kind: wire.Kind
     name: str
-    _staged: dict[str, T]  # read of a saved part, and not active yet (R1), by rollout
+    _staged: dict[str, T]  # by rollout, the state that was restored but is not active yet (R1)
 
     def begin(self) -> None:
-        """The gate has just closed."""
+        """Start a hold. The gate calls this right after it has closed."""
 
     def freeze(self) -> None:
-        """Nobody calls us any more on behalf of a turn: let nothing begin (H7)."""
+        """Let no more calls begin, now that no turn in flight needs this server (H7)."""
 
     def blockers(self) -> list[str]:
-        """Names of what still moves."""
+        """Return the names of the work that is still in flight."""
 
     def waits_for(self, blocker: str) -> str:
-        """One of `blockers`, for people: who keeps it moving, and for how long."""
+        """Describe one of the `blockers` for users: what it is waiting for, and for how long."""
         return blocker
 
     def give_up(self) -> None:
-        """Leave out what still moves: it starts over if this snapshot is restored."""
+        """Leave out the busy rollouts, which start over if this snapshot is restored."""
 
     def export(self, commit: wire.Commit) -> Export:
-        """Everything, at one instant (H4). Raises `Refused`."""
+        """Return all state as of this instant (H4).
+
+        Raises:
+            Refused: The state cannot be saved.
+        """
 
     def before_ahead(self, message: wire.Precopy) -> Iterator[None]:
-        """Most of the work of `ahead`, in small pieces: between them others get their turn."""
+        """Do most of the work of `ahead` in small pieces, yielding so that other tasks can run."""
 
     def ahead(self, message: wire.Precopy) -> Export:
-        """What can be copied while the server is open (H11). What moves just now may be missing."""
+        """Return the state for a precopy, in which busy rollouts may be missing (H11)."""
 
     def check(self, read: Read) -> tuple[dict[str, T], wire.Report]:
-        """A saved part as `stage` takes it. Touches nothing: it runs in a thread. Reads every
-        file to its end (only then its digest is known), and raises ValueError for what is wrong."""
+        """Read and validate a saved part, and return it in the form that `stage` takes.
+
+        It runs in a thread, so it must not change the server. It must read every file to its end,
+        because only then is the digest verified.
+
+        Raises:
+            ValueError: The part is invalid.
+        """
 
     def stage(self, checked: tuple[dict[str, T], wire.Report]) -> wire.Report:
         self._staged, report = checked
         return report
 
     def activate(self, incarnation: int) -> None:
-        """Close every run of an older incarnation; replace what is here with what is staged."""
+        """Close all runs of older incarnations, and replace the live state with the staged one."""
 
     def share(self, file: str, restored: Mapping[str, T]) -> Mapping[str, Any]:  # noqa: ARG002
-        """Continue from the saved lines of what was just activated (F8.7).
+        """Let the next snapshot reuse the saved lines of the state that was just activated (F8.7).
 
         Returns:
-            By key, the version that stands for each line of this file that can be kept.
+            The version of each line of this file that can be reused, by key.
         """
         return {}
 
@@ -136,20 +151,25 @@ class Part(Protocol[T]):
 
 
 def own_line(value: Any) -> bytes:
-    """As `jsontext.line`, for values that we made of attrs classes, text, whole numbers, bool and
-    None: nobody has to look whether they come back."""
-    import orjson  # here: `quiesce verify` reads parts where no server is installed
+    """Serialize a value like `jsontext.line`, but without checking that it survives a round trip.
+
+    Use it only for our own values, which consist of attrs classes, strings, integers, bools and
+    None.
+    """
+    import orjson  # imported late, because `quiesce verify` runs without the server extra
 
     try:
         return orjson.dumps(value, _FIELDS, orjson.OPT_APPEND_NEWLINE)
-    except orjson.JSONEncodeError:  # half a surrogate pair, for which UTF-8 has no form
+    except orjson.JSONEncodeError:  # a lone surrogate, which UTF-8 cannot represent
         text = json.dumps(value, default=_FIELDS, separators=(",", ":"), allow_nan=False)
         return text.encode() + b"\n"
 
 
 async def on_disk(work: Callable[..., T], root: Path, *arguments: Any) -> T:
-    """`work(root, *arguments)` in a thread. An OSError names what is below the root: callers and
-    logs see it (W29)."""
+    """Run `work(root, *arguments)` in a thread.
+
+    The path in an OSError is made relative to the root, because callers and logs see it (W29).
+    """
     try:
         return await to_daemon(work, root, *arguments)
     except OSError as error:
@@ -161,15 +181,16 @@ async def on_disk(work: Callable[..., T], root: Path, *arguments: Any) -> T:
 
 
 def _below(root: Path, path: str) -> str:
-    """As writers name a file it is below the root already."""
+    """Return the path relative to the root. The paths in writers' errors already are."""
     relative = os.path.relpath(path, root) if os.path.isabs(path) else path
     return "(the snapshot root)" if relative == "." else relative
 
 
 def check_root(root: Path, fence: Fence) -> None:
-    """W41: raises Refused(io_error) or OSError unless a save of this trainer could write here."""
+    """Raise Refused(io_error) or OSError unless this trainer's saves could write here (W41)."""
     lineage = root / "lineage" / incarnation_name(fence.incarnation)
-    for path in (root / "root.json", lineage):  # The server may have looked before they were made.
+    # The file system may have cached a failed lookup from before these were created.
+    for path in (root / "root.json", lineage):
         durable.refresh_lookup(path)
     try:
         if read_identity(root) != fence.root:
@@ -194,11 +215,17 @@ def check_root(root: Path, fence: Fence) -> None:
 def read_part(
     root: Path, stage: wire.Stage, kind: str, name: str, check: Callable[[Read], T]
 ) -> tuple[T, dict[str, SavedLines]]:
-    """`check` of what the server `name` is to stage, and by file the lines that its next snapshot
-    may share. Digests are verified while it is read. Runs in a thread.
+    """Read the records that the server `name` has to stage, and pass them to `check`.
 
-    A start from nothing is an empty part. Raises Refused(invalid_checkpoint_state), naming the
-    file and the reason; FileNotFoundError where the whole snapshot is not: the trainer has seen it.
+    This runs in a thread, and verifies digests while it reads. A fresh start reads an empty part.
+
+    Returns:
+        The result of `check`, and by file the lines that the next snapshot may reuse.
+
+    Raises:
+        Refused: The part is invalid. The code is `invalid_checkpoint_state`, and the message names
+            the file and the reason.
+        FileNotFoundError: The whole snapshot is missing here, although the trainer has seen it.
     """
     if not stage.snapshot:
         return check(lambda _: iter(())), {}
@@ -223,14 +250,15 @@ def read_part(
 
     try:
         with heap.building():
-            # Other replicas' files are mostly of rollouts that this server does not get.
+            # Do not reuse other replicas' files, which mostly hold rollouts that this server does
+            # not get.
             return check(read), {} if stage.among else lines
     except (SnapshotRejected, ValueError) as error:
         raise Refused(wire.BAD_STATE, str(error)[:2000]) from error
 
 
 def _places(stage: wire.Stage, kind: str, name: str) -> list[str]:
-    """The folders to read: the server's own, or those of all replicas that saved (F5.3)."""
+    """Return the folders to read: the server's own, or those of all replicas that saved (F5.3)."""
     if not stage.among:
         return [placement.place_of(kind, name)]
     saved = placement.parts_of(kind, placement.service_of(name), stage.files)
@@ -238,7 +266,7 @@ def _places(stage: wire.Stage, kind: str, name: str) -> list[str]:
 
 
 def _ours(stage: wire.Stage, name: str) -> Callable[[Any], bool] | None:
-    """Is this record of a rollout that the server is to stage? None: every one is."""
+    """Return a filter for the records that this server stages, or None if it stages all of them."""
     without = frozenset(stage.without)
     if not without and not stage.among:
         return None
@@ -246,7 +274,7 @@ def _ours(stage: wire.Stage, name: str) -> Callable[[Any], bool] | None:
     def ours(record: Any) -> bool:
         rollout_id = record.get("rollout_id") if isinstance(record, dict) else None
         if not isinstance(rollout_id, str):
-            return True  # `check` says what is wrong with it
+            return True  # `check` reports the malformed record
         if rollout_id in without:
             return False
         return not stage.among or placement.home(rollout_id, stage.among) == name

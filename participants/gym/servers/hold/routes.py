@@ -1,7 +1,7 @@
-"""The control routes of a Gym server, around any ASGI app (specs/wire.md).
+"""Adds the control routes of a Gym server to any ASGI app (specs/wire.md).
 
-Whatever is below the prefix needs the bearer token, on every method and every path, and is
-answered here; everything else goes to the app.
+Every request below the prefix is handled here and needs the bearer token, whatever its method and
+path. All other requests go to the app.
 """
 
 from __future__ import annotations
@@ -32,7 +32,8 @@ from quiesce.participants.gym.servers.http.asgi import (
 )
 from quiesce.participants.gym.servers.http.pages import SameOrigin
 
-_NAME_ROLLOUTS = frozenset({"precopy", "commit", "restore", "discard"})  # they are long
+# These messages list rollouts, so they get a higher size limit.
+_NAME_ROLLOUTS = frozenset({"precopy", "commit", "restore", "discard"})
 MAX_SECONDS = 86_400.0
 NO_TOKEN = (
     "there are no control routes here: give the server a token, or serve it with quiesce.gym.serve "
@@ -42,8 +43,7 @@ NO_TOKEN = (
 
 @frozen
 class Route:
-    """One POST route: the message it takes, what it does, how long its body may be, and what it
-    answers."""
+    """A POST route: its request type, its handler, its body size limit and its response type."""
 
     message: type
     work: Callable[[Any], Awaitable[Any]]
@@ -59,12 +59,17 @@ def inventory_route(rollouts_up_to: Callable[[int], Awaitable[Iterable[str]]]) -
 
 
 class ControlPlane:
-    """ASGI app: the control routes of `gate`, and `app` for everything else.
+    """An ASGI app that serves the control routes of `gate`, and passes other requests to `app`.
 
-    describe: the answer to GET capabilities. token: of the control routes; without one they exist
-    only where `serve` has found that nobody else than this host can reach them (`private`). extra:
-    more POST routes, by path. loopback_only: why the server may be reached from its own host only
-    ("": it may be from others); `serve` obeys. Raises ValueError for an empty token.
+    Args:
+        describe: Returns the response to GET capabilities.
+        token: The bearer token of the control routes. Without one they exist only if `serve` has
+            found that no other host can reach them, and has set `private`.
+        extra: More POST routes, by path.
+        loopback_only: The reason why `serve` must not expose the server to other hosts, or "".
+
+    Raises:
+        ValueError: The token is empty, or cannot be sent in a header.
     """
 
     def __init__(
@@ -152,7 +157,7 @@ def _checkpoint_routes(gate: Gate) -> dict[str, Route]:
 
 
 def _check(message: Any) -> None:
-    """What types alone do not say. Raises Refused(bad_request)."""
+    """Validate what the message's types cannot express. Raises Refused(bad_request)."""
     if isinstance(message, wire.Control):
         _check_control(message)
     if hasattr(message, "rollout_id"):

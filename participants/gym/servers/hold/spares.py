@@ -1,4 +1,4 @@
-"""What a server has read of a snapshot for rollouts that may come to be recovered (L3)."""
+"""Caches state from a snapshot for rollouts that may need to be recovered (L3)."""
 
 from __future__ import annotations
 
@@ -17,13 +17,19 @@ from quiesce.participants.gym.servers.hold.routes import Route
 from quiesce.participants.gym.servers.http import limits
 
 T = TypeVar("T")
-KEEP_S = 3600.0  # most of them belong to rollouts that never ask
+KEEP_S = 3600.0  # entries expire, because most belong to rollouts that are never recovered
 
 
 class Spares(Generic[T]):
-    """Serves the recall route. heed: what else the server does about the message. useful: is
-    a record worth more than an older one? told: has the trainer had its say since this process
-    started?"""
+    """Serves the recall route, and caches the records that it reads.
+
+    Args:
+        heed: Called with each recall, for whatever else the server has to do about it.
+        useful: Returns whether a record should be cached, replacing any older one.
+
+    Attributes:
+        told: Whether this process has received a recall yet.
+    """
 
     def __init__(
         self, gate: Gate, heed: Callable[[Recall], None], useful: Callable[[T], object] = bool
@@ -39,7 +45,7 @@ class Spares(Generic[T]):
 
     @contextmanager
     def serving_call(self) -> Iterator[None]:
-        """A call that ends because this server was emptied (L7) leaves its run recoverable."""
+        """Wrap a call, so that its run stays recoverable if a recall clears this server (L7)."""
         before = self._times_emptied
         try:
             yield
@@ -52,7 +58,7 @@ class Spares(Generic[T]):
         self._check(message)
         try:
             await self._read(message)
-        finally:  # a snapshot that cannot be read costs turns, and no rollout
+        finally:  # if the snapshot cannot be read, rollouts redo turns but are still recovered
             self._check(message)
             self._times_emptied += message.forget
             self._heed(message)
@@ -65,7 +71,8 @@ class Spares(Generic[T]):
             raise Refused(wire.STALE_FENCE, f"recall: a newer fence is known: {fence}")
 
     async def _read(self, message: Recall) -> None:
-        part, found = self._gate.part, self.by_rollout  # a restore meanwhile replaces the dict
+        # A restore during the read replaces the dict, which discards what is read here.
+        part, found = self._gate.part, self.by_rollout
         try:
             parts = placement.parts_of(part.kind, placement.service_of(part.name), message.files)
         except ValueError:

@@ -1,6 +1,6 @@
-"""Whether one Gym server is held, by whom and for how long (specs/hold.md, H1 and H3).
+"""Tracks whether a Gym server is held, by which fence, and until when (specs/hold.md, H1 and H3).
 
-Nothing here waits: a message has either happened or not.
+All state changes are synchronous, so a message takes effect either completely or not at all.
 """
 
 from __future__ import annotations
@@ -45,8 +45,14 @@ class GateView(Protocol):
 
 
 class Hold:
-    """weights: the newest state that this server has received. on_weights: called with the state
-    before and the new one. stateless: the services that keep nothing between calls."""
+    """The state machine, fence and lease of a server's hold.
+
+    Attributes:
+        moved: Whether the part changed while the server had to be quiet.
+        weights: The newest state of the weights that this server has received.
+        on_weights: Called with the previous and the new state when `weights` changes.
+        stateless: The services that keep no state between calls.
+    """
 
     def __init__(self, part: Part[Any]) -> None:
         self.part = part
@@ -58,12 +64,12 @@ class Hold:
         self.stateless = frozenset[str]()
         self._machine = Machine(HOLD)
         self._lease_end_s = 0.0
-        self._waiting_since_s: list[float] = []  # of each call that the present hold has stopped
-        self._ended_by = ""  # the event of HOLD that ended the hold of the present fence
+        self._waiting_since_s: list[float] = []  # when each call began to wait for the current hold
+        self._ended_by = ""  # the event of HOLD that ended the hold of the current fence
         self._ended_restore = False
-        self._over = threading.Event()  # set when the hold ends; each has its own
-        self._turned = asyncio.Event()  # the state changed; replaced each time
-        self._stirred = asyncio.Event()  # something behind the gate did
+        self._over = threading.Event()  # set when the hold ends; each hold has a new one
+        self._turned = asyncio.Event()  # set, and then replaced, whenever the gate changes
+        self._stirred = asyncio.Event()  # set when the blockers may have changed
 
     # -- for the server behind the gate --------------------------------------------------------
 
@@ -73,17 +79,17 @@ class Hold:
 
     @property
     def closed(self) -> bool:
-        """No new work: from prepare or fence to release."""
+        """Whether new work is blocked, as it is from prepare or fence until the release."""
         return self.phase != hold.OPEN
 
     @property
     def still(self) -> bool:
-        """Nothing at all may move: from quiet to release."""
+        """Whether nothing may change at all, from the end of the drain until the release."""
         return self.closed and self.phase not in hold.STOPPING
 
     @property
     def holds_replies(self) -> bool:
-        """No reply of a model call is handed on (drain="none": from close on; H5)."""
+        """Whether model replies are held back. With drain="none" that starts at closing (H5)."""
         return self.still or (self.closed and self.drain_mode == "none")
 
     def seen_by(self, during_pause: str) -> GateView:
@@ -98,13 +104,13 @@ class Hold:
         return pause_id(state.fence) == pause
 
     def receive_context(self, headers: Mapping[str, str]) -> None:
-        """Keep what the trainer says in the headers of each of its requests."""
+        """Store the context that the trainer sends in the headers of every request."""
         self.receive_weights(headers.get(WEIGHTS_HEADER))
         if (services := headers.get(wire.STATELESS)) is not None:
             self.stateless = frozenset(filter(None, services.split(",")))
 
     def receive_weights(self, header: str | None) -> None:
-        """Keep the state in a request's header, if it is the newest one of this job (U9)."""
+        """Store the weights' state from a request header, if it is the newest of this job (U9)."""
         state = None if header is None else WeightsState.decoded(header)
         if state is None or (self.fence is not None and self.fence.root != state.fence.root):
             return
@@ -128,30 +134,33 @@ class Hold:
             await self._turned.wait()
 
     def hold_replies(self) -> None:
-        """From now on as with drain="none": for rollouts that would miss the deadline."""
+        """Switch to drain="none", so that rollouts waiting for the model meet the deadline."""
         self.drain_mode = "none"
         self._turn()
 
     def stir(self) -> None:
-        """Something went on or stopped: what a drain waits for may have changed."""
+        """Wake a waiting drain, because its blockers may have changed."""
         self._stirred.set()
 
     def touch(self, *, included: bool = True) -> None:
-        """Something changed. Under a hold that is quiet, a change to what is in the part makes
-        the attempt void (S4, H9)."""
+        """Report a change of state, and wake a waiting drain.
+
+        If the server has to be quiet and the state is `included` in its part, the change
+        invalidates the save (S4, H9).
+        """
         self.moved = self.moved or (included and self.still)
         self.stir()
 
-    # -- whose messages are obeyed --------------------------------------------------------------
+    # -- which messages are accepted -----------------------------------------------------------
 
     def _check(self, name: str, message: wire.Control) -> None:
-        """Raises Refused if the rules have no place for the message just now. name: in MESSAGES."""
+        """Raise `Refused` if the message is not allowed now. `name` is a key of `hold.MESSAGES`."""
         self._admit(name, message)
         if self.phase not in hold.MESSAGES[name].taken_in:
             raise self._wrong_phase(name)
 
     def _admit(self, name: str, message: wire.Control, *, take_over: bool = False) -> None:
-        """H1: the newest fence decides, and ends an older hold first."""
+        """Refuse a stale fence, or adopt a newer one and end the older hold (H1)."""
         self._lapse_if_due()
         fence, known = message.fence, self.fence
         if known is not None and fence.root != known.root:
@@ -193,7 +202,7 @@ class Hold:
         self._turn()
 
     def _let_go(self, event: str) -> None:
-        """Every way back to open: resume, rollback, lapse, newer. Never waits."""
+        """Reopen the gate after a resume, a rollback, an expired lease or a newer fence."""
         self._ended_by, self._ended_restore = event, self.phase in hold.RESTORING
         if self._ended_restore and event != hold.RESUME:
             self.part.drop()
@@ -203,31 +212,37 @@ class Hold:
         self._turn()
 
     def _waits(self) -> dict[str, int]:
-        """Return what the hold has cost so far, as the counts of a report."""
+        """Return how long the hold has made calls wait so far, as the counts of a report."""
         waited_s = now_s() * len(self._waiting_since_s) - sum(self._waiting_since_s)
         runs = self.part.live_runs() if self.part.kind == "agent" else 0
         return {wire.WAITED_US: round(waited_s * 1e6), wire.LIVE_RUNS: runs}
 
     def _renew(self, lease_s: float) -> None:
-        """The hold ends by itself when nobody renews it (H3). The timer of a lease that was renewed
-        finds that nothing is due."""
+        """Extend the lease, at whose end the hold expires (H3).
+
+        Earlier timers are not cancelled. They find that the lease has not expired, and do nothing.
+        """
         self._lease_end_s = now_s() + lease_s
         asyncio.get_running_loop().call_at(self._lease_end_s, self._lapse_if_due)
 
     def _lapse_if_due(self) -> None:
-        """Asked with every message, too: after a stall, messages come before timers."""
+        """End the hold if its lease has expired.
+
+        Every message calls this too, because after a stall messages are handled before timers.
+        """
         if self.closed and now_s() >= self._lease_end_s:
             log.warning("hold of %s ended: its lease was not renewed", self.fence)
             self._let_go(hold.LAPSE)
 
     def _turn(self) -> None:
+        """Wake everything that waits for the gate to change."""
         self._turned.set()
         self._turned = asyncio.Event()
         self.stir()
 
 
 class _EvaluationGate:
-    """The gate for a run that began inside a pause: open during that pause, and no other hold."""
+    """The gate for a run that began inside a pause. Every hold but that pause closes it."""
 
     def __init__(self, hold: Hold, pause: str) -> None:
         self._hold, self._pause = hold, pause

@@ -1,7 +1,7 @@
-"""How a Gym server writes its part: what it can ahead of the pause, the rest in it (H4).
+"""Writes a Gym server's part: as much as possible before the pause, and the rest in it (H4).
 
-Records by rollout live in a `Log`: what did not change since the last snapshot is carried over. A
-rollout of which no record can be made is left out, and costs nobody else the snapshot.
+Per-rollout records are stored in a `Log`, which carries over those that have not changed since the
+last snapshot. A rollout that cannot be serialized is left out, and the others are still saved.
 """
 
 from __future__ import annotations
@@ -33,28 +33,32 @@ from quiesce.storage.parts.part import PartFolder
 
 log = logger("quiesce.gym.writing")
 
-SLICE_S = 0.005  # of making lines, after which the event loop gets its turn
-PIECES = 16  # of it between two looks at the clock, unless they are long
-LONG_BYTES = 1 << 16  # of a line
-BATCH_BYTES = 1 << 22  # of lines in memory: so many are written while as many are made
-MAX_LINE_BYTES = 1 << 30  # a restore holds one several times over
-_OUTDATED = object()  # the version of a restored line that cannot be kept
+SLICE_S = 0.005  # how long lines are serialized before the event loop gets a turn
+PIECES = 16  # work items between two reads of the clock, unless they are long
+LONG_BYTES = 1 << 16  # a line above this size counts as a long work item
+BATCH_BYTES = 1 << 22  # one batch of lines is written while the next is serialized
+MAX_LINE_BYTES = 1 << 30  # a restore holds several copies of a line in memory
+_OUTDATED = object()  # the version of a restored line that cannot be reused
 Syncing = asyncio.Task[tuple[FileEntry, ...]]
 
 
 class Writer:
-    """Of one server, at one place in its root. small_bytes: as in `Log`."""
+    """Writes one server's part into the folder `place` of each snapshot.
+
+    Records of up to `small_bytes` in total are written again each time, as in `Log`.
+    """
 
     def __init__(
         self, root: Path, place: str, part: Part[Any], small_bytes: int = SMALL_BYTES
     ) -> None:
         self._root, self._place, self._part = root, place, part
         self._small_bytes = small_bytes
-        self._sender: DeltaSender | None = None  # of what the trainer's side knows
+        self._sender: DeltaSender | None = None  # tracks what the trainer already knows
         self._logs: dict[str, Log] = {}
-        self._news: dict[str, Changes] = {}  # what has changed since each was written
-        self._restored: dict[str, RestoredRecords] = {}  # what logs have yet to continue from
-        self._warned = frozenset[str]()  # of rollouts that are still left out
+        self._news: dict[str, Changes] = {}  # by file, the keys that changed since it was written
+        # restored lines that no log has adopted yet
+        self._restored: dict[str, RestoredRecords] = {}
+        self._warned = frozenset[str]()  # rollouts that were logged as left out, and still are
         self._one = asyncio.Lock()
         self._stop_ahead = threading.Event()
 
@@ -73,8 +77,11 @@ class Writer:
                 self._restored[name] = RestoredRecords(lines.folder, name, records)
 
     async def ahead(self, message: wire.Precopy) -> wire.Report:
-        """Write what changed. Ends with `Refused` when a commit begins, which writes the rest. It
-        goes on if its caller goes away: nobody else may write meanwhile."""
+        """Write what has changed, for a precopy.
+
+        Raises `Refused` if a commit begins, which then writes the rest. The work continues if the
+        caller is cancelled, because no other write may start while it is in progress.
+        """
         task = asyncio.create_task(self._ahead(message))
         task.add_done_callback(lambda task: task.cancelled() or task.exception())
         return await asyncio.shield(task)
@@ -97,7 +104,8 @@ class Writer:
     ) -> wire.Report:
         """Write and fsync every file of the part.
 
-        stop: set when the hold has ended; the part is left unfinished then and `Refused` raised.
+        If `stop` is set because the hold has ended, this leaves the part unfinished and raises
+        `Refused`.
         """
         reports = list[wire.Report]()
         files = await self._commit(message, export, reports.append, stop, stop)
@@ -106,7 +114,7 @@ class Writer:
     async def capture(
         self, message: wire.Commit, export: Export, stop: threading.Event
     ) -> tuple[wire.Report, Syncing]:
-        """Like `commit`, but return once the lines are made, with the task that writes them.
+        """Commit, but return once the lines are serialized, with the task that writes them.
 
         That task needs nothing more from the part, so it may outlast the hold.
         """
@@ -134,7 +142,7 @@ class Writer:
         self._stop_ahead.set()
         async with self._one:
             if export.without is not None:
-                export = export.without(())  # the copy ahead may have left more out meanwhile
+                export = export.without(())  # the precopy may have left more out meanwhile
             try:
                 export, few = await self._written(export, _Turns(stop_making), report)
                 return await on_disk(
@@ -145,7 +153,7 @@ class Writer:
                 raise
 
     def _told(self, export: Export, message: wire.Precopy) -> wire.Report:
-        """Of the lists only what its asker does not know."""
+        """Return the export's report, with only the list entries that the trainer does not have."""
         if self._sender is None:
             self._sender = DeltaSender(export.lists)
         if self._warned:
@@ -162,9 +170,16 @@ class Writer:
         *,
         compact: bool = False,
     ) -> tuple[Export, dict[str, Lines]]:
-        """Segments of what is in none yet. Returns what is saved in the end, and of it lines that
-        are few, and all that there is: a plain file of them takes one fsync less. on_made: called
-        when all lines are made, before they are fsynced. compact: before the pause."""
+        """Write the changed records into new segments, leaving out rollouts that fail to serialize.
+
+        Args:
+            on_made: Called when all lines are serialized, before they are fsynced.
+            compact: Whether this is a precopy, which also compacts old segments.
+
+        Returns:
+            The export that was saved in the end, and the lines of each file that is small enough to
+            write whole. A plain file takes one fsync less than a segment.
+        """
         while True:
             odd = dict[str, str]()
             few = await self._tried(export, turns, odd, on_made, compact=compact)
@@ -173,7 +188,7 @@ class Writer:
             export = self._without(export, odd)
 
     def _without(self, export: Export, odd: Mapping[str, str]) -> Export:
-        """odd: rollouts of which no record can be made, and why."""
+        """Return the export without the rollouts in `odd`, which maps each to why it failed."""
         if export.without is None:
             raise Refused(wire.BAD_STATE, "; ".join(odd.values()))
         for name in odd.keys() - self._warned:
@@ -195,7 +210,7 @@ class Writer:
         *,
         compact: bool,
     ) -> dict[str, Lines]:
-        """As `_written`, past rollouts that are added to `odd`."""
+        """Make one attempt of `_written`, adding the rollouts that fail to serialize to `odd`."""
         few, segments = dict[str, Lines](), Segments(self._root)
         try:
             for name, keyed in export.records.items():
@@ -227,8 +242,11 @@ class Writer:
     async def _added(
         self, new: Segments, log: Log, records: _Making, turns: _Turns, *, compact: bool
     ) -> Lines | None:
-        """As `_tried`, of one log. In the pause nothing moves meanwhile: the lines are of one
-        instant, however many turns of the event loop they take. Before it some may be missing."""
+        """Add one log's changed records to the new segments, or return them if the log is small.
+
+        During the pause nothing changes, so the lines describe one instant even though this yields
+        to the event loop. During a precopy, busy rollouts are skipped.
+        """
         stale = log.stale(records.keyed.versions.entries, self._news[log.name], compact=compact)
         whole, lines = not log.size_bytes, Lines()
         for key in stale:
@@ -287,14 +305,16 @@ class Writer:
             log.forget_if_small()
 
     def _forget(self, _: Path) -> None:
-        """After an error nobody knows what the disk has (F1.4)."""
+        """Reset all logs, because the disk's contents are unknown after an I/O error (F1.4)."""
         for log in self._logs.values():
             log.forget()
 
 
 class Segments:
-    """New segments of logs, written by a thread while the event loop makes the next lines. They
-    count once `end` has returned; on an error none does."""
+    """New log segments, which a thread writes while the event loop serializes the next lines.
+
+    They take effect once `end` has returned. After an error, none of them does.
+    """
 
     def __init__(self, root: Path) -> None:
         self._root = root
@@ -303,19 +323,22 @@ class Segments:
         self._before = Lines()
 
     async def add(self, log: Log, lines: Lines) -> Lines:
-        """Returns when those before these are written, and what to put the next ones into. Raises
-        OSError."""
+        """Start to write these lines, once the previous batch is written. Raises OSError.
+
+        Returns an empty buffer for the next batch.
+        """
         await self._behind(self._add, log, lines)
         before, self._before = self._before, lines
         before.clear()
         return before
 
     async def end(self) -> None:
-        """fsync them all."""
+        """Finish and fsync all segments."""
         await self._behind(self._end)
         await self._done()
 
     async def _behind(self, work: Callable[..., None], *arguments: Any) -> None:
+        """Wait for the previous write, and then start `work` in the background."""
         await self._done()
         self._last = asyncio.create_task(on_disk(work, self._root, *arguments))
 
@@ -325,10 +348,10 @@ class Segments:
             await last
 
     async def drop(self) -> None:
-        """After an error."""
+        """Discard all segments after an error."""
         if self._last is not None:
             await asyncio.wait([self._last])
-            self._last.exception()  # there is another one already
+            self._last.exception()  # ignored, because another error is being raised
         if self._writings:
             await on_disk(self._drop, self._root)
 
@@ -357,14 +380,17 @@ def _new_file(root: Path) -> int:
 
 @frozen
 class _Making:
-    """The lines of some records. odd: rollouts of which none can be made, and why."""
+    """Serializes keyed records, and notes in `odd` which rollouts failed and why."""
 
     keyed: Keyed
     still: Still
     odd: dict[str, str]
 
     def may_be_made(self, key: str) -> bool:
-        """A pause may have begun since, whose look has found that this one is gone."""
+        """Return whether the record still exists and its rollout is idle.
+
+        A pause that began during the precopy may have removed the record.
+        """
         return key in self.keyed.versions.entries and self.still(rollout_of(key))
 
     def line(self, key: str) -> tuple[Any, bytes] | None:
@@ -372,7 +398,7 @@ class _Making:
             version, data = self.keyed.line(key)
         except Refused as refusal:
             self.odd[rollout_of(key)] = refusal.detail
-        except Exception as error:  # noqa: BLE001  it has values that somebody else made
+        except Exception as error:  # noqa: BLE001  the record may hold values from user code
             self.odd[rollout_of(key)] = f"{type(error).__name__}: {error}"
         else:
             if len(data) <= MAX_LINE_BYTES:
@@ -383,21 +409,24 @@ class _Making:
 
 
 class _Turns:
-    """For long work on the event loop: `give` it a turn whenever one is due."""
+    """Splits long work on the event loop into time slices. Call `give` whenever `due` is true."""
 
     def __init__(self, stop: threading.Event) -> None:
         self._stop, self._end_s = stop, 0.0
         self._now_s = asyncio.get_running_loop().time
         self._pieces = 0
-        self.long = False  # was the last piece
+        self.long = False  # whether the last work item was long
 
     def due(self) -> bool:
-        """Asked after each piece of work; some are so short that looking at the clock would take
-        as long."""
+        """Count one work item, and return whether the time slice is used up.
+
+        The clock is not read every time, because that takes as long as a short item.
+        """
         self._pieces += 1
         return (self.long or self._pieces % PIECES == 1) and self._now_s() >= self._end_s
 
     async def give(self) -> None:
+        """Yield to the event loop, and start a new slice. Raises `Refused` if told to stop."""
         await asyncio.sleep(0)
         _check_on(self._stop)
         self._end_s = self._now_s() + SLICE_S

@@ -1,6 +1,6 @@
-"""Who may call what a server offers to the trainer: the control routes and POST /run (SECURITY.md).
+"""Authenticates requests to the control routes and to POST /run (SECURITY.md).
 
-Everything here is decided before a byte of the body is read.
+All checks happen before any of the body is read.
 """
 
 from __future__ import annotations
@@ -17,20 +17,25 @@ from quiesce.participants.gym.servers.http.asgi import host_of, is_loopback
 OTHER_TOKEN = (
     "this route needs its bearer token: start the caller and this server with the same one"
 )
-# Only browsers send these. No page has any business here, also one of this server.
+# Only browsers send these. No web page may call these routes, not even the server's own.
 _OF_BROWSERS = ("origin", "sec-fetch-site")
 
 
 class Admission:
-    """token: the bearer token that callers need. None: callers of this host need none. Raises
-    ValueError for one that nobody could send, and calls it `argument`."""
+    """Checks that a request has the bearer token or, if `token` is None, comes from this host.
+
+    Raises ValueError if the token cannot be sent in a header. The error calls it `argument`.
+    """
 
     def __init__(self, token: str | None, argument: str = "token") -> None:
-        self._secret = bearer(token, argument)  # what the authorization header has to be
+        self._secret = bearer(token, argument)  # the expected authorization header
 
     def check(self, request: Request, without: str) -> None:
-        """W26, W27. Raises Refused: `foreign` for a browser, `unauthorized` for who lacks the
-        token. without: what to tell those of other hosts where there is none."""
+        """Refuse a browser with `foreign`, and a wrong token with `unauthorized` (W26, W27).
+
+        Args:
+            without: The error message for callers on other hosts, if the server has no token.
+        """
         if any(name in request.headers for name in _OF_BROWSERS):
             raise Refused(wire.FOREIGN, "a web page may not call this server")
         if self._secret is not None:
@@ -46,17 +51,20 @@ class Admission:
 
 def _bears(request: Request, secret: bytes) -> bool:
     given = _only(b"authorization", request)
-    # Bytes: comparing text raises on what is not ASCII.
+    # Compare bytes, because `compare_digest` raises for strings that are not ASCII.
     return given is not None and hmac.compare_digest(given, secret)
 
 
 def _is_here(request: Request) -> bool:
-    """A name that somebody else made lead to 127.0.0.1 is still in the Host header."""
+    """Return whether the Host header is a loopback host, which rules out DNS rebinding."""
     authority = _only(b"host", request)
     return authority is not None and is_loopback(host_of(authority.decode("latin-1")))
 
 
 def _only(header: bytes, request: Request) -> bytes | None:
-    """None also for a header that is there twice: somebody else may take the other one."""
+    """Return a header's value, or None if it is absent or repeated.
+
+    If it is repeated, another component might use the other value.
+    """
     given = [value for name, value in request.scope["headers"] if name == header]
     return given[0] if len(given) == 1 else None

@@ -1,4 +1,4 @@
-"""Reading requests and writing answers, for every kind of server. Bad input never becomes a 500."""
+"""Reads requests and writes responses for all servers. Bad input never becomes a 500."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ log = logger("quiesce.gym")
 T = TypeVar("T")
 App = Callable[[Any, Any, Any], Awaitable[None]]
 LOOPBACK = "127.0.0.1"
-FRAMES = 5  # of a traceback in the log
+FRAMES = 5  # how many frames of a traceback are logged
 STATUS = {
     wire.UNAUTHORIZED: 401,
     wire.BAD_REQUEST: 400,
@@ -47,18 +47,18 @@ _ROLLOUT_ID = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,199}")
 
 
 def json_answer(value: Any, status: int = 200) -> Response:
-    """ASCII only: models say lone surrogates, and UTF-8 has no form for them."""
+    """Return a JSON response in ASCII, since models emit lone surrogates, which UTF-8 lacks."""
     return Response(json.dumps(value, allow_nan=False), status, media_type="application/json")
 
 
 def error_answer(refusal: Refused) -> Response:
-    """`{"error": {"code", "detail"}}`; 409 unless the code has a status of its own."""
+    """Return `{"error": {"code", "detail"}}`, with the code's status in STATUS or else 409."""
     body = {"error": {"code": refusal.code, "detail": refusal.detail}}
     return json_answer(body, STATUS.get(refusal.code, 409))
 
 
 async def answered(work: Awaitable[Response]) -> Response:
-    """The answer, with refusals and disk errors as error bodies."""
+    """Await a handler, and turn refusals and I/O errors into error responses."""
     try:
         return await work
     except Refused as refusal:
@@ -69,7 +69,7 @@ async def answered(work: Awaitable[Response]) -> Response:
 
 
 async def body_of(request: Request, limit_bytes: int) -> bytes:
-    """The whole body. Raises `Refused` if it is too large or arrives too slowly."""
+    """Read the complete body. Raises `Refused` if it is too large or arrives too slowly."""
     chunks, size_bytes = list[bytes](), 0
     try:
         async with asyncio.timeout(limits.BODY_TIMEOUT_S) as limit:
@@ -94,9 +94,11 @@ async def message_from(
     limit_bytes: int,
     check: Callable[[T], None] = lambda _: None,
 ) -> T:
-    """The body of a request as a wire message, if it is long read in a thread. Raises Refused.
+    """Parse a request's body as a wire message, in a thread if it is long. Raises `Refused`.
 
-    what: says whose data it is, for errors. check: raises Refused for what types do not say.
+    Args:
+        what: Describes the body, for error messages.
+        check: Further validation, which raises `Refused`.
     """
     body = await _json_body(request, limit_bytes)
 
@@ -109,8 +111,10 @@ async def message_from(
 
 
 async def _json_body(request: Request, limit_bytes: int) -> bytes:
-    """A page of another site can send a form or a text without being asked whether it may, but not
-    this content type."""
+    """Read the body, which must have the content type application/json.
+
+    A page of another site can send a form or plain text without a CORS preflight, but not JSON.
+    """
     given = request.headers.get("content-type", "").partition(";")[0].strip().lower()
     if given != "application/json":
         raise Refused(wire.NOT_JSON, "send the header content-type: application/json")
@@ -118,7 +122,7 @@ async def _json_body(request: Request, limit_bytes: int) -> bytes:
 
 
 def message_of(kind: type[T], body: bytes, what: str) -> T:
-    """A JSON body as a wire message. Raises Refused(bad_request) naming every bad key."""
+    """Parse a JSON body as a wire message. Raises Refused(bad_request), naming every bad key."""
     try:
         data = strict_loads(body)
         if strict.is_too_deep(data, body):
@@ -129,20 +133,20 @@ def message_of(kind: type[T], body: bytes, what: str) -> T:
 
 
 def check_rollout_id(rollout_id: str) -> str:
-    """Raises Refused(bad_request): such names are in row keys and in files."""
+    """Return the id if it is safe in row keys and file names, or raise Refused(bad_request)."""
     if not _ROLLOUT_ID.fullmatch(rollout_id):
         raise Refused(wire.BAD_REQUEST, f"{rollout_id[:80]!r} is not a rollout id")
     return rollout_id
 
 
 def is_loopback(host: str) -> bool:
-    """A name or an address of this host that others cannot reach."""
+    """Return whether the host is `localhost` or a loopback address."""
     address = address_of(host)
     return host == "localhost" if address is None else address.is_loopback
 
 
 def address_of(host: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | None:
-    """None for a name. An IPv4 address may be written as one of IPv6."""
+    """Parse an IP address, or return None for a name. An IPv4-mapped address becomes IPv4."""
     try:
         address = ipaddress.ip_address(host)
     except ValueError:
@@ -151,15 +155,17 @@ def address_of(host: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | Non
 
 
 def host_of(authority: str) -> str:
-    """Without the port: of `localhost:80` and of `[::1]:80`."""
+    """Return the host of an authority such as `localhost:80` or `[::1]:80`."""
     if authority.startswith("["):
         return authority[1:].partition("]")[0]
     return authority.partition(":")[0]
 
 
 async def buffered(app: App, scope: Any, body: bytes) -> tuple[Reply, bool]:
-    """The app's whole answer, and whether it is known to have done its work: not if it raised,
-    broke off, or answered with a server error."""
+    """Call an ASGI app, and return its complete response and whether it is known to have succeeded.
+
+    That is not the case if it raised, left the response unfinished, or returned a server error.
+    """
     status, complete, content = 500, False, bytearray()
     headers: tuple[tuple[str, str], ...] = ()
     sent = iter([{"type": "http.request", "body": body, "more_body": False}])
@@ -181,7 +187,7 @@ async def buffered(app: App, scope: Any, body: bytes) -> tuple[Reply, bool]:
 
     try:
         await app(scope, receive, send)
-    except Exception as error:  # noqa: BLE001  so is an app
+    except Exception as error:  # noqa: BLE001  an app may raise anything
         log_raised(log, "the app", error)
         return Reply(500, (("content-type", "text/plain"),), b"Internal Server Error"), False
     return Reply(status, headers, bytes(content)), complete and status < 500
@@ -196,8 +202,10 @@ def _decoded(headers: Any) -> tuple[tuple[str, str], ...]:
 
 
 def log_raised(to: logging.Logger, who: str, error: BaseException) -> None:
-    """What somebody's code raised, and where. What it says may quote a prompt: that is logged at
-    DEBUG only (W29)."""
+    """Log the type and location of an exception from user code.
+
+    Its message may quote a prompt, so that is logged only at DEBUG (W29).
+    """
     frames = traceback.extract_tb(error.__traceback__)[-FRAMES:]
     where = " < ".join(
         f"{Path(frame.filename).name}:{frame.lineno} {frame.name}" for frame in reversed(frames)
@@ -209,8 +217,7 @@ def log_raised(to: logging.Logger, who: str, error: BaseException) -> None:
 async def no_request(
     scope: Any, receive: Any, send: Any, close: Callable[[], Awaitable[None]]
 ) -> None:
-    """What else than HTTP comes to a server that takes no web sockets and has nothing to start.
-    `close` is called at its end."""
+    """Handle a scope other than HTTP: reject a WebSocket, or call `close` at lifespan shutdown."""
     if scope["type"] == "websocket":
         await send({"type": "websocket.close"})
         return

@@ -1,4 +1,4 @@
-"""Who makes a model or resource call, by the headers that the journal's transport stamps."""
+"""Identifies the run behind a model or resource call, from its agent server's headers."""
 
 from __future__ import annotations
 
@@ -14,8 +14,12 @@ from quiesce.participants.gym.servers.http.asgi import check_rollout_id
 
 @frozen
 class Caller:
-    """Who makes a model or resource call, by its headers. recovering: an earlier run of its history
-    may have made it. during_pause: as in its `RunRequest`."""
+    """The run that makes a model or resource call.
+
+    Attributes:
+        recovering: Whether an earlier run of this history may have made the same call.
+        during_pause: As in the run's `RunRequest`.
+    """
 
     rollout_id: str
     run: wire.RunId
@@ -28,18 +32,20 @@ class Caller:
         return wire.capture_key(self.rollout_id, self.run.attempt_index)
 
     def is_behind(self, run: wire.RunId, lineage: int) -> bool:
-        """Its run, or its history, is over: a later one was here."""
+        """Return whether the given run or lineage has superseded the caller's."""
         same_controller = self.run.incarnation == run.incarnation
         return self.run < run or (same_controller and self.lineage < lineage)
 
     def begins_anew(self, run: wire.RunId, lineage: int) -> bool:
-        """It has another history: one that began later, or a controller took over without a
-        restore."""
+        """Return whether the caller has a newer history than the given one.
+
+        Either its lineage began later, or a new controller took over without a restore.
+        """
         return self.lineage > lineage or self.run.incarnation > run.incarnation
 
 
 def caller_of(headers: Mapping[str, str]) -> Caller:
-    """Raises Refused(bad_request)."""
+    """Parse the caller's headers. Raises Refused(bad_request) if one is missing or invalid."""
     rollout_id = check_rollout_id(headers.get(wire.ROLLOUT, ""))
     try:
         run = wire.RunId.parse(headers.get(wire.RUN, ""))
@@ -53,7 +59,7 @@ def caller_of(headers: Mapping[str, str]) -> Caller:
 
 
 def call_in(headers: Mapping[str, str], name: str) -> int | None:
-    """The number in a header such as `call-3`; None if it is absent."""
+    """Return the number in a header value such as `call-3`, or None if the header is absent."""
     text = headers.get(name)
     if text is None:
         return None
@@ -64,7 +70,7 @@ def call_in(headers: Mapping[str, str], name: str) -> int | None:
 
 
 def number_in(headers: Mapping[str, str], name: str) -> int | None:
-    """A header that is a whole number >= 0; None if it is absent."""
+    """Return a header's value as a non-negative integer, or None if the header is absent."""
     text = headers.get(name)
     number = None if text is None else whole_number(text)
     if text is not None and number is None:

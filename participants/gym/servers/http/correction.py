@@ -1,7 +1,7 @@
-"""The end of a stream that says: what came before is not the answer, this is (W15).
+"""Corrections, which end a stream and replace all of it with another response (W15).
 
-A stream's head goes out before anybody knows how it ends, and neither uvicorn nor httpx has HTTP's
-trailers. A caller that hands on only whole replies loses nothing by being corrected.
+A stream's status and headers are sent before its outcome is known, and neither uvicorn nor httpx
+supports HTTP trailers. A caller that forwards only complete replies loses nothing by a correction.
 """
 
 from __future__ import annotations
@@ -12,18 +12,18 @@ import msgspec
 
 from quiesce.participants.gym.protocol.reply import Reply
 
-HEADER = "x-quiesce-correction"  # of a request whose sender takes one
+HEADER = "x-quiesce-correction"  # marks a request whose sender accepts corrections
 _MARK = f"\n\n: {HEADER} ".encode()
 _HEAD = msgspec.json.Decoder(tuple[int, tuple[tuple[str, str], ...]])
 
 
 def to(reply: Reply) -> bytes:
-    """What to end a stream with, so that `applied` gives this reply."""
+    """Return the bytes to end a stream with, so that `applied` returns this reply."""
     return _MARK + json.dumps([reply.status, reply.headers]).encode() + b"\n" + reply.body
 
 
 def applied(stream: Reply) -> Reply:
-    """The answer that a whole stream stands for."""
+    """Return the reply in a complete stream's correction, or the stream itself if it has none."""
     head, _, body = stream.body.partition(_MARK)[2].partition(b"\n")
     try:
         return Reply(*_HEAD.decode(head), body)

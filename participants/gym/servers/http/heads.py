@@ -1,5 +1,8 @@
-"""Limits for the heads of requests: uvicorn's parsers take heads of any size, and wait for the rest
-of one for ever. Nobody has shown a token by then."""
+"""Limits the size and duration of a request's head (its request line and headers).
+
+uvicorn's parsers accept heads of any size and wait forever for the rest of one, and at that point
+the caller has not been authenticated.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +22,7 @@ from quiesce.participants.gym.servers.http.asgi import App, json_answer
 
 
 def configuration(app: Any, **more: Any) -> uvicorn.Config:
-    """Of uvicorn, for every server of ours. more: what this one has besides, or otherwise."""
+    """Return the uvicorn configuration for our servers. `more` adds or overrides options."""
     ours: dict[str, Any] = {
         "http": PROTOCOL,
         "log_level": "warning",
@@ -48,34 +51,35 @@ _TOO_SLOW = _refusal(
 
 
 class _Limited(asyncio.Protocol):
-    """Mixed into a protocol of uvicorn, whose parser tells it how far a request has come.
+    """A mixin that enforces the limits in a uvicorn protocol, whose parser reports its progress.
 
-    An ordinary request comes in one piece, and needs no timer.
+    An ordinary request arrives in one piece, and needs no timer.
     """
 
     transport: Any
-    cycle: Any  # the newest request that has a whole head
+    cycle: Any  # the newest request whose head is complete
     scope: Any
     headers: Any
-    connections: Any  # of the server; a web socket takes this one's place there
+    connections: Any  # the server's connections; after an upgrade, a WebSocket replaces this one
 
     def __init_subclass__(cls) -> None:
-        """Fails with a release of uvicorn that does not call what is overridden."""
+        """Raise ImportError if this release of uvicorn lacks a method that is overridden."""
         for name in vars(cls):
             if not (name.startswith("__") or hasattr(super(), name)):
                 why = f"its HTTP protocols have no {name}, so that no limit would hold"
                 raise ImportError(f"install an older uvicorn than {uvicorn.__version__}: {why}")
 
     def __init__(self, *args: Any, **named: Any) -> None:
-        self._part: Literal["head", "body"] | None = None  # that has begun to arrive
-        self._held_back = 0  # bytes that the parser keeps until it has more
+        # the part of the request that is arriving
+        self._part: Literal["head", "body"] | None = None
+        self._held_back = 0  # bytes that the parser has buffered until it gets more
         self._timer: asyncio.TimerHandle | None = None
         self._timed: object = None  # what the timer was set for
         super().__init__(*args, **named)
 
     @property
     def app(self) -> App:
-        """uvicorn asks for it when a head is whole."""
+        """The app, or a refusal if the head is too large. uvicorn reads this after each head."""
         fits = len(self.headers) <= limits.HEADERS and (
             self._held_back <= limits.HEAD_BYTES or self._size() <= limits.HEAD_BYTES
         )
@@ -86,7 +90,7 @@ class _Limited(asyncio.Protocol):
         self._app = app
 
     def _size(self) -> int:
-        """Of a head that came in one piece with what follows it."""
+        """Return the size of the head alone, which may have arrived together with more data."""
         target = self.scope["raw_path"] + self.scope["query_string"]
         return len(target) + sum(map(len, chain.from_iterable(self.headers)))
 
@@ -103,10 +107,10 @@ class _Limited(asyncio.Protocol):
         super().data_received(data)
         if self._held_back > limits.HEAD_BYTES and not self.transport.is_closing():
             self._refuse(_TOO_LARGE)
-        self._set_timer()  # uvicorn stops its own at any byte
+        self._set_timer()  # uvicorn cancels its own timer whenever a byte arrives
 
     def _set_timer(self) -> None:
-        """Each part of each request has its time once: more bytes of it buy no more."""
+        """Start the timer once for each part of a request. More bytes do not extend it."""
         timeout_s = self._timeout_s()
         timed = self.cycle, self._part, timeout_s
         if timed != self._timed:
@@ -116,14 +120,15 @@ class _Limited(asyncio.Protocol):
                 self._timer = asyncio.get_running_loop().call_later(timeout_s, self._give_up)
 
     def _timeout_s(self) -> float | None:
-        """How long the caller may take for what is due. None: nothing is."""
+        """Return the client's time limit for what it has to send next, or None for no limit."""
         if self.transport.is_closing() or self not in self.connections:
             return None
         if self._part == "head":
             return limits.HEAD_TIMEOUT_S
         if self.cycle is not None and not self.cycle.response_complete:
-            return None  # the app's turn; uvicorn sets its own timer after the answer
-        # Who is answered early may send the rest of its body, since many listen only then.
+            return None  # the app is working; uvicorn sets its own timer after the response
+        # After an early response the client may finish its body, because many only start to read
+        # then.
         return limits.HEAD_TIMEOUT_S if self._part == "body" else limits.IDLE_TIMEOUT_S
 
     def _stop_waiting(self) -> None:
@@ -134,12 +139,12 @@ class _Limited(asyncio.Protocol):
     def _give_up(self) -> None:
         if self._part == "head":
             self._refuse(_TOO_SLOW)
-        else:  # nobody has asked anything, or all is answered
+        else:  # there was no request, or all have had their response
             self.transport.close()
 
     def _refuse(self, answer: Response) -> None:
         self._stop_waiting()
-        if self.cycle is None or self.cycle.response_complete:  # or it would be within an answer
+        if self.cycle is None or self.cycle.response_complete:  # never write into another response
             self.transport.write(_as_sent(answer))
         self.transport.close()
 
@@ -160,7 +165,7 @@ class H11Heads(_Limited, H11Protocol):
             self._refuse(_TOO_LARGE)
         elif self.conn.our_state in (h11.IDLE, h11.SEND_RESPONSE):
             super().send_400_response(msg)
-        else:  # it has its answer, and h11 raises at a second one
+        else:  # a response was already sent, and h11 raises on a second one
             self.transport.close()
 
 
@@ -168,7 +173,7 @@ PROTOCOL: type[asyncio.Protocol] = H11Heads
 
 try:
     from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol
-except ImportError:  # uvicorn does without it, more slowly
+except ImportError:  # httptools is optional, and uvicorn is only slower without it
     pass
 else:
 

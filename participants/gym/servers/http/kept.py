@@ -1,4 +1,7 @@
-"""Recent replies, for a run that makes the calls of a lost one again (L4). In no snapshot."""
+"""Caches recent replies, for a recovered run that repeats the calls of a lost one (L4).
+
+The cache is never saved in a snapshot.
+"""
 
 from __future__ import annotations
 
@@ -11,36 +14,36 @@ from quiesce.participants.gym.protocol.reply import Reply
 from quiesce.participants.gym.servers.http import limits
 from quiesce.participants.gym.servers.http.id_arrays import id_array_spans
 
-OVERHEAD_BYTES = 1024  # of a reply besides its body
+OVERHEAD_BYTES = 1024  # counted for each reply, in addition to its body
 BLOCK_BYTES = 4096
 PAGE_BYTES = 1 << 16
 _REFERENCE_BYTES = 8
 
-# Plain tuples of plain values, which the garbage collector stops looking at.
+# These are plain tuples of plain values, which the garbage collector stops tracking.
 _Text = tuple[bytearray, int, int]  # a page, and a range in it
 _Body = tuple[tuple[_Text, ...], tuple[tuple[bytes, ...], ...]]  # texts, and arrays between them
 _Kept = tuple[str, int, tuple[tuple[str, str], ...], _Body]
 
 
 class KeptReplies:
-    """Beyond `limits.KEPT_BYTES` the oldest go.
+    """A cache of replies, which evicts the oldest when it exceeds `limits.KEPT_BYTES`.
 
-    Each reply of a model may repeat the token ids of the whole conversation. Long arrays of ids are
-    therefore cut into blocks, and equal blocks are stored once. The rest is appended to a page of
-    its rollout: as separate objects, small replies would pin the gaps that ever longer requests
-    leave in the heap.
+    Each model reply may repeat the token ids of the whole conversation. So long arrays of ids are
+    split into blocks, and equal blocks are stored once. The rest is appended to a per-rollout
+    buffer, called a page. As separate objects, small replies would fragment the heap by filling the
+    gaps that ever longer requests leave.
     """
 
     def __init__(self) -> None:
         self._replies = OrderedDict[tuple[str, str], _Kept]()
         self._calls = defaultdict[str, dict[str, None]](dict)  # by rollout
-        self._pages = defaultdict[str, bytearray](bytearray)  # the latest of each rollout
+        self._pages = defaultdict[str, bytearray](bytearray)  # the latest page of each rollout
         self._blocks: dict[bytes, bytes] = {}
         self._uses = Counter[bytes]()
         self._bytes = 0
 
     def get(self, rollout_id: str, call: str, asked: str) -> Reply | None:
-        """asked: what was asked then has to begin with this."""
+        """Return the cached reply, if the `asked` that was stored with it starts with this one."""
         kept = self._replies.get((rollout_id, call))
         if kept is not None and kept[0].startswith(asked):
             return Reply(kept[1], kept[2], _unpacked(kept[3]))
@@ -68,7 +71,10 @@ class KeptReplies:
                 del self._calls[rollout_id], self._pages[rollout_id]
 
     def _packed(self, rollout_id: str, body: bytes) -> _Body:
-        """Text around arrays of ids is compressed, because it is mostly the keys of logprobs."""
+        """Split a body into shared blocks of ids and the text around them.
+
+        That text is compressed, because it consists mostly of the keys of logprobs.
+        """
         texts, arrays, done = [], [], 0
         for start, end in id_array_spans(body):
             blocks = [

@@ -1,4 +1,4 @@
-"""What one request may cost a server of ours, whichever it is (W34, docs/reference/limits.md)."""
+"""The size and time limits that all our servers apply (W34, docs/reference/limits.md)."""
 
 from __future__ import annotations
 
@@ -6,27 +6,27 @@ from quiesce.fsm.ports.strict import MAX_NESTING
 
 MIB = 1 << 20
 
-# The head of a request: its first line and its headers. Nobody has shown a token by then.
+# The head of a request is its first line and its headers. It is read before authentication.
 HEAD_BYTES = 1 << 16
 HEADERS = 256
 HEAD_TIMEOUT_S = 30.0  # from its first byte
-# Between two requests, and before the first: longer than clients keep idle connections, since a
-# reused one should not be closed.
+# The wait before the first request and between requests. It is longer than clients keep idle
+# connections, so that the server does not close one that is being reused.
 IDLE_TIMEOUT_S = 75
 
-MESSAGE_BYTES = 1 * MIB  # a control message,
-LISTS_BYTES = 64 * MIB  # and one that names rollouts
+MESSAGE_BYTES = 1 * MIB  # a control message
+LISTS_BYTES = 64 * MIB  # a control message that lists rollouts
 CALL_BYTES = 64 * MIB  # POST /run, a model call, a tool call
 ROW_BYTES = 128 * MIB  # a token-capture row: some three million tokens with their logprobs
-NESTING = MAX_NESTING  # lists and objects in each other: no snapshot holds more
+NESTING = MAX_NESTING  # the depth of nested lists and objects; a snapshot cannot hold more
 
-# A body has this time, and a second more for each BODY_BYTES_PER_S of it that are here: networks
-# may be slow, but not for ever.
+# A body gets this time, plus one second for each BODY_BYTES_PER_S that have arrived. That allows a
+# slow network, but not an endless wait.
 BODY_TIMEOUT_S = 30.0
 BODY_BYTES_PER_S = 1 << 16
 
-DETAIL = 2000  # letters of an error that quotes what was sent
+DETAIL = 2000  # the most characters in an error message that quotes the request
 
-KEPT_BYTES = 512 * MIB  # of recent replies, in a policy or resource server
+KEPT_BYTES = 512 * MIB  # the cache of recent replies in a policy or resource server
 
-RUNS = 100_000  # of an agent server, at the same time
+RUNS = 100_000  # concurrent runs on one agent server

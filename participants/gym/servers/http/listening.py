@@ -1,4 +1,4 @@
-"""Where a server listens: who may come there, and servers beside the other work of a process."""
+"""Opens listening sockets, restricts who can reach them, and serves apps in the background."""
 
 from __future__ import annotations
 
@@ -23,9 +23,11 @@ BACKLOG = 2048
 
 @contextlib.asynccontextmanager
 async def serving(app: Any, port: int, host: str = LOOPBACK) -> AsyncIterator[str]:
-    """Serve an ASGI app in this event loop, beside its other work; yields the URL.
-    Raises OSError for a port that is taken. app: asks for a token, so a proxy in front of it may
-    have any name."""
+    """Serve an ASGI app in the background of this event loop, and yield its URL.
+
+    Any Host header is accepted, so the app must require a token. Raises OSError if the port is in
+    use.
+    """
     import uvicorn
 
     from quiesce.participants.gym.servers.http.heads import configuration
@@ -33,8 +35,8 @@ async def serving(app: Any, port: int, host: str = LOOPBACK) -> AsyncIterator[st
     app = SameOrigin(app)
     with listening(host, port) as listener:
         server = uvicorn.Server(configuration(app, lifespan="off"))
-        # Signals are the process's own: a trainer that is told to end still takes a snapshot, and
-        # rows arrive until that is done.
+        # Leave signals to the process. A trainer that is told to stop still takes a snapshot, and
+        # rows keep arriving until that is done.
         server.capture_signals = contextlib.nullcontext  # type: ignore[assignment]
         task = asyncio.create_task(server.serve(sockets=[listener]))
         try:
@@ -45,7 +47,10 @@ async def serving(app: Any, port: int, host: str = LOOPBACK) -> AsyncIterator[st
 
 
 def tell_without_token(app: Any, host: str) -> None:
-    """W26: without a token there are control routes only where nobody else than this host comes."""
+    """If the app has no token, enable its control routes only on a private `host` (W26).
+
+    It prints to stderr whether they are enabled.
+    """
     if getattr(app, "has_token", True):
         return
     app.private = is_private(host)
@@ -58,7 +63,7 @@ def is_private(host: str) -> bool:
 
 
 def allowed_host(app: Any, host: str) -> str:
-    """Where the app may listen (W13)."""
+    """Return `host`, or the loopback address if the app must not be exposed there (W13)."""
     why = getattr(app, "loopback_only", "")
     if not why or is_private(host):
         return host
@@ -67,13 +72,16 @@ def allowed_host(app: Any, host: str) -> str:
 
 
 def tell(line: str) -> None:
-    """Whoever starts the server, also where nothing is logged."""
+    """Print a line to stderr, so that the user sees it even if logging is not configured."""
     sys.stderr.write(f"{plain(line)}\n")
 
 
 def listening(host: str, port: int) -> socket.socket:
-    """Accepted connections inherit TCP_NODELAY. asyncio sets it only on sockets that name their
-    protocol, which these do not, and an answer would wait 40 ms for the client's ACK."""
+    """Return a listening socket with TCP_NODELAY, which accepted connections inherit.
+
+    asyncio sets that option only on sockets that name their protocol, which these do not. Without
+    it, a response would wait 40 ms for the client's ACK.
+    """
     if host.startswith(UNIX):
         return _listening_at(Path(host.removeprefix(UNIX)).expanduser())
     listener = socket.create_server((host, int(port)), backlog=BACKLOG)
@@ -82,12 +90,12 @@ def listening(host: str, port: int) -> socket.socket:
 
 
 def _listening_at(path: Path) -> socket.socket:
-    """A Unix socket lets in whoever may enter its folder."""
+    """Listen on a Unix socket. Its folder must be private, because that is what controls access."""
     folder = path.parent.stat()
     if folder.st_uid != os.geteuid() or folder.st_mode & 0o077:
         raise PermissionError(errno.EPERM, f"{path.parent} must be yours alone: chmod 700 it")
     with contextlib.suppress(FileNotFoundError):
-        if stat.S_ISSOCK(path.lstat().st_mode):  # of a process that is gone
+        if stat.S_ISSOCK(path.lstat().st_mode):  # left behind by an earlier process
             path.unlink()
     with contextlib.ExitStack() as opened:
         listener = opened.enter_context(socket.socket(socket.AF_UNIX))

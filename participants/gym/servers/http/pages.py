@@ -1,7 +1,7 @@
-"""Which web pages may use a server: its own, and those that `names` lets in (W27).
+"""Restricts which web pages may use a server: its own, and those of the hosts in `names` (W27).
 
-A browser sends requests of any page to this host and the network around it, and says in their
-headers where they come from. Other clients don't send these headers, and pass.
+A browser lets any page send requests to this host and its network, but names their origin in
+headers. Other clients do not send these headers, and are let through.
 """
 
 from __future__ import annotations
@@ -15,23 +15,25 @@ from quiesce.fsm.ports.outcome import Refused
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.servers.http.asgi import App, address_of, error_answer, host_of
 
-_PASSED = "quiesce.same_origin"  # in the scope of a request
+_PASSED = "quiesce.same_origin"  # marks the scope of a request that has passed the check
 _BY = "give quiesce.gym.serve its host in `names`"
-_OWN = (b"same-origin", b"none")  # none: somebody typed the address, or follows a bookmark
-# Nobody can buy a name below these, and make it lead to 127.0.0.1.
+_OWN = (b"same-origin", b"none")  # "none" is a typed address or a bookmark
+# An attacker cannot register a name below these domains and point it at 127.0.0.1.
 _NOT_FOR_SALE = ("localhost", "local", "internal", "svc")
 _DEFAULT_PORT = {"http": ":80", "https": ":443"}
 
 
 class SameOrigin:
-    """ASGI middleware: refuses requests of other pages, without reading their bodies.
+    """ASGI middleware that refuses cross-origin requests without reading their bodies.
 
-    names: hosts whose pages are let in, and by which the server may be called; without a port, for
-    all ports. loopback: the server listens on a loopback address, so that its Host is checked too:
-    a page can make a name of its own lead there, and is of the same origin then.
+    Each server wraps itself in one without `names`, because any ASGI server may run it. `serve`
+    adds another that has the names, so only the outermost one checks.
 
-    Each server is wrapped without `names`, since any ASGI server may run it. `serve` wraps it once
-    more and knows them, so only the outermost one decides.
+    Args:
+        names: The hosts whose pages are allowed, and by which the server may be called. A name
+            without a port allows all ports.
+        loopback: Whether the server listens on a loopback address. The Host header is then checked
+            too, because a page can point its own name there and become same-origin (DNS rebinding).
     """
 
     def __init__(self, app: App, names: Iterable[str] = (), *, loopback: bool = False) -> None:
@@ -50,7 +52,7 @@ class SameOrigin:
         await self._app(scope, receive, send)
 
     def _check(self, scope: Any) -> None:
-        """Raises Refused(foreign)."""
+        """Raise Refused(foreign) if the request's host or origin is not allowed."""
         headers = dict(scope["headers"])
         host, origin = headers.get(b"host"), headers.get(b"origin")
         site = headers.get(b"sec-fetch-site")
@@ -68,7 +70,7 @@ class SameOrigin:
             raise Refused(wire.FOREIGN, why)
 
     def _check_origin(self, origin: str, host: str, site: bytes | None, scheme: Any) -> None:
-        """Sec-Fetch-Site counts for more than a comparison with Host, which a proxy may change."""
+        """Check the origin. Sec-Fetch-Site takes precedence over Host, which a proxy may change."""
         kind, _, authority = origin.partition("://")
         if site is None:
             same = authority == host.removesuffix(_DEFAULT_PORT.get(kind, ""))
@@ -87,7 +89,7 @@ async def _turn_away(refusal: Refused, scope: Any, receive: Any, send: Any) -> N
     if scope["type"] == "http" or "websocket.http.response" in scope.get("extensions", ()):
         await error_answer(refusal)(scope, receive, send)
     else:
-        await send({"type": "websocket.close"})  # before it is accepted: a 403
+        await send({"type": "websocket.close"})  # closing before accepting results in a 403
 
 
 def _text(header: bytes) -> str:
@@ -96,10 +98,10 @@ def _text(header: bytes) -> str:
 
 @functools.lru_cache(1024)
 def _is_local(authority: bytes) -> bool:
-    """Is it an address, or a name that nobody outside can make lead here?"""
+    """Return whether the host is an IP address, or a name that no outsider can point here."""
     host = host_of(_text(authority)).removesuffix(".")
     if (address := address_of(host)) is not None:
-        # 0.0.0.0 leads here, and browsers don't say whose requests to it are.
+        # 0.0.0.0 reaches this host, and browsers do not report the origin of requests to it.
         return not address.is_unspecified
     last = host.rpartition(".")[2]
     return last in (host, *_NOT_FOR_SALE) or host == socket.gethostname().lower()

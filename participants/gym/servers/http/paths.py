@@ -1,4 +1,4 @@
-"""Paths of requests that are sent on, as any server or proxy behind this one may read them."""
+"""Checks the paths of forwarded requests, however a later server or proxy may interpret them."""
 
 from __future__ import annotations
 
@@ -12,13 +12,15 @@ import httpx
 from quiesce.fsm.ports.outcome import Refused
 from quiesce.participants.gym.protocol import wire
 
-MAX_DECODED = 4  # times: nobody on the way does it more often
+MAX_DECODED = 4  # rounds of percent-decoding; no chain of proxies does more
 _PASSED_OVER = re.compile(r"(?s)[\0- ]|[;?#].*")
 
 
 def below(base: httpx.URL, route: bytes) -> httpx.URL:
-    """The URL of a route below `base`, byte for byte. route: encoded, with its query. Raises
-    Refused(bad_request) for one that could leave the path of `base` (W28)."""
+    """Append `route`, an encoded path with its query, to `base` without changing any byte.
+
+    Raises Refused(bad_request) if the route could escape the path of `base` (W28).
+    """
     if not route.startswith(b"/"):
         raise Refused(wire.BAD_REQUEST, "the request target must be a path")
     path = base.raw_path.rstrip(b"/")
@@ -27,17 +29,20 @@ def below(base: httpx.URL, route: bytes) -> httpx.URL:
     return base.copy_with(raw_path=path + route)
 
 
-@functools.lru_cache(256)  # loops call few routes, and each very often
+@functools.lru_cache(256)  # loops call a few routes very often
 def is_control(route: bytes) -> bool:
-    """Could it be a control route, also below the path of some proxy?"""
+    """Return whether the route could reach a control route, even below a proxy's path prefix."""
     path = posixpath.normpath("/".join(segments(route)))
     return f"{wire.PREFIX}/" in f"/{path}/".lower()
 
 
 @functools.lru_cache(256)
 def segments(route: bytes) -> tuple[str, ...]:
-    """Of its path, to the most generous reader: decoded as often as it was encoded, with `\\` as
-    `/`, without blanks and control characters, and without what follows a `;`, `?` or `#`."""
+    """Return the segments of a route's path, as the most lenient server would read them.
+
+    The path is decoded repeatedly, and a backslash counts as `/`. Each segment loses its blanks,
+    its control characters, and whatever follows a `;`, `?` or `#`.
+    """
     path = route.partition(b"?")[0].decode("ascii")
     for _ in range(MAX_DECODED):
         path = unquote(path)

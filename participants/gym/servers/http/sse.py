@@ -1,7 +1,7 @@
-"""Server-sent events: cutting a stream of bytes into events, and reading what they say.
+"""Splits a stream of bytes into server-sent events, and parses them (HTML standard 9.2.5, 9.2.6).
 
-As the HTML standard has them (9.2.5, 9.2.6). Client libraries give an event's fields; a proxy needs
-its bytes, with comments and line ends as they came.
+Client libraries return only an event's fields. A proxy needs its original bytes, including comments
+and line endings.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ import httpx
 
 from quiesce.participants.gym.protocol.loose_json import json_of
 
-if TYPE_CHECKING:  # `quiesce verify` reads sessions where no server is installed
+if TYPE_CHECKING:  # `quiesce verify` reads sessions without the server extra
     from starlette.requests import Request
 
 # An empty line. Each line ends in CRLF, LF or CR; a CR after an LF is most likely half a CRLF.
@@ -26,11 +26,11 @@ _LONGEST_BOUNDARY = 3  # bytes
 
 
 class Cutter:
-    """Whole events, each with the empty line at its end, out of pieces of any size."""
+    """Splits chunks of any size into complete events, each including its final empty line."""
 
     def __init__(self) -> None:
         self._rest = bytearray()
-        self._searched = 0  # so far there is no end of an event in the rest
+        self._searched = 0  # no event ends in `_rest` before this offset
 
     def feed(self, piece: bytes) -> list[bytes]:
         self._rest += piece
@@ -44,13 +44,13 @@ class Cutter:
         return events
 
     def rest(self) -> bytes:
-        """What came after the last whole event."""
+        """Remove and return the bytes after the last complete event."""
         rest, self._rest, self._searched = bytes(self._rest), bytearray(), 0
         return rest
 
 
 def cut(body: bytes) -> Iterator[bytes]:
-    """All events of a whole stream, and what comes after the last."""
+    """Yield the events of a complete stream, and then any bytes after the last one."""
     begin = 0
     for found in _BOUNDARY.finditer(body):
         yield body[begin : found.end()]
@@ -65,7 +65,7 @@ def _field(line: bytes) -> tuple[bytes, bytes]:
 
 
 def text_of(event: bytes) -> bytes:
-    """Its data: several lines are one text."""
+    """Return the event's data, joining several data lines with newlines."""
     if (
         event.startswith(b"data: ")
         and event.find(b"\n") == len(event) - 2
@@ -77,7 +77,7 @@ def text_of(event: bytes) -> bytes:
 
 
 def with_text(event: bytes, text: bytes) -> bytes:
-    """The event with other data, of one line; all else as it was."""
+    """Return the event with its data replaced by one line of text, and all else unchanged."""
     lines = []
     for line in event.splitlines(keepends=True):
         end = len(line.rstrip(b"\r\n"))
@@ -91,7 +91,7 @@ def with_text(event: bytes, text: bytes) -> bytes:
 
 
 def is_error(event: bytes) -> bool:
-    """By its name, or by a field of that name, as older releases of llama.cpp write it."""
+    """Return whether the event is named `error`, or has an `error` field as in older llama.cpp."""
     return b"error" in event and any(
         name == b"error" or (name, value) == (b"event", b"error")
         for name, value in map(_field, event.splitlines())
@@ -99,19 +99,19 @@ def is_error(event: bytes) -> bool:
 
 
 def data_of(event: bytes) -> Any:
-    """Its data: JSON, or a text where it is none, such as `[DONE]`. None: it has no data."""
+    """Return the event's data as parsed JSON, as text such as `[DONE]`, or None if it has none."""
     return data_in(text_of(event))
 
 
 def data_in(text: bytes, parse: Callable[[bytes], Any] = json_of) -> Any:
-    """Like `data_of`, for the text of an event."""
+    """Parse an event's text as `data_of` does."""
     text = text.strip()
     data = parse(text)
     return data if data is not None or not text else text.decode(errors="replace")
 
 
 def event_of(data: Any) -> bytes:
-    """The event that says this: the opposite of `data_of`, named by its `type` if it has one."""
+    """Encode data as an event, named by its `type` if it has one. This reverses `data_of`."""
     if isinstance(data, str):
         return f"data: {data}\n\n".encode()
     name = f"event: {data['type']}\n" if "type" in data else ""
@@ -123,10 +123,10 @@ def is_stream(headers: Mapping[str, str]) -> bool:
 
 
 def looks_like_a_stream(body: bytes) -> bool:
-    """Clients that asked for events read them under any content type."""
+    """Return whether the body starts like an event, which clients accept with any content type."""
     return _field(body[:16])[0] in (b"data", b"event")
 
 
 def subscribes(request: httpx.Request | Request) -> bool:
-    """Does it ask for a stream of events that ends with the connection?"""
+    """Return whether the request opens a stream of events that ends only with the connection."""
     return request.method == "GET" and "text/event-stream" in request.headers.get("accept", "")

@@ -1,1 +1,1 @@
-"""What servers that run rollouts share: POST /run, model calls, results, their saved part."""
+"""The code that agent and program servers share: POST /run, model calls, results and saving."""

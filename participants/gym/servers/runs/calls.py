@@ -1,4 +1,4 @@
-"""The model calls of one run: sent, parked at the gate, repeated, settled in the journal."""
+"""Sends a run's model calls, parks them during a hold, retries them and journals their outcomes."""
 
 from __future__ import annotations
 
@@ -22,25 +22,29 @@ from quiesce.participants.gym.servers.runs.known import GATE, MODEL, RETRY, Run
 from quiesce.participants.gym.servers.runs.neighbours import Neighbours
 from quiesce.participants.replay.journal import Entry, Failure
 
-FAILED_GENERATIONS = 3  # of one call, before its agent gets the error
-UNSENDABLE = httpx.LocalProtocolError.__name__  # such as a header with a line break: it stays so
-DELAYED = "DelayedByOutage"  # the failure of a call that the loop gave up while we repeated it
+FAILED_GENERATIONS = 3  # the attempts of one call, before its agent gets the error
+UNSENDABLE = httpx.LocalProtocolError.__name__  # such as a line break in a header; no retry helps
+DELAYED = "DelayedByOutage"  # the failure of a call that the loop abandoned while we retried it
 _FINAL = ("Timeout", UNSENDABLE)
 _NOT_GENERATED = frozenset({wire.PARKED, wire.GENERATION_ABORTED, wire.GENERATION_FAILED})
-_QUOTED_HEADER = re.compile("(?<=^Illegal header value).*")  # may be a key, which no journal keeps
+# It may quote an API key, which must not be journaled.
+_QUOTED_HEADER = re.compile("(?<=^Illegal header value).*")
 Outcome = Reply | Failure
 
 
 class Calls:
-    """Of one run."""
+    """Makes the calls of one run."""
 
     def __init__(self, run: Run, gate: GateView, neighbours: Neighbours) -> None:
         self._run, self._gate, self._neighbours = run, gate, neighbours
-        self._delayed = set[int]()  # calls that a failure of their server has made us repeat
+        self._delayed = set[int]()  # the calls that were retried because their server failed
 
     async def ask_model(self, entry: Entry, request: httpx.Request) -> tuple[Outcome, str | None]:
-        """The outcome, and the key of its token-capture row. Parks at the gate while it is closed.
-        A repeat is safe: the policy server knows calls by their number."""
+        """Send a model call, and return its outcome and the key of its token-capture row.
+
+        The call waits while the gate is closed. Retries are safe, because the policy server
+        recognizes calls by their number.
+        """
         try:
             return await self._ask_until_answered(entry, request)
         except asyncio.CancelledError:
@@ -48,7 +52,7 @@ class Calls:
             raise
 
     def abandon(self, entry: Entry) -> None:
-        """Have the policy server cancel a generation that nobody will read (W54)."""
+        """Have the policy server cancel a generation whose reply is no longer needed (W54)."""
         if self._run.under_way.get(entry.number) == MODEL and not self._run.over:
             neighbours, rollout_id = self._neighbours, self._run.rollout_id
             url = neighbours.url_for(entry.server, rollout_id, wire.ABANDON.encode())
@@ -62,13 +66,14 @@ class Calls:
         for pause_s in RETRY_PAUSES_S:
             await self._wait_at_gate(entry, lambda: not self._gate.closed)
             server = self._neighbours.server_for(entry.server, self._run.rollout_id)
-            if reached - {server}:  # L10: that one may yet write this call's row
+            if reached - {server}:  # the earlier server may still write this call's row (L10)
                 raise await self._run.suspend(wire.SERVER_LOST, f"{min(reached)} is given up")
             outcome, headers, never_sent = await self._send(entry, MODEL, request)
             await self._check_refusal(outcome)
             code = error_code_of(outcome)
             failures += code == wire.GENERATION_FAILED
-            repeats = code in _NOT_GENERATED and failures < FAILED_GENERATIONS  # W53
+            # Retry a call that has no finished generation (W53).
+            repeats = code in _NOT_GENERATED and failures < FAILED_GENERATIONS
             reached |= set() if never_sent or code in _NOT_GENERATED else {server}
             lost = isinstance(outcome, Failure) and not outcome.kind.endswith(_FINAL)
             lost = lost or (never_sent and self._was_there(entry))
@@ -76,19 +81,20 @@ class Calls:
                 break
             if code != wire.PARKED:
                 self._delayed.add(entry.number)
-            # H5: between two tries it is not parked; when our own gate closes it parks at once.
+            # Between attempts the run is not parked, but it parks at once if our own gate closes
+            # (H5).
             await self._pause(entry, pause_s)
         if lost:
             await self._check_away(entry)
         return outcome, headers.get(wire.ROW)
 
     async def _check_away(self, entry: Entry) -> None:
-        """L1: a loop does not hear of an outage."""
+        """Suspend the run if its server is known to exist, so the loop sees no outage (L1)."""
         if self._was_there(entry):
             raise await self._run.suspend(wire.SERVER_AWAY, f"{entry.server} does not answer")
 
     def _was_there(self, entry: Entry) -> bool:
-        """A server that was never reached may be a wrong address."""
+        """Return whether the server is known to exist. One never reached may have a wrong URL."""
         return entry.server in self._neighbours.reached or self._run.recovering
 
     async def _pause(self, entry: Entry, pause_s: float) -> None:
@@ -98,12 +104,12 @@ class Calls:
         with contextlib.suppress(TimeoutError):
             await asyncio.wait_for(self._gate.until(lambda: self._gate.closed), pause_s)
 
-    # -- one try -------------------------------------------------------------------------------
+    # -- one attempt ---------------------------------------------------------------------------
 
     async def _send(
         self, entry: Entry, place: str, request: httpx.Request, more: Mapping[str, str] = {}
     ) -> tuple[Outcome, dict[str, str], bool]:
-        """The outcome, the reply's headers, and whether it is certain that nothing was sent."""
+        """Send once. Return the outcome, the headers, and True if the request never left."""
         self._move(entry, place)
         neighbours = self._neighbours
         ours, stale = {**self._identity(entry), **more}, (recovery.REWIND.encode(),)
@@ -131,6 +137,7 @@ class Calls:
         return reply, dict(reply.headers), False
 
     def _identity(self, entry: Entry) -> dict[str, str]:
+        """Return the headers that identify the run and this call."""
         run, journal = self._run, self._run.journal
         headers = {
             wire.ROLLOUT: run.rollout_id,
@@ -157,6 +164,7 @@ class Calls:
         return headers
 
     def _chain(self, server: str) -> str:
+        """Return the chain digest that the journal expects this server's session to have."""
         journal = self._run.journal
         if server not in journal.revisions:
             return ""
@@ -177,6 +185,7 @@ class Calls:
             await self._gate.until(condition)
 
     def settle(self, entry: Entry, outcome: Outcome, **named: Any) -> None:
+        """Record the call's outcome in the journal."""
         run = self._run
         run.journal.settle(entry, outcome, run.run.attempt_index, **named)
         self._gate.touch()
@@ -195,7 +204,7 @@ class Calls:
 def replaced(
     headers: Iterable[tuple[bytes, bytes]], new: Mapping[str, str], *, without: Iterable[bytes]
 ) -> list[tuple[bytes, bytes]]:
-    """As `httpx.Headers.update` and `pop`, in one pass. The names given are in lower case."""
+    """Set the `new` headers and remove those in `without`, in one pass. Use lower-case names."""
     added = [(name.encode(), value.encode("ascii")) for name, value in new.items()]
     gone = {*without, *dict(added)}
     return [pair for pair in headers if pair[0].lower() not in gone] + added
@@ -206,11 +215,12 @@ def request_id(lineage: int, entry: Entry) -> str:
 
 
 def chain_of(outcome: Outcome | None) -> str:
-    """Empty if it is not known."""
+    """Return the session's chain digest from a response, or "" if it is unknown."""
     return dict(outcome.headers).get(recovery.CHAIN, "") if isinstance(outcome, Reply) else ""
 
 
 def code_of(outcome: Outcome) -> str | None:
+    """Return the error code of a 409 refusal, or None for any other outcome."""
     code = _refusal(outcome).get("code")
     return code if isinstance(code, str) else None
 

@@ -1,4 +1,4 @@
-"""What a server knows of a rollout: a run under way, a kept result, or a saved place."""
+"""The forms in which a server holds a rollout: a live run, a saved run or a retained result."""
 
 from __future__ import annotations
 
@@ -20,15 +20,18 @@ from quiesce.participants.replay.records import record_of
 from quiesce.participants.replay.rewinding import rewound
 from quiesce.storage.format.jsontext import canonical
 
-# Where a call is. A model call's place may be the gate; only the gate counts as parked (H5).
+# The places where a call in flight can be. A call that waits at the gate counts as parked (H5).
 GATE, MODEL, RESOURCE, RETRY, STEP = "gate", "model", "resource", "retry", "step"
 STATELESS = "stateless"  # counts as parked too, because a restore can make the call again (H21)
-RESULT = 0  # the number of no call: a loop's result waits at the gate like one (H6)
+RESULT = 0  # a call number for the loop's result, which waits at the gate like a call (H6)
 
 
 class Run:
-    """One run of a rollout: its journal, and where each of its calls is. stir: told its rollout's
-    name whenever it may have begun to move."""
+    """One live run of a rollout, with its journal and the place of each call in flight.
+
+    Args:
+        stir: Called with the rollout id whenever the run's state may have changed.
+    """
 
     def __init__(
         self, request: wire.RunRequest, journal: Journal, stir: Callable[[str], None]
@@ -36,13 +39,13 @@ class Run:
         self.rollout_id, self.run, self.lineage = request.rollout_id, request.run, request.lineage
         self.task, self.task_digest = request.task, digest_of(request.task)
         self.journal, self._stir = journal, partial(stir, request.rollout_id)
-        self.under_way: dict[int, str] = {}  # number of a call under way: where it is
+        self.under_way: dict[int, str] = {}  # the place of each call in flight, by its number
         self.refusal: Refused | None = None  # why it was cancelled, if it was
         self.recovering, self.with_journal = request.expect == "recovery", request.with_journal
         self.during_pause = request.during_pause
-        self.aligned = True  # are its sessions where its journal says? (B3)
-        self.kept: SavedRun | None = None  # from where it can be recovered, once it is suspended
-        self.work: asyncio.Task[Any] | None = None  # plays it
+        self.aligned = True  # whether its sessions match its journal (B3)
+        self.kept: SavedRun | None = None  # the state to recover from, once it is suspended
+        self.work: asyncio.Task[Any] | None = None  # the task that runs the rollout
         self.reply: asyncio.Future[wire.RunReply] = asyncio.get_running_loop().create_future()
         self.reply.add_done_callback(lambda reply: reply.cancelled() or reply.exception())
 
@@ -51,11 +54,14 @@ class Run:
         return self.reply.done()
 
     def finish(self, reply: wire.RunReply) -> None:
-        """Its work has ended, and this is the result."""
+        """End the run with this result."""
         self.reply.set_result(reply)
 
     def cancel(self, code: str, detail: str) -> Refused:
-        """No result: answer so, cancel its work. Its calls are refused from now on."""
+        """End the run without a result, and return the error that its /run request gets.
+
+        Its task is cancelled, and its calls are refused from now on.
+        """
         refusal = Refused(code, f"{self.rollout_id} run {self.run}: {detail}")
         if not self.over:
             self.refusal = refusal
@@ -64,12 +70,15 @@ class Run:
         return refusal
 
     def diverge(self, detail: str) -> Refused:
-        """Its loop does something else than the saved run did."""
+        """Cancel the run because its replay differs from the saved run."""
         return self.cancel(wire.REPLAY_MISMATCH, detail)
 
     async def suspend(self, code: str, detail: str, before: int | None = None) -> Refused:
-        """As `cancel`, but a later run can go on from here (L6). before: from before it heard the
-        answer to this call."""
+        """Cancel the run, but retain its journal so that a later run can continue from it (L6).
+
+        Args:
+            before: If given, rewind the journal to just before the response to this call.
+        """
         if await self._comes_to_rest() and not self.over:
             self.kept = self._saved(before)
         return self.cancel(code, detail)
@@ -85,7 +94,7 @@ class Run:
 
     @property
     def repeatable(self) -> bool:
-        """Would it do the same again, on hearing the same?"""
+        """Whether a replay with the same responses would behave in the same way."""
         return True
 
     def _stop(self) -> None:
@@ -94,24 +103,24 @@ class Run:
             self.work.cancel()
 
     def move(self, number: int, place: str) -> None:
-        """The call is there now."""
+        """Record the place that a call in flight has reached."""
         self.under_way[number] = place
         self._stir()
 
     def leave(self, number: int) -> None:
-        """The call is over."""
+        """Record that a call has ended."""
         self.under_way.pop(number, None)
         self._stir()
 
     def stand_still_if_parked(self) -> None:
-        """One of its calls has just stopped at the gate."""
+        """Let a subclass react when one of the run's calls has stopped at the gate."""
 
     def start_over_reason(self) -> str | None:
-        """Why it may not be saved."""
+        """Return the reason why the run cannot be saved, or None if it can."""
         return None if self.refusal is None or self.kept else self.refusal.code
 
     def standing(self) -> Run | SavedRun:
-        """What a snapshot holds of it."""
+        """Return what a snapshot saves: the retained state if it is suspended, or else the run."""
         return self.kept or self
 
     def record(self) -> Record:
@@ -120,8 +129,12 @@ class Run:
 
 @define(eq=False)
 class SavedRun:
-    """A saved continuation that nobody has claimed yet. run: as which it will be continued. lines:
-    of its journal in the snapshot, if the next one may share them."""
+    """A saved run that no request has continued yet.
+
+    Attributes:
+        run: The run as which it will continue.
+        lines: Its journal's lines in the snapshot, if the next snapshot may reuse them.
+    """
 
     rollout_id: str
     run: wire.RunId
@@ -139,8 +152,12 @@ class SavedRun:
 
 @frozen
 class KeptResult:
-    """A result, until it is acknowledged. incarnation: of the run in `reply`. restored: from a
-    snapshot, and not asked for since."""
+    """A result that is retained until it is acknowledged.
+
+    Attributes:
+        incarnation: The incarnation of the run in `reply`.
+        restored: Whether it comes from a snapshot, and has not been requested since.
+    """
 
     reply: wire.RunReply
     incarnation: int
@@ -163,13 +180,16 @@ Known = Run | SavedRun | KeptResult
 
 
 def digest_of(value: Any) -> str:
-    """Raises ValueError or TypeError for what JSON cannot hold."""
+    """Return the SHA-256 of a JSON value. Raises ValueError or TypeError for other values."""
     return hashlib.sha256(canonical(value)).hexdigest()
 
 
 def result_of(run: Run, result: Any, error: str | None) -> wire.RunReply:
-    """The answer to /run. A result that no snapshot could hold becomes an error; any other is kept
-    as the caller gets it (lists for tuples), so that it is the same after a restore."""
+    """Build the response to /run.
+
+    A result that no snapshot could hold becomes an error. Any other is stored as the caller
+    receives it, with lists for tuples, so that it is the same after a restore.
+    """
     try:
         result = json.loads(canonical(as_json(result, "result", wire.UNSENDABLE)))
     except BadValue as problem:
@@ -189,7 +209,7 @@ def result_of(run: Run, result: Any, error: str | None) -> wire.RunReply:
 
 
 def continuation_of(known: Run | SavedRun) -> wire.Continuation:
-    """One line of the continuation index. capture_key: of the run that made the last call."""
+    """Return the run's continuation. Its `capture_key` is of the run that made the last call."""
     last = known.journal.last_call()
     made_by = known.run.attempt_index if last is None else last.attempt_index
     return wire.Continuation(

@@ -1,4 +1,4 @@
-"""The servers that loops may call."""
+"""Routes the calls of agent loops to the policy and resource servers."""
 
 from __future__ import annotations
 
@@ -21,13 +21,23 @@ NOTIFY_DELAY_S, NOTIFY_TIMEOUT_S = 0.1, 30.0
 
 
 class Neighbours:
-    """The servers that loops may call. A loop calls a service; which replica answers is the
-    rollout's own (placement.home), unless that one is lost. reached: services that ever were.
+    """The servers that loops may call.
 
-    servers: name to URL. inner: a transport for all, or by name, in place of the network. policy:
-    which service is the model's. itself: the name and the app of the server that the loops are part
-    of. It is called in this process, as part of the run, so that nothing of such a call is
-    journaled. Raises ValueError for a policy that is not one of them.
+    A loop calls a service. The call goes to the rollout's home replica (`placement.home`), unless
+    that one is lost.
+
+    Args:
+        servers: The URL of each server, by name.
+        inner: One transport for all servers, or one for each name, in place of the network.
+        policy: The name of the service in front of the model.
+        itself: The name and the app of the server that the loops belong to. It is called in
+            process, as part of the run, so such calls are not journaled.
+
+    Attributes:
+        reached: The services that have been reached at least once.
+
+    Raises:
+        ValueError: `policy` is not one of the services.
     """
 
     def __init__(
@@ -50,7 +60,7 @@ class Neighbours:
         self.reached, self.cutoff = set[str](), Cutoff()
         self.failing = set[str]()  # servers that have not responded since a call or probe failed
         self._lost = frozenset[str]()
-        self._displaced: dict[str, dict[str, str]] = {}  # by rollout, then by service
+        self._displaced: dict[str, dict[str, str]] = {}  # the replacement, by rollout and service
         self._notifying = set[asyncio.Task[None]]()
         self.itself: str | None = None
         if itself is not None:
@@ -58,7 +68,7 @@ class Neighbours:
             self.transports[self.itself] = httpx.ASGITransport(app, raise_app_exceptions=False)
 
     def find(self, url: httpx.URL) -> tuple[str, bytes] | None:
-        """The service and the route below it that a loop means: by name, or by a real address."""
+        """Return the service and route of a URL, whose host is a service name or a real address."""
         if url.host in self.services:
             return url.host, url.raw_path
         return self._at_address(url)
@@ -71,7 +81,10 @@ class Neighbours:
         return None
 
     def server_for(self, service: str, rollout_id: str) -> str:
-        """A rollout that had to leave its home stays where it went, also when that is back."""
+        """Return the replica of this service that handles the rollout.
+
+        A rollout that had to move stays on its new replica, even after its home is back.
+        """
         replicas = self.services[service]
         if len(replicas) == 1:
             return replicas[0]
@@ -90,7 +103,7 @@ class Neighbours:
             request.headers["host"] = request.url.netloc.decode("ascii")
 
     def notify(self, server: str, request: httpx.Request) -> None:
-        """Send a request in the background, once, and ignore what becomes of it."""
+        """Send a request once in the background, and ignore its outcome."""
 
         async def send() -> None:
             with contextlib.suppress(httpx.TransportError, TimeoutError):
@@ -103,7 +116,8 @@ class Neighbours:
             self._notifying.add(task)
             task.add_done_callback(self._notifying.discard)
 
-        # Every call is cancelled when the process ends, and no task should be started then.
+        # Wait a moment first. Every call is cancelled when the process ends, and no task should be
+        # started then.
         Context().run(asyncio.get_running_loop().call_later, NOTIFY_DELAY_S, start)
 
     async def check_links(self, message: recovery.CheckLinks) -> recovery.Links:
@@ -123,6 +137,7 @@ class Neighbours:
         return recovery.Links(tuple(name for name in suspects if name in self.failing))
 
     def go_without(self, lost: Iterable[str]) -> None:
+        """Set which servers are lost, and end the calls in flight to them."""
         self._lost = frozenset(lost)
         for server in self._lost:
             self.cutoff.cut(server)
@@ -131,11 +146,11 @@ class Neighbours:
         self._displaced.pop(rollout_id, None)
 
     def go_home(self) -> None:
-        """After a restore."""
+        """Route every rollout to its home replica again, after a restore."""
         self._lost, self._displaced = frozenset(), {}
 
     def url_for(self, service: str, rollout_id: str, route: bytes) -> httpx.URL:
-        """Raises Refused(bad_request) for a route that could leave the server's own path."""
+        """Return a call's URL. Raises Refused(bad_request) if the route could escape its base."""
         return self._url(self.server_for(service, rollout_id), route)
 
 

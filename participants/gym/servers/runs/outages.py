@@ -1,4 +1,4 @@
-"""Tells an outage from an agent's own failure (W50)."""
+"""Distinguishes an outage from an agent's own failure (W50)."""
 
 from __future__ import annotations
 
@@ -12,14 +12,14 @@ from quiesce.participants.gym.protocol.reply import Reply
 from quiesce.participants.gym.servers.runs.calls import DELAYED, UNSENDABLE, Outcome, error_code_of
 from quiesce.participants.replay.journal import REPLY, STEP, Entry, Failure, Record
 
-# Not 500: a tool raises on an agent's bad arguments too.
+# 500 is not included, because a tool also raises on an agent's bad arguments.
 _AWAY = frozenset({429, 502, 503, 504})
-_UNSUPPORTED = frozenset({401, 403, 404, 405, 501})  # of a route that has never worked
+_UNSUPPORTED = frozenset({401, 403, 404, 405, 501})  # on a route that has never worked
 _POLICY_FAILURES = frozenset({wire.TOKENS_MISSING, wire.GENERATION_FAILED, wire.UNREACHABLE})
 
 
 def failure_of(outcome: Outcome, *, model: bool) -> str:
-    """How a call failed through no fault of its caller; "" if it did not."""
+    """Describe how a call failed through no fault of its caller, or return "" if it did not."""
     if isinstance(outcome, Failure):
         return "" if outcome.kind == UNSENDABLE else outcome.kind
     if model and wire.MODEL_ERROR in dict(outcome.headers):
@@ -37,7 +37,10 @@ def _is_model_failure(reply: Reply) -> bool:
 
 
 def raised(error: BaseException) -> str | None:
-    """The `Outage` in this error. Task groups and agent frameworks wrap what a tool raises."""
+    """Return the message of an `Outage` in this error, its causes or its exception group.
+
+    Task groups and agent frameworks wrap what a tool raises.
+    """
     return next((str(one) for one in _inside(error, set()) if isinstance(one, Outage)), None)
 
 
@@ -51,7 +54,7 @@ def _inside(error: BaseException | None, seen: set[int]) -> Iterator[BaseExcepti
 
 
 def verdict(record: Record, error: str | None) -> str | None:
-    """Return `RunReply.error` for a loop with this journal. error: what the loop raised."""
+    """Return `RunReply.error` for a loop, given its journal and the error that it raised."""
     if ends.end_of(error) in ends.OUTAGES:
         return error
     outage = _reported_outage(record) or model_outage(record, error) or _tool_outage(record)
@@ -61,10 +64,10 @@ def verdict(record: Record, error: str | None) -> str | None:
 
 
 def model_outage(record: Record, error: str | None = None) -> str | None:
-    """Describe a failed model call that has left a trace in the rollout, if there is one.
+    """Describe a failed model call that has affected the rollout, if there is one.
 
-    A failure leaves none if the agent sends the same request again, and gets an answer. Whatever
-    else it does, such as to skip a turn, it would not have done with a healthy model server.
+    A failure has no effect if the agent sends the same request again and gets a response. Anything
+    else that it does, such as skipping a turn, it would not have done with a healthy model server.
     """
     calls = [(entry, outcome) for entry, outcome in _answered(record) if entry.call is not None]
     issued = {event.number: event.issued for event in record.events if event.kind == REPLY}
@@ -75,10 +78,10 @@ def model_outage(record: Record, error: str | None = None) -> str | None:
     for entry, outcome in calls:
         if not (failure := failures[entry.number]):
             continue
-        # An equal request that was sent before this one failed is no retry of it.
+        # An equal request that was sent before this one failed does not count as a retry.
         if last_answer.get((entry.route, entry.digest), 0) > issued.get(entry.number, entry.number):
             continue
-        # The agent has only probed for an API, or a wrong setup has made it raise.
+        # No outage if the agent only probed for an API, or if a wrong setup made it raise.
         never_worked = is_unsupported(outcome) and entry.route not in working_routes
         if never_worked and (error is not None or any(one.committed for one in healthy)):
             continue
@@ -121,6 +124,7 @@ def _was_delayed(outcome: Outcome) -> bool:
 
 
 def _reported(entry: Entry, outcome: Outcome) -> str | None:
+    """Return the outage that this call's outcome reports explicitly, if any."""
     if _was_delayed(outcome) and entry.call is None:
         return str(Outage(ends.TOOL_SERVER, f"{_call(entry)} timed out while it was unreachable"))
     if not isinstance(outcome, Reply):
@@ -135,5 +139,5 @@ def _reported(entry: Entry, outcome: Outcome) -> str | None:
 
 
 def _call(entry: Entry) -> str:
-    """Without its query, which may hold a prompt (W29)."""
+    """Describe a call for a message, without its query, which may contain a prompt (W29)."""
     return f"{entry.method} {entry.server}{entry.route.partition('?')[0]}"

@@ -1,8 +1,8 @@
-"""An agent server's part of a snapshot: continuations, journals, results that nobody has yet.
+"""Writes and reads an agent server's part of a snapshot.
 
-continuations.jsonl   one `wire.Continuation` a line, exactly: what others read
-journals.jsonl        the journal of each
-finished.jsonl        results that are kept until acknowledged
+continuations.jsonl   exactly one `wire.Continuation` per line, for other components to read
+journals.jsonl        the journal of each continuation
+finished.jsonl        the results that have not been acknowledged yet
 """
 
 from __future__ import annotations
@@ -45,17 +45,17 @@ class _SavedJournal:
     journal: dict[str, Any]
 
 
-_Line = tuple[int, _SavedJournal, tuple[int, int]]  # the part's number, the line, `Record.kept`
+_Line = tuple[int, _SavedJournal, tuple[int, int]]  # the line's number, its data, `Record.kept`
 
 
 class AgentPart(LastSeen):
-    """What an agent server hands out."""
+    """The cached state that an agent server saves in a snapshot."""
 
     def __init__(self, known: TrackedDict[Known], *, saves_runs: bool) -> None:
         super().__init__(known)
         self._known, self._saves_runs = known, saves_runs
         self._runs: dict[str, Run | SavedRun] = {}
-        self._lines: dict[str, bytes] = {}  # of their continuations
+        self._lines: dict[str, bytes] = {}  # the serialized continuation of each run
         self._journals = GrowingRecords[Record](self._journal, self._journal_line)
         self._aligning = set[str]()
         self._results = TrackedDict[wire.RunReply]()
@@ -80,7 +80,7 @@ class AgentPart(LastSeen):
             self._aligning.discard(name)
 
     def _start_over_reason(self, known: Known) -> str | None:
-        """Why it may not be saved."""
+        """Return the reason why the rollout cannot be saved, or None if it can."""
         if isinstance(known, KeptResult):
             return None
         reason = known.start_over_reason() if isinstance(known, Run) else None
@@ -94,6 +94,7 @@ class AgentPart(LastSeen):
             book.drop(name)
 
     def _keep(self, kept: KeptResult) -> None:
+        """Cache a finished rollout's result, if it has changed."""
         name = kept.rollout_id
         if self._results.entries.get(name) is not kept.reply:
             self._forget(name)
@@ -102,6 +103,7 @@ class AgentPart(LastSeen):
             self._lists["rows"].put(name, kept.reply.rows)
 
     def _stand(self, run: Run | SavedRun) -> None:
+        """Cache an unfinished rollout's continuation and journal version, if they have changed."""
         name, version = run.rollout_id, _version(run)
         if self._journals.version(name) != version:
             self._results.drop(name)
@@ -113,7 +115,7 @@ class AgentPart(LastSeen):
             self._lists["rows"].put(name, run.journal.rows())
 
     def share(self, file: str, restored: Mapping[str, Known]) -> dict[str, Any]:
-        """As `Part.share`. Each journal needs one more line, with the number of its new run."""
+        """Implement `Part.share`. Each journal needs one more line, for its new run number."""
         versions: dict[str, Any] = {}
         for name, run in restored.items() if file == "journals" else ():
             if isinstance(run, SavedRun) and run.lines is not None:
@@ -158,7 +160,7 @@ def _version(run: Run | SavedRun) -> Any:
 
 
 def journal_line(run: Run | SavedRun, journal: Record, number: int) -> bytes:
-    """A `_SavedJournal`, or part `number` of one."""
+    """Serialize a `_SavedJournal`, or its increment with this `number`, as one line."""
     return own_line(
         part_key(number, journal)
         | {
@@ -176,7 +178,7 @@ def _result_line(reply: wire.RunReply) -> bytes:
 
 
 def checked(read: Read) -> tuple[dict[str, SavedRun | KeptResult], wire.Report]:
-    """A saved part, as a whole, and what is said of it. Raises ValueError."""
+    """Read and validate a saved part, and return its rollouts and its report. Raises ValueError."""
     lines, runs = list[wire.Continuation](), list[SavedRun]()
     for line, run in _saved_runs(read):
         lines.append(line)
@@ -197,7 +199,7 @@ def checked(read: Read) -> tuple[dict[str, SavedRun | KeptResult], wire.Report]:
 
 
 def runs_in(read: Read) -> dict[str, SavedRun]:
-    """Of journals.jsonl. Raises ValueError."""
+    """Read the saved runs from journals.jsonl. Raises ValueError."""
     lines = list(_journals(read))
     # Lines of earlier releases may hold credentials and whole prompts, so they are written again.
     outdated = {name for name, _, saved, _ in lines if saved.journal["version"] != VERSION}

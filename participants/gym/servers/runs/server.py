@@ -1,4 +1,4 @@
-"""A server that runs rollouts: starts and continues runs, and keeps their results."""
+"""The base class of servers that start and continue runs, and retain their results."""
 
 from __future__ import annotations
 
@@ -53,13 +53,15 @@ NO_RUN_TOKEN = (
     "the NeMo Gym actor a run_token"
 )
 RESUMED_AS = {"continuation": "restored", "recovery": "recovered"}  # by `RunRequest.expect`
-MAX_CLOSED = 65_536  # rollouts of which is remembered that they are over
+MAX_CLOSED = 65_536  # how many ended rollouts are remembered
 CLOSE_TIMEOUT_S = 30.0  # for a cancelled run to end before the next run of its rollout begins
 
 
 class RunServer(Part[SavedRun | KeptResult], Generic[R]):
-    """Serves POST /run and the control routes; `app` is the ASGI app. A subclass says what a run
-    does, and when it is parked."""
+    """Serves POST /run and the control routes, as the ASGI app `app`.
+
+    A subclass defines what a run does, and when it counts as parked.
+    """
 
     kind: wire.Kind = "agent"
     mode: Mode = "export"
@@ -79,7 +81,8 @@ class RunServer(Part[SavedRun | KeptResult], Generic[R]):
         self.name, self._neighbours = name, neighbours
         self._run_admission = Admission(run_token, "run_token")
         self._known = TrackedDict[Known]()
-        self._closed: OrderedDict[str, wire.RunId] = OrderedDict()  # runs that are over
+        # the last run of each ended rollout
+        self._closed: OrderedDict[str, wire.RunId] = OrderedDict()
         self._oldest_incarnation = 0
         self._staged = {}
         self._tasks: set[asyncio.Task[None]] = set()
@@ -113,12 +116,12 @@ class RunServer(Part[SavedRun | KeptResult], Generic[R]):
 
     @abstractmethod
     async def _play(self, run: R) -> tuple[Any, str | None]:
-        """The run's result, or its error. Never raises."""
+        """Run the rollout, and return its result and its error. This must never raise."""
 
     # -- /run ----------------------------------------------------------------------------------
 
     async def aclose(self) -> None:
-        """Close the connections to the neighbours."""
+        """Close the connections to the servers that this one calls."""
         for transport in set(self._neighbours.transports.values()):
             await transport.aclose()
 
@@ -132,7 +135,7 @@ class RunServer(Part[SavedRun | KeptResult], Generic[R]):
         await response(scope, receive, send)
 
     async def _answer_run(self, request: Request) -> Response:
-        self._run_admission.check(request, NO_RUN_TOKEN)  # W13
+        self._run_admission.check(request, NO_RUN_TOKEN)  # before the body is read (W13)
         what = "the body of /run"
         self.gate.receive_context(request.headers)
         asked = await message_from(request, wire.RunRequest, what, limits.CALL_BYTES)
@@ -143,9 +146,13 @@ class RunServer(Part[SavedRun | KeptResult], Generic[R]):
         return json_answer(wire.record_of(reply))
 
     async def run(self, request: wire.RunRequest) -> wire.RunReply:
-        """One rollout, to its end. The run goes on if the caller goes away; a repeat joins it.
+        """Run one rollout to its end, and return its reply.
 
-        Raises Refused: stale_attempt, no_continuation, or why the rollout has to start over.
+        The run continues if the caller disconnects. A repeated request waits for the same run.
+
+        Raises:
+            Refused: The code is `stale_attempt`, `no_continuation`, or the reason why the rollout
+                has to start over.
         """
         check_rollout_id(request.rollout_id)
         if request.attempt_index < 0 or not 0 <= request.lineage <= request.attempt_index:
@@ -167,7 +174,7 @@ class RunServer(Part[SavedRun | KeptResult], Generic[R]):
                 if isinstance(found, KeptResult):
                     return self._hand_out(found, request)
                 return await asyncio.shield(self._start(request, known, found).reply)
-            await gate.until_open()  # H6: it waits
+            await gate.until_open()  # no run starts during a hold (H6)
 
     def _check_not_stale(self, request: wire.RunRequest) -> None:
         known = self._known.entries.get(request.rollout_id)
@@ -179,10 +186,14 @@ class RunServer(Part[SavedRun | KeptResult], Generic[R]):
 
     @staticmethod
     def _is_for(kept: KeptResult, request: wire.RunRequest) -> bool:
-        """A repeat of the run that ended, or a restored controller that knows of the result."""
+        """Return whether the retained result answers this request.
+
+        It does for a retry of the finished run, and for a restored controller that expects it.
+        """
         return request.expect == "finished" or (kept.run == request.run and not kept.restored)
 
     def _hand_out(self, kept: KeptResult, request: wire.RunRequest) -> wire.RunReply:
+        """Return a retained result under the request's run number, and keep retaining it."""
         reply = evolve(kept.reply, attempt_index=request.attempt_index)
         self._known.put(kept.rollout_id, KeptResult(reply, request.incarnation))
         return reply
@@ -213,8 +224,11 @@ class RunServer(Part[SavedRun | KeptResult], Generic[R]):
     def _found_for(
         self, request: wire.RunRequest, known: Known | None, written: SavedRun | None
     ) -> SavedRun | KeptResult | None:
-        """L6: a recovery goes on from what this server has of its history, else from what was
-        written ahead, else from the snapshot, else from its first line."""
+        """Return the state that the run continues from, or None to run from the beginning.
+
+        A recovery prefers this server's own state, then the write-ahead journal, and then the
+        snapshot (L6).
+        """
         if request.expect != "recovery":
             return self._saved_for(request, known)
         if self.mode == "restart_only" or (isinstance(known, Run) and not known.repeatable):
@@ -225,6 +239,7 @@ class RunServer(Part[SavedRun | KeptResult], Generic[R]):
         return next((found for found in best_first if found and _is_of(found, request)), None)
 
     def _heed(self, message: recovery.Recall) -> None:
+        """Stop calling the lost servers, and drop all rollouts if this one was declared lost."""
         self._neighbours.go_without(message.lost)
         if message.forget:
             for run in self._runs():
@@ -233,7 +248,10 @@ class RunServer(Part[SavedRun | KeptResult], Generic[R]):
 
     @staticmethod
     def _saved_for(request: wire.RunRequest, known: Known | None) -> SavedRun | None:
-        """R7: what the sender expects has to be here; never a silent fresh start."""
+        """Return the saved run that the request expects, or None for a fresh run.
+
+        Raises `Refused` if it is not here, instead of silently starting over (R7).
+        """
         if request.expect == "fresh":
             if request.lineage != request.attempt_index:
                 raise Refused(wire.BAD_REQUEST, "a fresh run begins its own lineage")
@@ -258,7 +276,7 @@ class RunServer(Part[SavedRun | KeptResult], Generic[R]):
         run.move(RESULT, GATE)
         gate = self.gate.seen_by(run.during_pause)
         gate.stir()
-        await gate.until_open()  # H6: no finish is recorded while closed
+        await gate.until_open()  # no result is recorded during a hold (H6)
         if run.over:
             return
         if run.journal.left:
@@ -280,7 +298,7 @@ class RunServer(Part[SavedRun | KeptResult], Generic[R]):
         return branching.Copy(journal=journal, attempt_index=known.run.attempt_index)
 
     async def _acknowledge(self, message: wire.Acknowledge) -> wire.Report:
-        """Says which of these rollouts are over here, also to one that asks again (W3)."""
+        """Drop these results, and report which rollouts have ended here, also on a retry (W3)."""
         if message.incarnation >= self._oldest_incarnation:
             here = filter(self._has, message.results)
             self._forget(list({result.rollout_id for result in here}))
@@ -288,7 +306,7 @@ class RunServer(Part[SavedRun | KeptResult], Generic[R]):
         return evolve(self.gate.status(), finished=over)
 
     def _has(self, result: wire.Finished) -> bool:
-        """By digest: after a restore the result has another run number."""
+        """Return whether this result is retained. Compare digests, as a restore renumbers runs."""
         known = self._known.entries.get(result.rollout_id)
         return isinstance(known, KeptResult) and known.reply.result_digest == result.result_digest
 
@@ -307,7 +325,7 @@ class RunServer(Part[SavedRun | KeptResult], Generic[R]):
                 rollout.cancel(wire.STALE_ATTEMPT, "its group was dropped")
         self._forget(list(known))
         if self._ahead is not None and message.incarnation >= self._oldest_incarnation:
-            # A server that is gone may have written their journals.
+            # A lost server may have written their journals.
             unknown = (name for name in message.rollouts if name not in entries)
             self._ahead.forget([(name, message.incarnation) for name in unknown])
             self._ahead.begin_anew(message.incarnation)
@@ -319,6 +337,7 @@ class RunServer(Part[SavedRun | KeptResult], Generic[R]):
         return [*written, *(name for name, it in known if it.run.incarnation <= incarnation)]
 
     def _forget(self, rollouts: Sequence[str], *, over: bool = True) -> None:
+        """Drop these rollouts and close their runs. If `over`, also remove their journal files."""
         if over and rollouts and self._ahead is not None:
             entries = self._known.entries
             self._ahead.forget([(name, entries[name].run.incarnation) for name in rollouts])
@@ -334,7 +353,7 @@ class RunServer(Part[SavedRun | KeptResult], Generic[R]):
     # -- Part ----------------------------------------------------------------------------------
 
     def freeze(self) -> None:
-        pass  # closed is enough: whatever runs parks by itself
+        pass  # runs park by themselves once the gate is closed
 
     def before_ahead(self, _: wire.Precopy) -> Iterator[None]:
         yield from self._part.look_at_all(self._stands_still)
@@ -371,16 +390,16 @@ class RunServer(Part[SavedRun | KeptResult], Generic[R]):
 
 
 def _is_of(found: SavedRun | KeptResult, request: wire.RunRequest) -> bool:
-    """Is it of the history that the request goes on with?"""
+    """Return whether the state belongs to the history that the request continues."""
     if isinstance(found, KeptResult):
         return found.run.attempt_index >= request.lineage
     return (found.lineage, found.task_digest) == (request.lineage, digest_of(request.task))
 
 
 def _next_run(known: SavedRun | KeptResult, incarnation: int) -> SavedRun | KeptResult:
-    """Run n of the snapshot continues as run n+1 (R3)."""
+    """Renumber a staged rollout, so that run n of the snapshot continues as run n+1 (R3)."""
     attempt_index = known.run.attempt_index + 1
-    if isinstance(known, SavedRun):  # it stays the same one: thousands are activated at one instant
+    if isinstance(known, SavedRun):  # updated in place, because thousands are activated at once
         known.run = wire.RunId(incarnation, attempt_index)
         return known
     reply = evolve(known.reply, attempt_index=attempt_index)

@@ -28,7 +28,12 @@ PATIENCE_S = 5.0  # a disk that hangs must not stop the rollouts
 
 @define
 class _Written:
-    """Of one run. whole: what its lines say together. broken: a write failed, so no more follow."""
+    """The progress of one run's journal file.
+
+    Attributes:
+        whole: The journal that its lines add up to.
+        broken: Whether a write has failed, after which no more lines are written.
+    """
 
     whole: Record | None = None
     version: int = -1
@@ -37,19 +42,19 @@ class _Written:
 
 
 class WriteAhead:
-    """One thread at a time writes all that has come meanwhile."""
+    """Writes journals in batches. One thread at a time writes everything that is queued."""
 
     def __init__(self, root: Path) -> None:
         self._root, self._trouble = root, Trouble(log)
         self._written = WeakKeyDictionary[Run, _Written]()
         self._waiting: dict[Run, list[bytes]] = {}
         self._over: list[tuple[str, int]] = []
-        self._incarnation = 0  # older ones are to be removed
+        self._incarnation = 0  # if not 0, the files of older incarnations have to be removed
         self._done: dict[Run, asyncio.Event] = {}
         self._writing: asyncio.Task[None] | None = None
 
     def note(self, run: Run) -> None:
-        """It is at rest."""
+        """Queue what is new in the journal of a run that has just become idle."""
         written = self._written.setdefault(run, _Written())
         if written.broken or written.version == run.journal.version or not run.repeatable:
             return
@@ -62,7 +67,7 @@ class WriteAhead:
             self._begin()
 
     async def caught_up(self, run: Run) -> None:
-        """Until what was noted of it is written."""
+        """Wait until the run's queued lines are written, for at most PATIENCE_S."""
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(PATIENCE_S):
                 if run in self._waiting:
@@ -71,6 +76,7 @@ class WriteAhead:
                     await done.wait()
 
     async def read(self, request: wire.RunRequest) -> SavedRun | None:
+        """Return what an earlier run of this history wrote, or None if nothing can be read."""
         try:
             return await to_daemon(self._read, request)
         except (OSError, ValueError) as error:
@@ -87,7 +93,7 @@ class WriteAhead:
         return await to_daemon(journal_files.rollouts_up_to, self._root, incarnation)
 
     def forget(self, rollouts: Sequence[tuple[str, int]]) -> None:
-        """These are over. rollouts: each with its incarnation."""
+        """Remove the files of ended rollouts, given as (rollout id, incarnation) pairs."""
         self._over += rollouts
         self._begin()
 
@@ -120,7 +126,7 @@ class WriteAhead:
     def _write(
         self, batch: list[tuple[Run, list[bytes], bool]], over: list[tuple[str, int]], older: int
     ) -> dict[Run, OSError]:
-        """In a thread. Returns what failed."""
+        """Write one batch and remove old files, in a thread. Return the errors by run."""
         failed: dict[Run, OSError] = {}
         for run, lines, first in batch:
             try:
@@ -128,7 +134,7 @@ class WriteAhead:
                 journal_files.append(self._root, run.rollout_id, run.run, data, first=first)
             except OSError as error:
                 failed[run] = error
-        with contextlib.suppress(OSError):  # the next restore removes what stays
+        with contextlib.suppress(OSError):  # the next restore removes any leftovers
             journal_files.remove(self._root, over)
         if older:
             journal_files.remove_older(self._root, older)
