@@ -1,1 +1,1 @@
-"""Sandboxes for agents that are programs, and how their files are saved and put back."""
+"""Sandboxes that run command-line agents, and save and restore their files."""

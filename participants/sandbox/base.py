@@ -1,4 +1,7 @@
-"""What our sandboxes share: the tool inside, the stand-ins for shells, and cleaning up."""
+"""The base class of the built-in sandboxes, which work through inside/tool.py ("the tool").
+
+It starts programs, saves and restores them, and removes the sandboxes of servers that died.
+"""
 
 from __future__ import annotations
 
@@ -29,8 +32,9 @@ from quiesce.participants.sandbox.workspace import Layout, Workspace
 
 log = logger("quiesce.sandbox")
 
-OURS = "/.quiesce"  # in a sandbox: the scripts, the real shells, and a link to Python
-# Under a name of its own, Python is not hit by an agent's `pkill python`.
+# Inside a sandbox, this folder holds our scripts, the real shells and a link to Python.
+OURS = "/.quiesce"
+# Python runs under another name, so that an agent's `pkill python` does not kill our scripts.
 INTERPRETER = "quiesce"
 SCRIPTS = {
     name: Path(__file__).with_name("inside") / name
@@ -39,10 +43,14 @@ SCRIPTS = {
 
 
 def stand_in(shell: str) -> str:
-    """The script in place of a shell. The shells that a recorded command starts skip Python."""
+    """Return the wrapper script that replaces a shell, so that its commands are recorded.
+
+    Shells that a recorded command starts go straight to the real shell, without starting Python.
+    """
     real, keeps_name = f"{OURS}/real/{shell}", shell == "bash"
     return (
-        f"#!{real}{' -p' if keeps_name else ''}\n"  # -p: BASH_ENV is for the real one to read
+        # With -p, only the real shell reads BASH_ENV, and this wrapper does not.
+        f"#!{real}{' -p' if keeps_name else ''}\n"
         '[ -z "${QUIESCE_DOOR-}" ] || [ -n "${QUIESCE_COMMAND-}" ] ||\n'
         f'  exec {OURS}/{INTERPRETER} -ISB {OURS}/shell.py {real} "$0" "$@"\n'
         f"""exec {'-a "$0" ' if keeps_name else ""}{real} "$@"\n"""
@@ -54,7 +62,7 @@ def as_list(given: str | Iterable[str]) -> list[str]:
 
 
 def inside_path(argument: str, path: object) -> str:
-    """Raises ValueError unless it names a folder in a sandbox."""
+    """Normalize a path in a sandbox. Raise ValueError unless it is absolute and below /."""
     normal = posixpath.normpath(str(path))
     if not normal.startswith("/") or not normal.strip("/"):
         raise ValueError(f"{argument}: {str(path)!r} must be an absolute path below /")
@@ -63,8 +71,11 @@ def inside_path(argument: str, path: object) -> str:
 
 @frozen
 class Opened:
-    """A sandbox whose tool answers. relayed: counts the connections from its own network to the
-    host."""
+    """A sandbox whose tool is ready for requests.
+
+    Attributes:
+        relayed: Returns how many connections were relayed from the sandbox's network to the host.
+    """
 
     send: Send
     layout: Layout
@@ -77,7 +88,11 @@ class _Ended(Struct):
 
 
 class _Program:
-    """A started program with its files and processes. new: it was not started from a state."""
+    """A running program, with the trackers of its files and processes.
+
+    Args:
+        new: True if it starts from the image, and False if it starts from a saved state.
+    """
 
     def __init__(
         self,
@@ -90,7 +105,7 @@ class _Program:
     ) -> None:
         self._opened, self.records_commands = opened, opened.records_commands
         self._workspace, home = workspace, opened.layout.home
-        # A program's temporary files are its own, like the hidden files in its home folder.
+        # With TMPDIR here, the program's temporary files count as its private files.
         self._env = {"HOME": home, "TMPDIR": f"{home}/.tmp", **launch.env}
         env = {"PWD": opened.layout.tops[0].path, **self._env, "QUIESCE_DOOR": launch.door}
         self.main = asyncio.create_task(
@@ -102,7 +117,8 @@ class _Program:
             has_ended=self.main.done,
         )  # fmt: skip
         self._in_setup, self._setup_is_unknown, self._changes_are_setup = True, False, new
-        self.unwritten: tuple[State, Contents] | None = None  # until its setup has run again
+        # A saved state that is written only after the setup has run again.
+        self.unwritten: tuple[State, Contents] | None = None
 
     async def wait(self) -> Exit:
         await asyncio.wait([self.main])
@@ -111,7 +127,8 @@ class _Program:
         return self.main.result()
 
     async def run(self, command: Sequence[str]) -> Exit:
-        self._changes_are_setup = False  # no restore repeats this command
+        # A restore does not repeat this command, so its changes must not count as setup.
+        self._changes_are_setup = False
         if self.unwritten:
             await self.put(*self.unwritten)
         return await self._run(command, self._env, {}, "")
@@ -127,7 +144,7 @@ class _Program:
             self._setup_is_unknown = False
         if self._setup_is_unknown:
             raise IncompleteState("its first save failed, so what its setup did is not known")
-        # Processes first: one that ends during the copy could leave half of its files out.
+        # Check processes first, or one that ends during the copy could have half its files saved.
         expected = await self._processes.check()
         state = await self._workspace.save(contents)
         return evolve(state, value={**state.value, "processes": expected})
@@ -164,7 +181,7 @@ class _Started:
 
 
 class ToolSandbox(ABC):
-    """A `Sandbox` whose states are files in snapshots. A subclass opens and closes sandboxes."""
+    """A `Sandbox` whose states are stored in snapshots. Subclasses open and close sandboxes."""
 
     def __init__(self, scratch: Scratch, max_bytes: int, stateless: str | Iterable[str]) -> None:
         if max_bytes <= 0:
@@ -176,11 +193,11 @@ class ToolSandbox(ABC):
 
     @abstractmethod
     async def _open(self, launch: Launch, folder: Path) -> Opened:
-        """folder: on the host, for this sandbox alone. Never cancelled."""
+        """Create a sandbox, using `folder` as its own host folder. This is never cancelled."""
 
     @abstractmethod
     async def _close(self, folder: Path) -> None:
-        """Also after an `_open` that failed, or that a dead process made."""
+        """Destroy the sandbox, even if its `_open` failed or ran in a process that has died."""
 
     async def start(self, launch: Launch, state: State | None, contents: Contents) -> Program:
         if not self._swept:
@@ -189,7 +206,8 @@ class ToolSandbox(ABC):
         claim = self._scratch.claim(launch.name)
         opening = asyncio.create_task(self._open(launch, claim.path))
         self._started[launch.name] = started = _Started(claim, opening)
-        # P12: a thread or a service would go on making what nobody could then remove.
+        # If this were cancelled, a thread or service would still create the sandbox, and nothing
+        # could remove it (P12).
         opened = await asyncio.shield(opening)
         workspace = Workspace(opened.send, opened.layout, self._max_bytes, launch.door)
         await workspace.begin(state, contents)
@@ -202,7 +220,12 @@ class ToolSandbox(ABC):
         return await self._program(name).save(contents)
 
     async def split(self, name: str, contents: Contents) -> tuple[State, State] | None:
-        """Divide the last saved state into the program's folders and the task's (P20)."""
+        """Split the last saved state into the program's folders and the task's folders (P20).
+
+        Returns:
+            The program's state and the task's state. None if processes of the setup are running, or
+            if a hard link joins the two.
+        """
         return await self._program(name).split(contents)
 
     async def put(self, name: str, state: State, contents: Contents) -> None:
@@ -215,11 +238,11 @@ class ToolSandbox(ABC):
             for task in running:
                 task.cancel()
             await self._remove(started.claim)
-            # Only now: a provider's `exec` may not give way before its container is gone.
+            # Wait last, because a provider's `exec` may not return until its container is gone.
             await asyncio.gather(*running, return_exceptions=True)
 
     async def forget(self, states: Sequence[State]) -> None:  # noqa: B027
-        """Nothing to do: these states go with their snapshots."""
+        """Do nothing, because these states are deleted with their snapshots."""
 
     def _program(self, name: str) -> _Program:
         started = self._started.get(name)
@@ -235,11 +258,11 @@ class ToolSandbox(ABC):
             claim.release()
 
     async def _sweep(self) -> None:
-        """P12: what dead servers left."""
+        """Remove the sandboxes that dead servers left behind (P12)."""
         for claim in self._scratch.abandoned():
             try:
                 await self._remove(claim)
-            except Exception as error:  # noqa: BLE001  a provider is somebody's code
+            except Exception as error:  # noqa: BLE001  a provider may raise anything
                 log.warning("cannot remove %s, which a dead server left: %r", claim.path, error)
             else:
                 log.info("removed the sandbox %s, which a dead server left", claim.path.name)

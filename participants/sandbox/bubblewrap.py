@@ -1,4 +1,4 @@
-"""The arguments of bubblewrap for one sandbox: what it sees, and what it may do (P11)."""
+"""Builds the bubblewrap command line that sets a sandbox's mounts and privileges (P11)."""
 
 from __future__ import annotations
 
@@ -17,12 +17,12 @@ from quiesce.participants.sandbox.base import INTERPRETER, OURS, SCRIPTS, stand_
 from quiesce.participants.sandbox.port import SandboxError
 from quiesce.participants.sandbox.workspace import Top
 
-Mount = tuple[object, ...]  # its place, then the arguments that precede the place
+Mount = tuple[object, ...]  # the mount point, then the bubblewrap arguments that precede it
 
 HOME, SHARED_MEMORY, USER_ID = "/home/agent", "/dev/shm", "1000"
-OLDEST = (0, 11)  # the first with --overlay
+OLDEST = (0, 11)  # the first version with --overlay
 SYSTEM = ("/usr", "/bin", "/sbin", "/lib", "/lib32", "/lib64")
-# Not all of /etc: it has the host's secrets.
+# Only these parts of /etc are mounted, because the rest has the host's secrets.
 OF_ETC = ("alternatives", "ld.so.*", "localtime", "os-release", "ssl/certs", "python3*", "java-*")
 WRITTEN = {
     "/etc/passwd": f"agent:x:{USER_ID}:{USER_ID}::{HOME}:/bin/bash\n",
@@ -36,8 +36,9 @@ CONFINED = (
     *("--cap-add", "CAP_DAC_OVERRIDE"),  # for the tool, which saves files of any mode
     *("--as-pid-1", "--new-session", "--die-with-parent", "--chdir", "/"),
 )
-# To the kernel, root's program is the owner of /dev/null and /proc/meminfo, and may change their
-# modes for the whole host. bubblewrap has no read-only mount of a device that still works.
+# If the server is root, the kernel treats the program as the owner of /dev/null and /proc/meminfo,
+# so it could change their modes for the whole host. bubblewrap cannot mount a device read-only and
+# keep it usable, so /dev is remounted first.
 AS_ROOT = (
     *("unshare", "--map-root-user", "--mount", "sh", "-c"),
     *('mount -o remount,bind,ro /dev && exec "$@"', "sh"),
@@ -45,7 +46,7 @@ AS_ROOT = (
 
 
 def find() -> str:
-    """Raises SandboxError without a bubblewrap that is new enough."""
+    """Return the path of bubblewrap. Raise SandboxError if it is missing or too old."""
     path = shutil.which("bwrap")
     if path is None or _version(path) < OLDEST:
         found = "there is none on PATH" if path is None else f"{path} is older"
@@ -69,8 +70,12 @@ def command(
     read_only: Sequence[Path],
     copy: Callable[[Path, Path], None] | None,
 ) -> tuple[list[str], list[Top]]:
-    """Also makes what it needs in `folder`. layers: the saved folders by their place, the workspace
-    first, each with its image if it has one. copy: copies an image; None mounts an overlay."""
+    """Prepare `folder` for one sandbox, and return its command line and its tracked folders.
+
+    Args:
+        layers: The image of each saved folder, or None, by mount point. The workspace comes first.
+        copy: The function that copies an image, or None to mount an overlay.
+    """
     for seen in filter(None, [*layers.values(), *read_only]):
         if folder.resolve().is_relative_to(seen.resolve()):
             raise SandboxError(f"programs would see each other in {seen}: move `scratch` out of it")
@@ -108,13 +113,14 @@ def command(
 
 def confined(bwrap: str, mounts: Iterable[Mount]) -> list[str]:
     """Return the command line, to which the sandbox's first command is appended."""
-    ordered = sorted(mounts, key=lambda mount: str(mount[0]))  # a folder before what it holds
+    ordered = sorted(mounts, key=lambda mount: str(mount[0]))  # parents before children
     flat = [str(part) for place, *how in ordered for part in (*how, place)]
     words = [bwrap, *CONFINED, "--proc", "/proc", "--dev", "/dev", *flat, "--remount-ro", "/"]
     return [*AS_ROOT, *words, "--remount-ro", "/proc"] if os.geteuid() == 0 else words
 
 
 def system() -> Iterator[Mount]:
+    """Yield read-only mounts of the host's system folders."""
     for place in SYSTEM:
         if os.path.islink(place):
             yield place, "--symlink", os.readlink(place)
@@ -125,6 +131,7 @@ def system() -> Iterator[Mount]:
 
 
 def _written(folder: Path) -> Iterator[Mount]:
+    """Write the sandbox's /etc files and shell wrappers into `folder`, and yield their mounts."""
     texts = dict(WRITTEN)
     for shell in ("sh", "bash"):  # where sh is bash, the second replaces the first
         if (real := Path("/bin", shell).resolve()).is_file():

@@ -31,25 +31,42 @@ from quiesce.participants.sandbox.requests import parsed
 from quiesce.participants.sandbox.scratch import Scratch
 from quiesce.participants.sandbox.workspace import MAX_BYTES, Layout, Top
 
-NOTE = "container"  # a file on the host with the id, for whoever cleans up
+NOTE = "container"  # the host file that records the container's id, for cleanup
 
 
 class Provider(Protocol):
     """Creates containers for `ExecSandbox`, and runs commands in them."""
 
     async def create(self, name: str, task: Mapping[str, Any]) -> str:
-        """Create a container from the task's image. Return its id, which may be `name`."""
+        """Create a container from the task's image.
+
+        Args:
+            name: A name that is unique to this start.
+            task: The rollout's task.
+
+        Returns:
+            The container's id, which may be `name`.
+        """
 
     async def exec(self, container: str, command: Sequence[str], stdin: bytes) -> bytes:
-        """Run a command without a time limit, and return its stdout. Raise if it exits non-zero.
+        """Run a command without a time limit, and raise an exception if it exits non-zero.
 
         Calls overlap, because one of them lasts as long as the program.
+
+        Args:
+            container: The id that `create` returned.
+            command: The executable and its arguments.
+            stdin: The command's input.
+
+        Returns:
+            The command's stdout.
         """
 
     async def remove(self, container: str) -> None:
         """Remove a container, which may be gone already or belong to a server that died.
 
-        If `create` never returned, `container` is the name that it was given.
+        Args:
+            container: The id that `create` returned, or the name it was given if it never returned.
         """
 
 
@@ -135,6 +152,7 @@ class ExecSandbox(ToolSandbox):
         return Layout([*tops.values()], found.home, f"{ours}/baseline", read_only, ignored)
 
     def _installation(self, ours: str) -> tuple[str, bytes]:
+        """Return the source of install.py and the JSON request for its stdin."""
         own = ["/", "/bin", "/tmp", tempfile.gettempdir(), os.path.expanduser("~")]
         request = {
             "folder": ours,
@@ -158,6 +176,7 @@ class ExecSandbox(ToolSandbox):
 
 
 def _note(folder: Path, container: str) -> None:
+    """Record the container's id atomically in the sandbox's host folder."""
     (folder / f"{NOTE}.new").write_text(container, encoding="utf-8")
     (folder / f"{NOTE}.new").replace(folder / NOTE)
 

@@ -1,4 +1,4 @@
-"""The bytes of one rollout's saved files, by SHA-256, until a snapshot takes them."""
+"""Stores the bytes of one rollout's saved files by SHA-256, until a snapshot copies them."""
 
 from __future__ import annotations
 
@@ -12,14 +12,14 @@ from pathlib import Path
 
 from quiesce.storage.disk import durable
 
-SLACK_BYTES = 1 << 24  # of unused bytes that are not worth a copy
+SLACK_BYTES = 1 << 24  # this much unused space is not worth compacting
 
 
 class Contents:
     """The bytes of one rollout's saved files, by SHA-256 digest.
 
-    They are appended to an unnamed temporary file, which disappears however the process ends. Any
-    thread may use it.
+    They are appended to an unnamed temporary file, which disappears however the process ends. The
+    class is thread-safe.
 
     Args:
         folder: Where to create that file. The default is the temporary folder.
@@ -31,22 +31,31 @@ class Contents:
         self._lock = threading.Lock()
 
     def add(self, data: bytes) -> str:
-        """Store bytes and return their digest.
+        """Store bytes, unless they are already stored.
 
-        Keep them to a few MiB, because they become one record of a snapshot.
+        Args:
+            data: At most a few MiB, because they become one record of a snapshot.
+
+        Returns:
+            Their SHA-256 digest, in hexadecimal.
         """
         digest = hashlib.sha256(data).hexdigest()
         with self._lock:
             if digest not in self._at:
                 self._open()
-                os.lseek(self._fd, self._size_bytes, os.SEEK_SET)  # past a write that failed
+                # A failed write may have moved the offset.
+                os.lseek(self._fd, self._size_bytes, os.SEEK_SET)
                 durable.write_all(self._fd, data, self._folder or tempfile.gettempdir())
                 self._at[digest] = len(data), self._size_bytes
                 self._size_bytes += len(data)
         return digest
 
     def get(self, digest: str) -> bytes:
-        """Return the bytes with this digest, or raise KeyError."""
+        """Return the bytes with this digest.
+
+        Raises:
+            KeyError: No such bytes are stored.
+        """
         length, offset = self._at[digest]
         return os.pread(self._fd, length, offset)
 
@@ -54,7 +63,11 @@ class Contents:
         return digest in self._at
 
     def compacted(self, needed: Collection[str]) -> Contents:
-        """Return a copy with only the needed digests, or itself if that would free little space."""
+        """Return a copy without unused bytes, or this object if that would free little space.
+
+        Args:
+            needed: The digests to keep.
+        """
         needed_bytes = sum(self._at[digest][0] for digest in needed)
         if self._size_bytes <= 2 * needed_bytes + SLACK_BYTES:
             return self

@@ -17,7 +17,12 @@ PROC = Path("/proc")
 
 
 def check(bwrap: str, scratch: Path, *, overlay: bool) -> None:
-    """Raises SandboxError. scratch: need not exist yet. overlay: it has to hold overlays."""
+    """Raise SandboxError if this host cannot run an `OverlaySandbox`.
+
+    Args:
+        scratch: The scratch folder, which need not exist yet.
+        overlay: Whether the scratch folder must support overlays.
+    """
     existing = next(folder for folder in (scratch, *scratch.parents) if os.path.exists(folder))
     _check_scratch(existing)
     _check_namespaces(bwrap)
@@ -66,7 +71,7 @@ def _try_out(bwrap: str, *mounts: bubblewrap.Mount) -> None:
 
 
 def failure(bwrap: str, output: str) -> SandboxError:
-    """Explain what bubblewrap printed."""
+    """Return an error with bubblewrap's output and its likely cause."""
     cause = _cause(bwrap, output)
     return SandboxError(f"bubblewrap cannot start: {output.strip()[-500:]}{cause and '. '}{cause}")
 

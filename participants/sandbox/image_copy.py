@@ -1,5 +1,8 @@
-"""Copies an image for one sandbox. Only a copy is an ordinary file system: without privileges, an
-overlay cannot rename the image's folders, and splits its hard links (P25)."""
+"""Copies an image for one sandbox.
+
+Only a copy behaves like an ordinary file system. An unprivileged overlay cannot rename the image's
+folders, and breaks its hard links on write (P25).
+"""
 
 from __future__ import annotations
 
@@ -14,7 +17,7 @@ from quiesce.participants.sandbox.port import SandboxError
 
 
 class ImageCopier:
-    """Any thread may use it. File systems with reflinks share the data of all copies."""
+    """A thread-safe copier of images. Where reflinks are supported, the copies share their data."""
 
     def __init__(self, bwrap: str) -> None:
         # An image may have files that their owner cannot read without this capability.
@@ -23,7 +26,7 @@ class ImageCopier:
         self._lock, self._promised_bytes = threading.Lock(), 0
 
     def copy(self, image: Path, target: Path) -> None:
-        """Raises SandboxError."""
+        """Copy the image into `target`. Raise SandboxError if space is short or the copy fails."""
         size_bytes = int(self._run(image, "du", "-sB1", image).split()[0])
         with self._lock:
             # A full disk would fail the commands of running programs, and lower their rewards.

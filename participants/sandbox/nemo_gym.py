@@ -1,4 +1,4 @@
-"""The sandbox providers of NeMo Gym, for `ExecSandbox`."""
+"""Adapts NeMo Gym's sandbox providers to `ExecSandbox`."""
 
 from __future__ import annotations
 
@@ -16,9 +16,10 @@ from quiesce.participants.sandbox.base import log
 from quiesce.participants.sandbox.inside.files import TEMPORARY
 from quiesce.participants.sandbox.port import SandboxError
 
-CALL_S, POLL_S = 120, 2.0  # the limit of one `exec`, and the longest pause between two
-POLL_FAILURES = 5  # in a row; one lost answer must not cost hours of work
-# `mv`: a provider that repeats this starts nothing twice. Most commands end during the loop.
+CALL_S, POLL_S = 120, 2.0  # the time limit of one `exec`, and the longest polling interval
+POLL_FAILURES = 5  # in a row, so that one lost response does not cost hours of work
+# The `mv` keeps a provider's retry from starting the command twice. Most commands end during the
+# `for` loop, and so need no further poll.
 START = """\
 if mv {at}.new {at}.in 2>/dev/null; then
   ({command} <{at}.in >{at}.out 2>{at}.err; echo $? >{at}.code) </dev/null >/dev/null 2>&1 &
@@ -52,7 +53,7 @@ class NemoGymProvider:
     async def create(self, name: str, task: Mapping[str, Any]) -> str:
         spec = self._spec(task) if callable(self._spec) else self._spec
         self._handles[name] = handle = await self._provider.create(spec)
-        await self._shell(handle, f"mkdir -p {TEMPORARY}")  # an upload would make it root's
+        await self._shell(handle, f"mkdir -p {TEMPORARY}")  # else an upload creates it as root
         for path, text in spec.files.items():
             await self._upload(handle, text.encode(), path)
         serialize = getattr(self._provider, "serialize_handle", None)
@@ -83,11 +84,12 @@ class NemoGymProvider:
             await self._provider.close(handle)
 
     async def _of_a_dead_server(self, sandbox_id: str, descriptor: Any) -> Any:
+        """Connect to a sandbox that a dead server left, or log a warning and return None."""
         why = "this provider cannot connect to one"
         if descriptor is not None:
             try:
                 return await self._provider.connect(descriptor)
-            except Exception as error:  # noqa: BLE001  no type says that it is gone
+            except Exception as error:  # noqa: BLE001  no error type means "already gone"
                 why = repr(error)
         log.warning("a dead server's sandbox %s may still run: %s", sandbox_id, why)
         return None
@@ -102,7 +104,8 @@ class NemoGymProvider:
 
     async def _shell(self, handle: Any, script: str, *, detaches: bool = False) -> str:
         run = self._provider.exec
-        if detaches:  # where this is offered, `exec` may end what a command leaves running
+        # If a provider has this variant, its plain `exec` may kill background processes.
+        if detaches:
             run = getattr(self._provider, "exec_with_background_services", run)
         result = await run(handle, script, timeout_s=CALL_S)
         if result.return_code:
@@ -122,10 +125,10 @@ class NemoGymProvider:
 
 def _write(file: Path, data: bytes) -> None:
     file.write_bytes(data)
-    file.chmod(0o644)  # it may arrive as root's
+    file.chmod(0o644)  # the uploaded copy may be owned by root
 
 
 def _read(file: Path) -> bytes:
-    if file.is_symlink() or not file.is_file():  # P11: `docker cp` copies a link as a link
+    if file.is_symlink() or not file.is_file():  # `docker cp` copies a link as a link (P11)
         raise SandboxError("the file with its output was replaced")
     return file.read_bytes()

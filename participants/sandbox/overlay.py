@@ -1,4 +1,4 @@
-"""Sandboxes on this host, with bubblewrap."""
+"""Sandboxes that run on this host, using bubblewrap."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from quiesce.participants.sandbox.scratch import Scratch
 from quiesce.participants.sandbox.workspace import MAX_BYTES, Layout
 
 Folder = Path | str
-ANSWER_BYTES = 1 << 29  # of the tool: the list of some two million files
+ANSWER_BYTES = 1 << 29  # limit on the tool's response, enough to list about two million files
 
 
 class OverlaySandbox(ToolSandbox):
@@ -105,8 +105,12 @@ class OverlaySandbox(ToolSandbox):
     async def _spawn(
         self, stack: contextlib.AsyncExitStack, command: list[str], ports: list[int], folder: Path
     ) -> tuple[socket.socket, str, list[socket.socket]]:
-        """Return the connection to the sandbox's first process, which ends when that is closed, the
-        path of its baseline, and its listeners. No program can reach the baseline's descriptor."""
+        """Start the sandbox's first process.
+
+        Returns:
+            The connection to that process, which exits when the connection closes; the path of the
+            baseline file, whose descriptor no program can reach; and a listener for each port.
+        """
         errors, kept = folder / "errors", folder / "baseline"
         host, inside = socket.socketpair(type=socket.SOCK_SEQPACKET)
         stack.enter_context(host)
@@ -118,7 +122,8 @@ class OverlaySandbox(ToolSandbox):
                 stdin=asyncio.subprocess.DEVNULL, stdout=stderr, stderr=stderr,
                 pass_fds=[inside.fileno(), file.fileno()], start_new_session=True,
             )  # fmt: skip
-        stack.push_async_callback(process.wait)  # by then every process in it has ended
+        # Once this returns, every process in the sandbox has ended.
+        stack.push_async_callback(process.wait)
         stack.callback(host.shutdown, socket.SHUT_RDWR)
         _, fds, _, _ = await to_daemon(socket.recv_fds, host, 1, len(ports))
         if not fds:
@@ -136,6 +141,7 @@ class OverlaySandbox(ToolSandbox):
 
 
 async def _send(host: socket.socket, request: bytes) -> bytes:
+    """Send a request over a new socket pair, and return the tool's response."""
     loop, answer = asyncio.get_running_loop(), bytearray()
     ours, theirs = socket.socketpair()
     try:

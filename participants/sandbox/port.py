@@ -1,4 +1,4 @@
-"""What a program server asks of a sandbox (specs/programs.md)."""
+"""The interface between a program server and a sandbox (specs/programs.md)."""
 
 from __future__ import annotations
 
@@ -76,17 +76,27 @@ class Program(Protocol):
 
     @property
     def records_commands(self) -> bool:
-        """Whether its shell commands go through the gateway, so that a replay can answer them."""
+        """Whether its shell commands are recorded at the gateway, so that they can be replayed."""
 
     async def wait(self) -> Exit:
         """Wait until the program exits.
+
+        Returns:
+            Its exit code and the end of its output.
 
         Raises:
             SandboxError: The sandbox died first.
         """
 
     async def run(self, command: Sequence[str]) -> Exit:
-        """Run another command in the program's workspace, to compute the reward."""
+        """Run another command in the program's workspace, to compute the reward.
+
+        Args:
+            command: The executable and its arguments.
+
+        Returns:
+            Its exit code and the end of its output.
+        """
 
 
 class Sandbox(Protocol):
@@ -97,10 +107,20 @@ class Sandbox(Protocol):
     """
 
     async def start(self, launch: Launch, state: State | None, contents: Contents) -> Program:
-        """Start the program on the files of `state`, or on the task's image if that is None."""
+        """Create a sandbox and start the program in it.
+
+        Args:
+            launch: The program, its task and the sandbox's name.
+            state: The saved files to start on, or None to start on the task's image.
+            contents: The bytes that `state` refers to.
+        """
 
     async def save(self, name: str, contents: Contents) -> State:
         """Return the current state of the sandbox's files.
+
+        Args:
+            name: The sandbox's `Launch.name`.
+            contents: Where to add the bytes that snapshots should store.
 
         Raises:
             IncompleteState: A restore would need more than the files.
@@ -110,6 +130,11 @@ class Sandbox(Protocol):
         """Undo the changes that the program has made since it started from this state.
 
         A sandbox that records no commands may do nothing.
+
+        Args:
+            name: The sandbox's `Launch.name`.
+            state: The state to return to.
+            contents: The bytes that `state` refers to.
 
         Raises:
             SandboxError: The files could not be reset.

@@ -1,8 +1,8 @@
 """Decides whether a restore would bring back a sandbox's processes (P21, P22).
 
-A restore starts the program again, and the program runs its setup again. So it brings back the
-program's own processes, and those of the setup as they were at the first model call. Any other
-process, and any change to one of the setup, makes the state incomplete.
+A restore starts the program again, and the program runs its setup again. That recreates the
+program's own processes, and the setup's processes as they were at the first model call. Any other
+process, and any change to a process of the setup, makes the state incomplete.
 """
 
 from __future__ import annotations
@@ -29,12 +29,12 @@ from quiesce.participants.sandbox.requests import Send, ask
 POLL_S = 0.05
 GRACE_S = 1.0  # for a short-lived process to end, before a save point is refused
 SETTLE_S = 5.0  # for the setup's processes to become idle at the first model call
-RESTORE_S = 15.0  # for them to be as saved, after a restore
+RESTORE_S = 15.0  # for the setup's processes to match the saved ones after a restore
 TOOL = "/.quiesce/quiesce "  # in the command line of our own processes
-WAKEUP_BYTES = 8  # of a read or write on an eventfd or a timerfd
-# They only keep a container alive and reap its orphans.
+WAKEUP_BYTES = 8  # the size of a read or write on an eventfd or a timerfd
+# These processes only keep a container alive and reap its orphans.
 INITS = ("appinit", "bwrap", "catatonit", "docker-init", "dumb-init", "pause", "sleep", "tini")
-# They know nothing but the files, and programs start them again on demand.
+# These derive all their state from the files, and programs restart them on demand.
 LANGUAGE_SERVERS = (
     *("*language-server*", "*langserver*", "*-lsp", "*_lsp"),
     *("clangd", "gopls", "jdtls", "pylsp", "rust-analyzer", "tsserver*"),
@@ -51,9 +51,13 @@ class _File(Struct, frozen=True):
 class Process(Struct, frozen=True):
     """A process as inside/processes.py describes it.
 
-    switches: how often it was scheduled. marked: a recorded command started it. env: digests of the
-    variables that it did not get from us. io: by thread, the bytes read and written, then the calls
-    for each. None if its details cannot be read.
+    Attributes:
+        switches: Its number of context switches.
+        marked: Whether a recorded command started it.
+        env: Digests of the environment variables that it did not inherit from quiesce.
+        wakes_itself: Whether it has an eventfd or a timerfd open.
+        io: For each thread, the bytes read, bytes written, read calls and write calls. None if the
+            process's details cannot be read.
     """
 
     pid: int
@@ -94,7 +98,12 @@ class Process(Struct, frozen=True):
 
 
 class _Table(Struct):
-    """accepted: TCP connections that listeners have ever received. ipc: System V objects."""
+    """A sandbox's process table.
+
+    Attributes:
+        accepted: The total number of TCP connections that its listeners have received.
+        ipc: Its System V IPC objects.
+    """
 
     processes: list[Process]
     accepted: int | None
@@ -102,10 +111,12 @@ class _Table(Struct):
 
 
 class _Expected(Struct):
-    """What a restore has to find at the save point, as part of a state's value.
+    """The processes that a restore must find at the save point. It is part of a state's value.
 
-    services: processes of the setup that must run. helpers: names of those that may run. env: the
-    variables that the setup gave the program.
+    Attributes:
+        services: The identities of the setup's processes that must be running.
+        helpers: The names of the setup's processes that may be running.
+        env: The environment variables that the setup gave the program.
     """
 
     services: list[str] = []
@@ -115,8 +126,12 @@ class _Expected(Struct):
 
 @frozen
 class OpenFile:
-    """by_program: the program itself has it open, not only a process of its setup. overwrites: it
-    is written at an offset that would not fit other contents."""
+    """How a file is open.
+
+    Attributes:
+        by_program: The program itself has it open, and not only a process of its setup.
+        overwrites: It is written without O_APPEND, so its offset would not fit other contents.
+    """
 
     by_program: bool
     write_only: bool
@@ -125,9 +140,11 @@ class OpenFile:
 
 @frozen
 class Running:
-    """What a sandbox's processes mean for its files.
+    """The facts about a sandbox's processes that matter when its files are restored.
 
-    has_services: processes of the setup are running. was_set_up: that, or it has set variables.
+    Attributes:
+        has_services: Processes of the setup are running.
+        was_set_up: The setup has left processes running or has set environment variables.
     """
 
     open_files: Mapping[str, OpenFile] = field(factory=dict)
@@ -139,15 +156,18 @@ IDLE = Running()
 
 
 def runner_name(launch: Launch) -> str:
-    """Return the name of the process that starts the program. The kernel keeps 15 letters."""
+    """Return the name of the process that starts the program, within the 15-character limit."""
     return f"quiesce{zlib.crc32(launch.name.encode()):08x}"
 
 
 class _Census:
-    """One table of processes, sorted by what a restore does with them.
+    """One process table, classified by what a restore does with each process.
 
-    program: the processes that call the model, those that started them, and those that read their
-    output. others: the rest, without ours, the provider's, and helpers that start on demand.
+    Attributes:
+        program: The processes that call the model, their ancestors, and the readers of their
+            output.
+        others: The rest, except our own processes, the provider's, and helpers that start on
+            demand.
     """
 
     def __init__(
@@ -169,14 +189,18 @@ class _Census:
         }
 
     def _above(self, process: Process) -> Iterator[Process]:
+        """Yield the process's ancestors, nearest first."""
         for _ in self._by_pid:  # pids are reused, so the parents may form a cycle
             if process.parent not in self._by_pid:
                 return
             yield (process := self._by_pid[process.parent])
 
     def _is_starting(self, ours: Process) -> bool:
-        """A stand-in is a shell to come until it has a child. One that only passes on output has
-        closed its input."""
+        """Return whether one of our shell wrappers has yet to start its real shell.
+
+        Such a wrapper has no child yet. A wrapper that only forwards output has none either, but it
+        has closed its stdin.
+        """
         has_child = any(one.parent == ours.pid for one in self.table.processes)
         return self.is_started_here(ours) and not has_child and bool(ours.streams[0])
 
@@ -189,7 +213,7 @@ class _Census:
         attached = [one for one in mine if main in [one, *self._above(one)]]
         callers = [one for one in (attached if earlier else mine) if one.calls_the_model]
         found = [one for one in mine if earlier and one.key in earlier.program]
-        if not callers and not found:  # a caller that protects its memory hides its sockets too
+        if not callers and not found:  # a non-dumpable caller's sockets cannot be seen
             callers = [one for one in attached if one.io is None]
         found += [one for one in mine if one is main]
         found += [up for one in callers for up in (one, *self._above(one)) if up in mine]
@@ -199,9 +223,11 @@ class _Census:
         return {one.key: one for one in found}
 
     def is_started_here(self, process: Process) -> bool:
+        """Return whether the process descends from the one that started the program."""
         return any(one is self._runner for one in self._above(process))
 
     def _is_helper(self, process: Process) -> bool:
+        """Return whether the program started the process itself, outside any recorded command."""
         return not process.marked and any(up.key in self.program for up in self._above(process))
 
     def _lineage(self, process: Process) -> list[Process]:
@@ -223,13 +249,17 @@ class _Census:
         return _matches(texts, self._stateless)
 
     def may_be_new(self, process: Process) -> bool:
-        """A provider starts processes for each of our requests."""
+        """Return whether the process may appear after the setup without blocking a save point.
+
+        This allows stateless helpers, and processes outside the program's tree, because a provider
+        starts some for each of our requests.
+        """
         if not self.is_started_here(process):
             return True
         return self._is_helper(process) and self.is_stateless(process)
 
     def is_service(self, process: Process) -> bool:
-        """A service has to go on running. Others may be one-time jobs, such as an update check."""
+        """Return whether the process must keep running, unlike a job such as an update check."""
         if self.is_started_here(process):
             return bool(process.addresses) or not self._is_helper(process)
         return bool(process.addresses) or process.started <= self._runner.started
@@ -242,9 +272,11 @@ class _Census:
 class ProcessWatch:
     """Watches the processes of one sandbox.
 
-    env: the variables that we gave the program. stateless: patterns of processes whose memory does
-    not matter. relayed: how many TCP connections have gone to the host. has_ended: whether the
-    program has.
+    Args:
+        env: The environment variables that quiesce gave the program.
+        stateless: Patterns for processes whose memory does not matter.
+        relayed: Returns how many TCP connections were relayed to the host.
+        has_ended: Returns whether the program has ended.
     """
 
     def __init__(
@@ -264,12 +296,12 @@ class ProcessWatch:
         self._refused, self._patience_s = "", RESTORE_S
 
     async def end_setup(self) -> Running:
-        """Take the processes that run now for those of the setup."""
+        """Wait for the running processes to become idle, and record them as the setup's."""
         self._setup = await self._settled(SETTLE_S, lambda _: "")
         return _running(self._setup)
 
     async def check(self) -> Any:
-        """Return what a restore has to find, as JSON. Raises IncompleteState."""
+        """Return what a restore must find, as JSON, or raise IncompleteState."""
         deadline = asyncio.get_running_loop().time() + GRACE_S
         while (now := await self._census()) is not None and (lost := self._lost(now)):
             if lost == self._refused or asyncio.get_running_loop().time() >= deadline:
@@ -280,8 +312,11 @@ class ProcessWatch:
         return msgspec.to_builtins(self._expected(now))
 
     async def restore(self, saved: Any) -> Running:
-        """Wait until the setup's processes are as `check` saw them. Raises SandboxError if they
-        never are. saved: None for a state of format 1, or of a program that had ended."""
+        """Wait until the setup's processes match the saved ones, or raise SandboxError.
+
+        Args:
+            saved: What `check` returned. None for a state of format 1, or if the program had ended.
+        """
         try:
             expected = msgspec.convert(saved, _Expected | None)
         except ValueError as error:
@@ -301,7 +336,10 @@ class ProcessWatch:
         return _running(now)
 
     async def _restore_unknown(self) -> Running:
-        """Nothing says that a service was unused, and this one has started on the saved files."""
+        """Restore without a record of the processes, and raise SandboxError if a service runs.
+
+        Nothing shows that the saved service was unused, and the new one started on the saved files.
+        """
         running = await self.end_setup()
         if (now := self._setup) is not None:
             for one in filter(now.is_started_here, now.others.values()):
@@ -317,12 +355,12 @@ class ProcessWatch:
         return _running(await self._census())
 
     async def note_restored_files(self) -> None:
-        """Putting files back is no change to the processes that have them open."""
+        """Record the setup's processes again, so that restoring their open files is no change."""
         if self._setup is not None and any(one.files for one in self._setup.others.values()):
             await self.end_setup()
 
     async def _census(self) -> _Census | None:
-        """Return None if the program has ended."""
+        """Fetch and classify the process table. Return None if the program has ended."""
         deadline = asyncio.get_running_loop().time() + self._patience_s
         while not self._has_ended():
             table, _ = await ask(
@@ -344,7 +382,7 @@ class ProcessWatch:
         return None
 
     async def _settled(self, limit_s: float, problem: Callable[[_Census], str]) -> _Census | None:
-        """Wait until there is no problem, and the setup's processes have finished starting."""
+        """Poll until `problem` returns "" and the setup's processes are idle, or time is up."""
         deadline, before = asyncio.get_running_loop().time() + limit_s, None
         while (now := await self._census()) is not None:
             idle = not now.others or (before is not None and _is_idle(before, now))
@@ -355,7 +393,7 @@ class ProcessWatch:
         return now
 
     def _lost(self, now: _Census) -> str:
-        """Say what a restore would lose, if anything."""
+        """Describe what a restore would lose, or return "" if it would lose nothing."""
         setup = self._setup or now
         before = setup.others if self._setup else {}
         for key, one in before.items():
@@ -388,12 +426,13 @@ def _matches(texts: Collection[str], patterns: Iterable[str]) -> bool:
 
 
 def _identity(process: Process) -> str:
-    """Equal for the same service in two starts."""
+    """Return a string that identifies the same service across starts."""
     same = process.command, process.cwd, process.addresses
     return f"{process.name} {hashlib.sha256(repr(same).encode()).hexdigest()[:16]}"
 
 
 def _difference(now: _Census, expected: _Expected) -> str:
+    """Describe a missing or unexpected process, or return "" if there is none."""
     services, helpers, extra = Counter(expected.services), Counter(expected.helpers), []
     for one in now.others.values():
         if services[_identity(one)]:
@@ -423,9 +462,14 @@ def _any_listens(census: _Census) -> bool:
 
 
 def _may_have_changed(before: Process, now: Process, *, connected: bool) -> bool:
-    """A process that was never scheduled is unchanged. Many idle servers wake up to poll, so one
-    that ran is unchanged too if no input can have reached it. connected: some listener in the
-    sandbox has received a TCP connection."""
+    """Return whether the process's memory may have changed between the two observations.
+
+    A process that was not scheduled is unchanged. Many idle servers wake up to poll, so one that
+    ran also counts as unchanged if no input can have reached it.
+
+    Args:
+        connected: Whether any listener in the sandbox has received a TCP connection in between.
+    """
     if _surroundings(before) != _surroundings(now) or now.state == "R":
         return True
     if 0 < now.switches == before.switches:
@@ -437,13 +481,16 @@ def _may_have_changed(before: Process, now: Process, *, connected: bool) -> bool
 
 
 def _surroundings(process: Process) -> tuple[object, ...]:
-    """Its output is left out, because other processes may write to the same file."""
+    """Return the process's visible state, without stdout and stderr, which others may share."""
     files = {file for file in process.files if file.fd not in (1, 2)}
     return process.command, process.cwd, process.sockets, process.state in "Tt", files
 
 
 def _has_done_io(before: Process, now: Process) -> bool:
-    """An event loop that wakes itself, as for garbage collection, does not count."""
+    """Return whether the process has read or written anything.
+
+    An event loop that only wakes itself up, for example for garbage collection, does not count.
+    """
     for thread, counts in (now.io or {}).items():
         earlier = (before.io or {}).get(thread, (0, 0, 0, 0))
         read, written, reads, writes = (a - b for a, b in zip(counts, earlier, strict=True))

@@ -1,7 +1,7 @@
-"""Decides which files a restored program keeps when the saved ones are put back (P9, P22).
+"""Decides which files a restored program keeps when the saved files are written (P9, P22).
 
-By then it has run its setup again, and in a replay its own tools. The saved files win, except over
-files that belong to the new processes.
+By then the program has run its setup again, and in a replay also its own tools. The saved files
+take precedence, except over files that belong to the new processes.
 """
 
 from __future__ import annotations
@@ -20,23 +20,25 @@ from quiesce.participants.sandbox.tree import Node, Tree, above, shown
 
 
 def fingerprint(node: Node) -> str:
-    """Return a digest of what a process would read there, without times or permissions."""
+    """Return a digest of the node's content, ignoring times and permissions."""
     content = node.kind, node.size, node.target, node.chunks
     return hashlib.sha256(repr(content).encode()).hexdigest()[:16]
 
 
 def is_private(path: str, home: str | None) -> bool:
-    """Programs keep their logs and settings below hidden names in the home folder."""
+    """Return whether the path is under `~/.*`, where programs keep their logs and settings."""
     return home is not None and path.startswith(f"{home}/.")
 
 
 @frozen(kw_only=True)
 class PutBack:
-    """The facts of one restore.
+    """The inputs from which one restore decides which files to keep.
 
-    setup: fingerprints of the files that the saved run's setup changed, if known. removed: paths
-    that the saved run once had. door: the URL of this start. is_exact: whether a path is in a
-    folder of the task, where nothing may be added.
+    Attributes:
+        setup: Fingerprints of the files that the saved run's setup changed, if known.
+        removed: Paths that the saved run once had and then deleted.
+        door: The gateway URL of this start.
+        is_exact: Returns whether a path is in a task folder, where no files may be added.
     """
 
     setup: Mapping[str, str] | None
@@ -48,8 +50,12 @@ class PutBack:
     is_exact: Callable[[str], bool]
 
     def kept(self, now: Tree, saved: Tree) -> set[str]:
-        """Return the paths to leave as they are. Raises SandboxError if neither version of a file
-        fits both the saved history and the new processes."""
+        """Return the paths to leave as they are.
+
+        Raises:
+            SandboxError: Neither version of a file fits both the saved history and the new
+                processes.
+        """
         kept = set[str]()
         for path, node in now.items():
             then = saved.get(path)
@@ -61,7 +67,7 @@ class PutBack:
         return kept
 
     def setup_after(self, kept: Collection[str], now: Tree, saved: Tree) -> dict[str, str] | None:
-        """Return `setup` for the next restore, for which the kept files are those of the setup."""
+        """Return `setup` for the next restore, with new fingerprints for the setup's kept files."""
         if self.setup is None:
             return None
         renewed = [path for path in kept if path in saved and self._is_of_setup(path, saved[path])]
@@ -74,6 +80,7 @@ class PutBack:
         return path in self.removed or path in (self.setup or ())
 
     def _keeps_new(self, path: str, node: Node) -> bool:
+        """Return whether to keep a file that the saved state does not have."""
         if path in self.running.open_files:
             return True
         if self._was_removed(path):
@@ -81,6 +88,7 @@ class PutBack:
         return not self.is_exact(path) or node.kind == "socket" or self._names_the_door(node)
 
     def _keeps_changed(self, path: str, node: Node, then: Node) -> bool:
+        """Return whether to keep the current `node` instead of its saved version, `then`."""
         opened, private = self.running.open_files.get(path), is_private(path, self.home)
         if opened is not None and opened.by_program and (private or opened.overwrites):
             return True
@@ -102,11 +110,13 @@ class PutBack:
         )
 
     def _is_of_setup(self, path: str, node: Node) -> bool:
+        """Return whether the node has the content that the saved run's setup wrote."""
         return (self.setup or {}).get(path) == fingerprint(node)
 
     def _names_the_door(self, node: Node) -> bool:
+        """Return whether the file contains the gateway URL of this start."""
         return any(self.door.encode() in self.contents.get(digest) for _, digest in node.chunks)
 
     def _without_numbers(self, node: Node) -> list[bytes]:
-        """Two logs of the same events differ in their times and process ids."""
+        """Return the file's chunks without digits, because times and pids vary between logs."""
         return [re.sub(rb"\d+", b"", self.contents.get(digest)) for _, digest in node.chunks]

@@ -1,4 +1,4 @@
-"""Carries connections from a sandbox's own network to the same port on the host's loopback."""
+"""Relays connections from a sandbox's network to the same port on the host's loopback."""
 
 from __future__ import annotations
 
@@ -7,12 +7,13 @@ import contextlib
 import socket
 from collections.abc import Callable
 
-MAX_CONNECTIONS = 256  # of one port of one sandbox; more wait, and cost the host no descriptor
+# Per port and sandbox. Further connections wait, and use no descriptor on the host.
+MAX_CONNECTIONS = 256
 PIECE_BYTES = 1 << 16
 
 
 async def relay(listener: socket.socket, accepted: Callable[[], None] = lambda: None) -> None:
-    """Run until cancelled. `accepted` is called for each connection."""
+    """Relay the listener's connections until cancelled, calling `accepted` for each."""
     room = asyncio.Semaphore(MAX_CONNECTIONS)
     listener.setblocking(False)
     async with asyncio.TaskGroup() as connections:
@@ -30,7 +31,7 @@ async def relay(listener: socket.socket, accepted: Callable[[], None] = lambda: 
 
 
 async def _accepted(listener: socket.socket) -> socket.socket:
-    """`loop.sock_accept` leaks a connection that arrives just as it is cancelled."""
+    """Accept a connection. `loop.sock_accept` would leak one that arrives as it is cancelled."""
     loop, ready = asyncio.get_running_loop(), asyncio.Event()
     loop.add_reader(listener, ready.set)
     try:

@@ -1,4 +1,4 @@
-"""Sends one request to the tool inside a sandbox, and checks the form of its answer (P11)."""
+"""Sends requests to the tool inside a sandbox, and validates its responses (P11)."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from quiesce.fsm.ports.daemons import to_daemon
 from quiesce.participants.sandbox.port import SandboxError
 
 T = TypeVar("T")
-Send = Callable[[bytes], Awaitable[bytes]]  # a request to the tool, and its answer
+Send = Callable[[bytes], Awaitable[bytes]]  # sends a request to the tool and returns its response
 
 
 class _Failed(msgspec.Struct):
@@ -20,12 +20,17 @@ class _Failed(msgspec.Struct):
 
 
 async def ask(send: Send, kind: type[T], data: bytes = b"", **request: Any) -> tuple[T, bytes]:
-    """One operation of the tool. Raises SandboxError."""
+    """Run one operation of the tool, and return its decoded response and the bytes after it.
+
+    Raises:
+        SandboxError: The operation failed, or the response is malformed.
+    """
     answer = await send(json.dumps(request).encode() + b"\n" + data)
     return await to_daemon(parsed, answer, kind)
 
 
 def parsed(answer: bytes, kind: type[T]) -> tuple[T, bytes]:
+    """Split a response into its JSON line, decoded as `kind`, and the bytes after it."""
     line, _, data = answer.partition(b"\n")
     try:
         if line.startswith(b'{"error"'):

@@ -1,4 +1,4 @@
-"""Folders that belong to a living process: the next one finds what a dead one left (P12)."""
+"""Scratch folders that a process locks, so that others can find them once it has died (P12)."""
 
 from __future__ import annotations
 
@@ -15,8 +15,10 @@ from quiesce.storage.disk import durable
 
 
 class Claim:
-    """A locked folder. The kernel lets go of the lock when its process dies. Raises
-    BlockingIOError if another process has it."""
+    """An exclusive lock on a folder, which the kernel releases when the process dies.
+
+    The constructor raises BlockingIOError if the folder is already locked.
+    """
 
     def __init__(self, path: Path) -> None:
         self.path, self._fd = path, os.open(path, durable.DIRECTORY)
@@ -24,12 +26,12 @@ class Claim:
             fcntl.flock(self._fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
 
     def release(self) -> None:
-        """Leave it to the next sweep. Safe to repeat."""
+        """Unlock the folder and leave it for the next cleanup. This is idempotent."""
         fd, self._fd = self._fd, -1
         durable.close(fd)
 
     def remove(self) -> None:
-        """With coreutils: they follow no link, and no tree is too deep for them."""
+        """Delete and unlock the folder, using coreutils because they handle links and any depth."""
         try:
             for command in (("chmod", "-R", "u+rwX"), ("rm", "-rf", "--one-file-system")):
                 done = subprocess.run([*command, self.path], capture_output=True, check=False)
@@ -40,8 +42,11 @@ class Claim:
 
 
 class Scratch:
-    """The claims of one kind. parent: the default is the temporary folder. Every method touches
-    the disk."""
+    """The folder that holds the claims of one kind of sandbox. All methods do blocking I/O.
+
+    Args:
+        parent: Where to create it. The default is the temporary folder.
+    """
 
     def __init__(self, parent: Path | str | None, kind: str) -> None:
         above = Path(parent or tempfile.gettempdir()).expanduser().absolute()
@@ -53,7 +58,7 @@ class Scratch:
             return Claim(self.path / name)
 
     def abandoned(self) -> Iterator[Claim]:
-        """Those whose process is gone. The caller removes or releases each."""
+        """Lock and yield each folder whose process is gone. The caller removes or releases it."""
         with self._alone():
             names = os.listdir(self.path)
         for name in names:
@@ -62,7 +67,7 @@ class Scratch:
 
     @contextlib.contextmanager
     def _alone(self) -> Iterator[None]:
-        """A new folder is locked before a sweep can see it."""
+        """Lock the scratch folder, so that no cleanup sees a new folder before it is claimed."""
         self.path.mkdir(0o700, parents=True, exist_ok=True)
         with durable.opened(os.open(self.path, durable.DIRECTORY)) as fd:
             status = os.fstat(fd)

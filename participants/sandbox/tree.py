@@ -1,4 +1,4 @@
-"""What differs from an image, as data, and the steps from one such tree to another. No I/O."""
+"""Represents a sandbox's differences from its image as a tree, and compares trees. No I/O."""
 
 from __future__ import annotations
 
@@ -15,8 +15,13 @@ Name = Annotated[str, Meta(max_length=4096)]  # a path
 
 
 class Node(Struct, frozen=True, omit_defaults=True, gc=False):
-    """One path. was: what the image has there; `replaced` is a folder that was recreated in place
-    of the image's. chunks: number and digest of those of a file that are not all zeros."""
+    """The state of one path.
+
+    Attributes:
+        was: What the image has at this path. `replaced` means that the image's folder was deleted
+            and created again.
+        chunks: The number and digest of each chunk of a file that is not all zeros.
+    """
 
     kind: Literal["file", "dir", "link", "hard_link", "fifo", "socket", "gone"]
     was: Literal["", "dir", "other", "replaced"] = ""
@@ -29,17 +34,21 @@ class Node(Struct, frozen=True, omit_defaults=True, gc=False):
     chunks: tuple[tuple[Count, str], ...] = ()
 
 
-Tree = Mapping[str, Node]  # by absolute path, whose bytes are read as Latin-1
+Tree = Mapping[str, Node]  # by absolute path, with its bytes decoded as Latin-1
 GONE = Node("gone")
 
 
 def shown(path: str) -> str:
+    """Format a Latin-1 path for a message."""
     return repr(os.fsdecode(path.encode("latin-1", "replace"))[:300])
 
 
 def changes(now: Tree, wanted: Tree) -> dict[str, Node]:
-    """The nodes to make. Raises SandboxError where that needs a file of the image:
-    it was changed, and nobody kept the original (P9)."""
+    """Return the nodes to write to turn `now` into `wanted`.
+
+    Raises:
+        SandboxError: This needs a file of the image that was changed and has no saved copy (P9).
+    """
     remade = {p for p, node in wanted.items() if node.was == "replaced" != now.get(p, GONE).was}
     if remade:
         now = {path: node for path, node in now.items() if remade.isdisjoint(above(path))}
@@ -54,7 +63,7 @@ def changes(now: Tree, wanted: Tree) -> dict[str, Node]:
     for path, node in now.items():
         then = wanted.get(path)
         if any(wanted.get(folder, _FOLDER).kind != "dir" for folder in above(path)):
-            continue  # it goes with that folder
+            continue  # it is removed with that folder
         if then is None and not node.was:
             made[path] = GONE
         elif _has_lost_the_image(node, then):
@@ -78,10 +87,12 @@ _FOLDER = Node("dir")
 
 
 def _has_lost_the_image(node: Node, wanted: Node | None) -> bool:
+    """Return whether `wanted` needs content of the image that `node` has overwritten."""
     hides_the_folder = node.kind != "dir" or node.was == "replaced"
     return wanted is None or (wanted.was == wanted.kind == "dir" and hides_the_folder)
 
 
 def above(path: str) -> Iterator[str]:
+    """Yield the path's ancestors, innermost first, without the root."""
     while path := path.rpartition("/")[0]:
         yield path

@@ -1,7 +1,7 @@
-"""Saves and puts back the files of one sandbox, through the tool inside it (P8, P9).
+"""Saves and restores the files of one sandbox, through the tool inside it (P8, P9).
 
-The host opens no path that a program chose, and believes nothing that comes out of a sandbox but
-the bytes, whose digests it makes itself.
+The host never opens a path that a program chose. It does not trust the sandbox's responses, and
+computes the digests of the received bytes itself.
 """
 
 from __future__ import annotations
@@ -28,20 +28,23 @@ from quiesce.participants.sandbox.tree import Count, Name, Node, Tree, changes, 
 
 T = TypeVar("T")
 Chunk = tuple[str, int, int]  # path, number, length
-VERSION = 2  # of a state's value and its pages; format 1 has no `origin` and no `removed`
-BATCH_BYTES, BATCH_ITEMS = 1 << 24, 4096  # of one request
+# The format of a state's value and its pages. Format 1 has no `origin` and no `removed`.
+VERSION = 2
+BATCH_BYTES, BATCH_ITEMS = 1 << 24, 4096  # limits per request
 MAX_BYTES = 1 << 32
-LOOKS = 5  # at files that vanish or change while they are read
+LOOKS = 5  # the most scans to try while files vanish or change as they are read
 
 
 @frozen
 class Top:
-    """A folder whose changes are saved, or only noticed.
+    """A top-level folder whose changes are saved or watched.
 
-    role: `task` folders are put back exactly. In `program` folders, such as the home folder, a
-    restored program also keeps the files that it has added. `watched` folders are not saved, so a
-    change there makes the state incomplete. lower: where the tool sees the image. upper: where it
-    sees the changes, if the folder is an overlay.
+    Attributes:
+        role: A `task` folder is restored exactly. In a `program` folder, such as the home folder, a
+            restored program also keeps the files that it has added. A `watched` folder is not
+            saved, so a change there makes the state incomplete.
+        upper: The path at which the tool sees the changes, if the folder is an overlay.
+        lower: The path at which the tool sees the image.
     """
 
     path: str
@@ -54,9 +57,12 @@ class Top:
 class Layout:
     """Where a sandbox's files are.
 
-    tops: the workspace first. baseline: the file in which the tool lists the image. read_only:
-    further folders of the image. ignored: paths that are neither saved nor watched. cache: the
-    tool's digests of this image from an earlier start; each start updates it.
+    Attributes:
+        tops: The saved and watched folders. The workspace comes first.
+        baseline: The file in which the tool stores its listing of the image.
+        read_only: Further folders that belong to the image.
+        ignored: Paths that are neither saved nor watched.
+        cache: The tool's digests of this image from an earlier start. Each start updates it.
     """
 
     tops: Sequence[Top]
@@ -68,7 +74,12 @@ class Layout:
 
 
 class _Seen(Struct, gc=False):
-    """stamp: equal as long as the file is. sparse: the chunks that hold data, if not all do."""
+    """One path in a scan.
+
+    Attributes:
+        stamp: A value that changes whenever the file does.
+        sparse: The numbers of the chunks that hold data, or None if the file is not sparse.
+    """
 
     node: Node
     stamp: str
@@ -92,7 +103,11 @@ class _Begun(Struct):
 
 
 class _Value(Struct):
-    """image: a digest of names and sizes. pages, origin, removed: digests in `Contents`."""
+    """The JSON value of a saved `State`.
+
+    `image` is a digest of the names and sizes in the workspace's image. `pages`, `origin` and
+    `removed` are digests in `Contents`.
+    """
 
     version: int
     image: str
@@ -103,12 +118,15 @@ class _Value(Struct):
 
 
 class _Origin(Struct):
-    """How the rollout began.
+    """The rollout's image, and what its setup did.
 
-    image: its digests by folder. setup: a fingerprint of each file that the setup changed, if that
-    is known. watched: the paths that it changed in watched folders. cleared: the image's folders
-    that it deleted. from_image: a restore runs the setup on the image, and writes the saved files
-    only at the save point (P22).
+    Attributes:
+        image: The image's digests, by folder.
+        setup: A fingerprint of each file that the setup changed, if known.
+        watched: The paths that the setup changed in watched folders.
+        cleared: The image's folders that the setup deleted.
+        from_image: Whether a restore runs the setup on the image, and writes the saved files only
+            at the save point (P22).
     """
 
     image: dict[str, str]
@@ -127,8 +145,13 @@ class _Saved:
 
 @frozen
 class _Page:
-    """The files of some folders. stamp: the tool's digest of them. contents: of the page itself,
-    which is `digest`, and of its files."""
+    """The changed files of a group of folders, which are scanned and stored as a unit.
+
+    Attributes:
+        stamp: The tool's digest of the page, which shows whether it has changed.
+        digest: The digest of the encoded page in `Contents`.
+        contents: `digest`, and the digests of all chunks of its files.
+    """
 
     stamp: str
     seen: dict[str, _Seen]
@@ -138,7 +161,12 @@ class _Page:
 
 
 class Workspace:
-    """max_bytes: of all changed files. door: the URL of this start."""
+    """Tracks, saves and restores the files of one sandbox.
+
+    Args:
+        max_bytes: The limit on the total size of changed files.
+        door: The gateway URL of this start.
+    """
 
     def __init__(self, send: Send, layout: Layout, max_bytes: int, door: str) -> None:
         self._send, self._layout, self._max_bytes, self._door = send, layout, max_bytes, door
@@ -157,13 +185,13 @@ class Workspace:
         self._sizes, self._pages = "", dict[str, _Page]()
         self._origin = _Origin({})
         self._removed = set[str]()  # paths in program folders that an earlier state had
-        # The image's folders that were once gone. A replay cannot bring them back, so a later
-        # folder of the same name must be saved as a new one.
+        # The image's folders that were deleted at some point. A replay cannot bring them back, so a
+        # later folder of the same name must be saved as a new one.
         self._cleared = set[str]()
-        self._side_effects: Tree = {}  # what writing the saved files changed besides
+        self._side_effects: Tree = {}  # other changes caused by writing the saved files
         self._watched: dict[str, str] = {}
         self._watched_after_setup: dict[str, str] = {}
-        self._halves: dict[str, tuple[_Page, _Page]] = {}  # by the digest of the whole page
+        self._halves: dict[str, tuple[_Page, _Page]] = {}  # by the digest of the unsplit page
 
     async def begin(self, state: State | None, contents: Contents) -> None:
         """Prepare a new sandbox, before the program starts."""
@@ -185,11 +213,11 @@ class Workspace:
 
     @property
     def writes_late(self) -> bool:
-        """Whether `begin` has left the saved files to `put`."""
+        """Whether the saved files are written by `put` after the setup, and not by `begin`."""
         return self._origin.from_image
 
     async def end_setup(self, contents: Contents, running: Running) -> None:
-        """Note what the program has done before its first model call (P22)."""
+        """Record the changes that the program made before its first model call (P22)."""
         await self._look_until_still(contents)
         tree = self._tree()
         setup = await to_daemon(lambda: {path: fingerprint(node) for path, node in tree.items()})
@@ -202,7 +230,7 @@ class Workspace:
         self._watched_after_setup = self._watched
 
     async def save(self, contents: Contents) -> State:
-        """Raises IncompleteState if a watched folder has changed since the setup (P23)."""
+        """Return the files' state. Raise IncompleteState if a watched folder has changed (P23)."""
         await self._look_until_still(contents)
         if changed := self._watched.items() ^ self._watched_after_setup.items():
             raise IncompleteState(
@@ -212,6 +240,7 @@ class Workspace:
         return await to_daemon(self._state, self._pages.values(), contents)
 
     async def put(self, state: State, contents: Contents, running: Running = IDLE) -> None:
+        """Reset the files to `state`, except those that the new processes must keep (P9)."""
         await self._look_until_still(contents)
         saved = await to_daemon(self._read_state, state, contents)
         if saved.origin and (other := self._watched.keys() ^ saved.origin.watched):
@@ -234,8 +263,11 @@ class Workspace:
         )  # fmt: skip
 
     async def put_task(self, state: State, contents: Contents, running: Running) -> None:
-        """Change the task's files as the commands of a replayed turn did (P20). Programs notice a
-        change by its time, so only files with other contents are written, with the present time."""
+        """Apply the changes that a replayed turn's commands made to the task's files (P20).
+
+        Programs detect changes by modification time. So files that differ only in that time are
+        left alone, and the others are written with the current time.
+        """
 
         def to_make() -> Tree:
             saved = self._read_state(state, contents)
@@ -250,8 +282,10 @@ class Workspace:
             await self._look(contents, made)
 
     def split(self, contents: Contents) -> tuple[State, State] | None:
-        """Return the last saved state as the program's folders and the task's, or None if a hard
-        link joins the two."""
+        """Split the last saved state into the program's folders and the task's folders.
+
+        Return None if a hard link joins the two.
+        """
         halves = {
             page.digest: self._halves.get(page.digest) or self._halved(page, contents)
             for page in self._pages.values()
@@ -275,7 +309,7 @@ class Workspace:
         return {path: one.node for page in self._pages.values() for path, one in page.seen.items()}
 
     def _is_exact(self, path: str) -> bool:
-        """Tops may lie in each other. The innermost decides."""
+        """Return whether the path is in a task folder. Of nested tops, the innermost decides."""
         top = max(filter(path.startswith, self._roles), key=len, default="")
         return self._roles.get(top) == "task"
 
@@ -290,7 +324,7 @@ class Workspace:
         return State(msgspec.to_builtins(value), needed, external=False)
 
     def _read_state(self, state: State, contents: Contents) -> _Saved:
-        """Raises SandboxError if it is damaged, or of another image (P24)."""
+        """Decode a state. Raise SandboxError if it is damaged or from another image (P24)."""
 
         def read(digest: str, kind: type[T]) -> T:
             return msgspec.json.decode(contents.get(digest), type=kind)
@@ -316,8 +350,12 @@ class Workspace:
     # -- out of the sandbox --------------------------------------------------------------------
 
     async def _look_until_still(self, contents: Contents) -> None:
-        """A waiting program may still rename or rewrite its own files, which tears their copies.
-        A file that grows again in a later look is a log, of which any beginning will do."""
+        """Scan repeatedly until no file changes while it is read.
+
+        A waiting program may still rename or rewrite its own files, which makes their copies
+        inconsistent. A file that grows during a later scan is treated as a log, of which any prefix
+        is acceptable.
+        """
         for look in range(1, LOOKS + 1):
             try:
                 growth = await self._look(contents, {})
@@ -330,9 +368,13 @@ class Workspace:
         raise SandboxError(f"{shown(min(torn))} changes whenever it is read")
 
     async def _look(self, contents: Contents, written: Tree) -> dict[str, int]:
-        """Bring the pages up to date, all or none. written: just now, so not worth reading.
+        """Scan the sandbox and read its changed files, updating all pages or none.
 
-        Returns the files that changed meanwhile, with the bytes by which each has grown.
+        Args:
+            written: Nodes that were just written, and so need not be read.
+
+        Returns:
+            The growth in bytes of each file that changed while it was read.
         """
         known = {number: page.stamp for number, page in self._pages.items()}
         self._cleared.update(_cleared_in(written.items()))
@@ -375,7 +417,7 @@ class Workspace:
     def _unread(
         self, changed: Mapping[str, dict[str, _Seen]], kept: Iterable[_Page], written: Tree
     ) -> dict[str, _Seen]:
-        """The files to read. The others get the chunks that they had."""
+        """Return the files that must be read, and fill in the known chunks of the others."""
         unread, size_bytes = {}, sum(page.size_bytes for page in kept)
         for number, page in changed.items():
             before = self._pages[number].seen if number in self._pages else {}
@@ -405,7 +447,12 @@ class Workspace:
         in_use: Collection[str] = (),
         intact: Collection[str] = (),
     ) -> None:
-        """in_use: files that keep their inodes. intact: files that have their contents already."""
+        """Write these nodes into the sandbox.
+
+        Args:
+            in_use: Open files, which must keep their inodes.
+            intact: Files that already have the right contents.
+        """
         batches = _batches(_steps(made, contents, in_use, intact))
         while batch := await to_daemon(next, batches, None):
             steps, data = [step for step, _ in batch], b"".join(data for _, data in batch)
@@ -413,6 +460,7 @@ class Workspace:
 
 
 def _cleared_in(nodes: Iterable[tuple[str, Node]]) -> list[str]:
+    """Return the paths at which a folder of the image was deleted or replaced."""
     return [
         path for path, node in nodes if node.was == "replaced" or node.was == "dir" != node.kind
     ]
@@ -423,6 +471,7 @@ def _latin(path: str) -> str:
 
 
 def _dated(node: Node, present: Node | None) -> Node:
+    """Return `present` if only its mtime differs, or else `node`, dated now if it is a file."""
     if present is not None and structs.replace(node, mtime_ns=present.mtime_ns) == present:
         return present
     return structs.replace(node, mtime_ns=time.time_ns()) if node.kind == "file" else node
@@ -443,7 +492,7 @@ def _chunks(path: str, seen: _Seen) -> Iterator[Chunk]:
 
 
 def _to_read(path: str, seen: _Seen) -> list[Chunk]:
-    """An empty file gets an empty chunk, because it may be in the middle of a rewrite."""
+    """Return the chunks to read. An empty file gets one too, because it may be mid-rewrite."""
     return list(_chunks(path, seen)) or [(path, 0, 0)] * (seen.node.kind == "file")
 
 
@@ -474,6 +523,7 @@ def _keep(
     contents: Contents,
     chunks: Mapping[str, list[tuple[int, str]]],
 ) -> None:
+    """Validate a `read` response, store its bytes in `contents` and list them in `chunks`."""
     too_long = any(length > chunk[2] for chunk, length in zip(asked, lengths, strict=False))
     if too_long or len(lengths) != len(asked) or sum(lengths) != len(data):
         raise SandboxError("the sandbox sent other bytes than it was asked for")
@@ -493,8 +543,11 @@ def _page(stamp: str, seen: dict[str, _Seen], contents: Contents) -> _Page:
 def _steps(
     made: Tree, contents: Contents, in_use: Collection[str], intact: Collection[str]
 ) -> Iterator[tuple[tuple[Any, bytes], int]]:
-    """Each with its bytes. Parents come first, and hard links after their files. Modes come last,
-    children first: they may forbid writing."""
+    """Yield the steps of a `write` request, each with its bytes and their length.
+
+    Parents come first, and hard links come after their targets. Modes are set last, children first,
+    because they may forbid writing.
+    """
     made = {p: made[p] for p in sorted(made, key=lambda p: (made[p].kind == "hard_link", p))}
     said = {p: msgspec.to_builtins(structs.replace(node, chunks=())) for p, node in made.items()}
     for path, node in _without(made, intact).items():

@@ -1,1 +1,1 @@
-"""Scripts that run inside a sandbox, on Python 3.8 or newer and its standard library alone."""
+"""Scripts that run inside a sandbox. They need only Python 3.8 and its standard library."""

@@ -1,8 +1,8 @@
-"""Lists, reads and writes a sandbox's files from inside it, where its links lead nowhere else.
+"""Lists, reads and writes a sandbox's files from inside, so that links cannot reach the host.
 
-Paths travel as Latin-1, so that any bytes can be a name. A `top` is a folder that is saved or
-watched. On our own overlay it comes with its `upper` and `lower` folders; elsewhere a baseline
-lists the image.
+Paths are sent as Latin-1, so that a name can contain any bytes. A `top` is a folder that is saved
+or watched. If it is one of our overlays, its `upper` and `lower` folders show what has changed.
+Otherwise it is compared with a baseline listing of the image.
 """
 
 from __future__ import annotations
@@ -26,7 +26,8 @@ if TYPE_CHECKING:
     Message = dict[str, Any]
     Entries = dict[bytes, os.stat_result]  # of one folder, by name
     Foreign = dict[bytes, set[bytes]]  # names to skip, by folder
-    Change = tuple[bytes, "os.stat_result | None", str]  # the path, what is there, what was there
+    # The path, its current status, and what the image has there.
+    Change = tuple[bytes, "os.stat_result | None", str]
 
 CHUNK_BYTES = 1 << 20
 PAGES = 256
@@ -39,7 +40,7 @@ KINDS = {
 }
 SAVED_XATTRS = ("user.", "system.posix_acl_", "security.capability")
 VARYING = (b".git", b"__pycache__")  # differ between two copies of one image
-TEMPORARY = "/tmp/.quiesce"  # ours, where any user may write; never saved
+TEMPORARY = "/tmp/.quiesce"  # our temporary folder, which any user can create; never saved
 
 
 def text(raw: bytes) -> str:
@@ -60,7 +61,7 @@ def stamp(status: os.stat_result) -> tuple[int, ...]:
 
 
 def _mark(path: bytes, status: os.stat_result) -> object:
-    """Equal as long as nothing changes that is saved. What a folder holds speaks for itself."""
+    """Return a value that changes with any saved property, except for a folder's entries."""
     if stat.S_ISDIR(status.st_mode):
         return status.st_mode, status.st_uid, status.st_gid, _xattrs(path)
     if stat.S_ISCHR(status.st_mode):  # using a device changes its times
@@ -76,7 +77,7 @@ def mounts() -> dict[bytes, bytes]:
 
 
 def foreign_names(request: Message) -> Foreign:
-    """What is mounted below a top is not part of it, and neither is another top."""
+    """Return the names that a walk skips, by folder: mount points, other tops and ignored paths."""
     tops = [raw(top["path"]) for top in request["tops"]]
     ignored = map(raw, (TEMPORARY, *request["ignored"]))
     foreign: Foreign = {}
@@ -107,11 +108,14 @@ def entries_of(folder: bytes, foreign: Foreign) -> Entries:
 
 
 class Baseline:
-    """The image as it was before the program started.
+    """A listing of the image as it was before the program started.
 
-    folders: for each one, a hash of its entries, the names of its subfolders, and its marshalled
-    entries, which a scan loads only if the hash differs. None if the folder cannot be read.
-    links: the names of each inode that has several. tops: the mark of each top itself.
+    Attributes:
+        folders: For each folder, a hash of its entries, the names of its subfolders, and its
+            marshalled entries, which a scan loads only if the hash differs. None if the folder
+            cannot be read.
+        links: The paths of each inode that has several hard links.
+        tops: The `_mark` of each top itself.
     """
 
     def __init__(self, stored: bytes = b"") -> None:
@@ -144,7 +148,7 @@ class Baseline:
         self.folders[folder] = _hash(entries), subfolders, marshal.dumps(listed)
 
     def entries(self, folder: bytes) -> dict[bytes, tuple[bool, object, int]]:
-        """Return by name: whether it is a folder, its mark and its inode number."""
+        """Return (is a folder, `_mark`, inode number) for each name in the folder."""
         known = self.folders.get(folder)
         return marshal.loads(known[2]) if known else {}
 
@@ -154,7 +158,7 @@ def _hash(entries: Entries) -> int:
 
 
 def _itself(top: Message) -> bytes:
-    """A top may be a link to a folder, or a mounted file."""
+    """Return the path to stat for a top, which may be a link to a folder or a mounted file."""
     return root_of(top) + (b"/." if os.path.isdir(raw(top["path"])) else b"")
 
 
@@ -162,9 +166,12 @@ def _itself(top: Message) -> bytes:
 
 
 def scan(request: Message, _: bytes) -> tuple[Message, bytes]:
-    """Everything that differs from the image, in pages by folder. Of a page whose digest is
-    `known`, only that digest. A file with several names belongs to the first top that has one.
-    Changes in watched tops, and changed mounts, are listed apart."""
+    """List everything that differs from the image, grouped into pages by folder.
+
+    If a page's digest is in the request's `known`, only the digest is returned. A hard-linked file
+    belongs to the first top that has one of its names. Changes in watched tops and changed mounts
+    are listed separately.
+    """
     with open(request["baseline"], "rb") as file:
         baseline = Baseline(file.read())
     foreign, now_ns = foreign_names(request), time.time_ns()
@@ -182,7 +189,7 @@ def scan(request: Message, _: bytes) -> tuple[Message, bytes]:
 
 
 def _pages(changes: list[Change], known: dict[str, str], now_ns: int) -> Message:
-    first: dict[tuple[int, int], bytes] = {}  # of the names of each hard-linked file
+    first: dict[tuple[int, int], bytes] = {}  # the first name found for each hard-linked file
     pages: dict[int, list[Any]] = {}
     for path, status, was in changes:
         same, stamped = path, None
@@ -202,13 +209,19 @@ def _pages(changes: list[Change], known: dict[str, str], now_ns: int) -> Message
 
 
 def _is_fresh(status: os.stat_result, now_ns: int) -> bool:
-    """Another write within the same tick of the file system's clock would leave the same stamp."""
+    """Return whether the file changed so recently that another write could keep the same stamp.
+
+    That happens when both writes fall within one tick of the file system's clock.
+    """
     tick_ns = 20_000_000 if status.st_ctime_ns % 1_000_000_000 else 2_000_000_000
     return abs(now_ns - status.st_ctime_ns) < tick_ns
 
 
 def _other_names(changes: list[Change], baseline: Baseline) -> list[Change]:
-    """Moving a folder changes none of its files, so one may be linked to an unchanged file."""
+    """Return the unchanged paths that are hard links to changed ones.
+
+    Moving a folder does not touch its files, so a moved file's other names can look unchanged.
+    """
     linked = {(s.st_dev, s.st_ino) for _, s, _ in changes if s is not None and s.st_nlink > 1}
     listed = {path for path, _, _ in changes}
     names = {path for _, inode in linked for path in baseline.links.get(inode, ())} - listed
@@ -243,9 +256,12 @@ def _changes(
 def _changes_since(
     baseline: Baseline, root: bytes, foreign: Foreign, cleared: set[bytes]
 ) -> Iterator[Change]:
-    """On an overlay, a folder that was made anew is `replaced`: unlike the image's, it can be
-    renamed, so a restore has to make it anew too. So is one of the `cleared` folders, which an
-    earlier turn or the setup has deleted."""
+    """Yield the differences from the baseline below `root`.
+
+    On an overlay, a recreated folder is reported as `replaced`. Unlike the image's folder it can be
+    renamed, so a restore must recreate it too. The `cleared` folders, which the setup or an earlier
+    turn deleted, are also reported as `replaced`.
+    """
     types = (baseline.mounts.get(at) for at in (root, *_above(root), b"/"))
     layered = b"overlay" in next(filter(None, types), b"")
     folders = [(root, True)]
@@ -254,7 +270,7 @@ def _changes_since(
         try:
             entries = entries_of(folder, foreign)
         except PermissionError:
-            if baseline.folders.get(folder, ()) is None:  # it was never this user's to read
+            if baseline.folders.get(folder, ()) is None:  # it was unreadable in the image too
                 continue
             raise
         known = baseline.folders.get(folder) if in_image else None
@@ -276,8 +292,11 @@ def _changes_since(
 
 
 def _keeps_an_entry(folder: bytes, baseline: Baseline, foreign: Foreign) -> bool:
-    """Some overlays renumber a folder that has left the kernel's cache, so its own inode number
-    does not prove that it was made anew."""
+    """Return whether the folder still has a mount or an entry from the image.
+
+    Some overlays renumber a folder that has left the kernel's cache, so a new inode number alone
+    does not prove that it was recreated.
+    """
     image, entries = baseline.entries(folder), entries_of(folder, foreign)
     return folder in foreign or any(
         image[name][2] == entries[name].st_ino for name in image.keys() & entries.keys()
@@ -285,6 +304,7 @@ def _keeps_an_entry(folder: bytes, baseline: Baseline, foreign: Foreign) -> bool
 
 
 def _changes_in_upper(top: Message, foreign: Foreign) -> Iterator[Change]:
+    """Yield the differences from the image, using the overlay's upper folder."""
     root, upper, lower = root_of(top), raw(top["upper"]), raw(top["lower"])
     above_mounts = {*foreign, *(above for folder in foreign for above in _above(folder))}
     folders = [(b"", True)]
@@ -300,7 +320,8 @@ def _changes_in_upper(top: Message, foreign: Foreign) -> Iterator[Change]:
             if name not in names:
                 yield root + at, None, was
                 continue
-            status = os.lstat(upper + at)  # an overlay gives two names of one file two inodes
+            # The merged view gives two hard links of one file different inode numbers.
+            status = os.lstat(upper + at)
             if stat.S_ISDIR(status.st_mode):
                 if was == "dir" and "user.overlay.opaque" in os.listxattr(upper + at):
                     was = "replaced"
@@ -362,7 +383,7 @@ def chunks_with_data(path: bytes, size: int) -> Iterator[int]:
 
 
 def read(request: Message, _: bytes) -> tuple[Message, bytes]:
-    """Chunks of files without their trailing zeros, and each file's size and time afterwards."""
+    """Return chunks of files without trailing zeros, and each file's size and mtime afterwards."""
     pieces, afterwards = [], {}
     for path, number, length in request["chunks"]:
         pieces.append(_chunk(raw(path), number, length) if length else b"")
@@ -383,8 +404,12 @@ def _chunk(path: bytes, number: int, length: int) -> bytes:
 
 
 def write(request: Message, data: bytes) -> tuple[Message, bytes]:
-    """Steps in their order: `make` a node, or `empty` a file that a process has open, `fill` a
-    chunk with the next bytes, `close` a node."""
+    """Run the request's steps in order.
+
+    `make` creates or deletes a node, and `empty` clears a file that a process has open. `fill`
+    writes the next bytes of `data` to a chunk. `close` sets a node's owner, attributes, mode and
+    time.
+    """
     rest = memoryview(data)
     for step, path, what in request["steps"]:
         if step == "fill":
@@ -399,7 +424,7 @@ def write(request: Message, data: bytes) -> tuple[Message, bytes]:
 
 
 def _empty(path: bytes, node: Message) -> None:
-    """Keep the inode, so that the process goes on using the restored file."""
+    """Clear a file but keep its inode, so that a process with it open sees the restored file."""
     if os.path.islink(path) or not os.path.isfile(path) or os.lstat(path).st_nlink > 1:
         _make(path, node)
     else:
@@ -413,7 +438,7 @@ def _make(path: bytes, node: Message) -> None:
         return  # a process may listen on it
     if is_dir:
         if kind == "dir" and node.get("was") != "replaced":
-            os.chmod(path, os.lstat(path).st_mode | 0o700)  # until it is closed
+            os.chmod(path, os.lstat(path).st_mode | 0o700)  # `_close` sets the final mode
             return
         _remove_folder(path)
     with contextlib.suppress(FileNotFoundError, NotADirectoryError):
@@ -436,7 +461,7 @@ def _make(path: bytes, node: Message) -> None:
 
 
 def _remove_folder(path: bytes) -> None:
-    """Without recursion: a path has room for more folders than Python has for calls."""
+    """Delete a folder without recursion, because its depth may exceed the recursion limit."""
     folders = [path]
     for folder in folders:
         os.chmod(folder, 0o700)
@@ -453,10 +478,11 @@ def _close(path: bytes, node: Message) -> None:
     if [status.st_uid, status.st_gid] != node["owner"]:
         os.lchown(path, *node["owner"])
     if node["kind"] != "link":
-        for name in _xattrs(path):  # of a folder that stayed, or inherited from one
+        for name in _xattrs(path):  # left on a reused folder, or inherited from the parent
             os.removexattr(path, raw(name))
         for name, value in node.get("xattrs", {}).items():
             os.setxattr(path, raw(name), base64.b64decode(value))
-        os.chmod(path, node.get("mode", 0))  # after the owner and the data: both clear setuid
+        # Set the mode after the owner and the data, because changing either clears setuid.
+        os.chmod(path, node.get("mode", 0))
     if node["kind"] == "file":
         os.utime(path, ns=(node.get("mtime_ns", 0),) * 2)

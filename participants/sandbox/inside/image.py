@@ -1,5 +1,8 @@
-"""Records the image before a program starts: a baseline for later scans, and digests by which a
-restore recognises the same image (P24)."""
+"""Records the image before a program starts.
+
+It writes a baseline for later scans, and computes digests by which a restore recognises the same
+image (P24).
+"""
 
 from __future__ import annotations
 
@@ -17,10 +20,11 @@ if TYPE_CHECKING or __package__:
 else:
     import files
 
-SMALL_BYTES, SMALL_FILES = 1 << 24, 2000  # a part of the base image up to this size is read
-# Two clones of one commit differ in everything else below .git.
+# Parts of the base image within these limits are compared by content.
+SMALL_BYTES, SMALL_FILES = 1 << 24, 2000
+# These paths differ between copies: __pycache__, and all of .git except HEAD and the refs.
 _OF_ONE_COPY = re.compile(rb".*/(__pycache__/|\.git/(?!(HEAD|packed-refs)$|refs/))", re.DOTALL)
-# Two containers of one image differ in these. The shells are our stand-ins.
+# These paths differ between containers of one image. The shells are replaced by our wrappers.
 _OF_ONE_CONTAINER = re.compile(
     rb"/(dev|run|tmp|var/(cache|log|run|tmp))/|.*/(ba)?sh$"
     rb"|/etc/(hostname|hosts|machine-id|mtab|resolv\.conf|ssh/ssh_host_.*)$",
@@ -84,7 +88,7 @@ def _walk(root: bytes, foreign: Foreign) -> Iterator[tuple[bytes, Entries | None
 def _listed(
     source: bytes, root: bytes, foreign: Foreign
 ) -> list[tuple[bytes, bytes, os.stat_result]]:
-    """Return the name below `root`, the path and the status of all that `source` shows there."""
+    """Return (relative name, path, status) for everything in `source`, the image of `root`."""
     below = {at[len(root) :]: names for at, names in foreign.items() if at.startswith(root)}
     return [
         (folder[len(source) :] + b"/" + name, folder + b"/" + name, status)
@@ -101,7 +105,7 @@ def _digest(values: Iterator[object]) -> str:
 
 
 def _sizes_digest(listed: list[tuple[bytes, bytes, os.stat_result]]) -> str:
-    """States of format 1 know their image by this digest alone, so it must never change."""
+    """Hash names and sizes. Never change this: format 1 states identify their image by it alone."""
     digest = hashlib.sha256()
     for name, _, status in listed:
         varies = not set(name.split(b"/")).isdisjoint(files.VARYING)
@@ -139,8 +143,11 @@ def _content(path: bytes, status: os.stat_result) -> object:
 
 
 class _BaseImage:
-    """The rest of a container, in parts such as /usr/lib or /etc/passwd. Reading gigabytes at each
-    start would cost too much, so a large part counts by its sizes and modification times."""
+    """Digests of the rest of a container, in parts such as /usr/lib or /etc/passwd.
+
+    Reading gigabytes at each start would be too slow, so a large part is hashed by its sizes and
+    modification times.
+    """
 
     def __init__(self) -> None:
         self._by_times: dict[bytes, int] = {}

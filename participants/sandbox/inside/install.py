@@ -1,5 +1,8 @@
-"""Runs once in a new container, as `python -c`: writes the scripts from stdin, and puts the
-stand-ins in place of the shells. Prints the home folder and the mounts, as JSON."""
+"""Installs our scripts in a new container, and replaces its shells with our wrappers.
+
+It runs once, with `python -c`. It reads the scripts from stdin, and prints the home folder and the
+mounts as JSON.
+"""
 
 from __future__ import annotations
 
@@ -9,12 +12,12 @@ import re
 import shutil
 import sys
 
-# Their files are the kernel's, not the container's.
+# The files of these mounts belong to the kernel, not to the container.
 VIRTUAL = re.compile(r"/(proc|sys)(/.*)? \S+|.* (devpts|devtmpfs|nsfs|proc|sysfs|cgroup2?)")
 
 
 def identities(folders: list[str]) -> list[str]:
-    """Of those that exist. Equal for two processes that have the same folder, under any name."""
+    """Return an id for each existing folder that is the same in any process and under any path."""
     with open("/proc/sys/kernel/random/boot_id", encoding="ascii") as file:
         boot = file.read().strip()
     found = [os.stat(folder) for folder in folders if os.path.isdir(folder)]
@@ -22,14 +25,16 @@ def identities(folders: list[str]) -> list[str]:
 
 
 def home() -> str:
-    """A user without an entry in /etc/passwd has none of its own."""
+    """Return the home folder, or /tmp if the user has none, as when missing from /etc/passwd."""
     path = os.path.realpath(os.path.expanduser("~"))
     return path if path != "/" and os.path.isdir(path) and os.access(path, os.W_OK) else "/tmp"
 
 
 def mounts(of_the_server: list[str]) -> dict[str, list[str]]:
-    """Sort the mount points into the container's `own` writable ones, its `read_only` ones, and
-    `other` writable ones. Only its root and its overlays are surely not shared (P23)."""
+    """Classify the mount points as `own` and writable, own and `read_only`, or `other` writable.
+
+    Only the root and overlays count as the container's own, because others may be shared (P23).
+    """
     roles = {}
     with open("/proc/self/mountinfo", encoding="utf-8", errors="replace") as table:
         for line in table:
@@ -49,7 +54,7 @@ def mounts(of_the_server: list[str]) -> dict[str, list[str]]:
 
 
 def write(path: str, text: str) -> None:
-    """Replaces a link, such as one to busybox, and not what it leads to."""
+    """Write an executable file. If the path is a link, such as to busybox, replace the link."""
     with open(f"{path}.new", "w", encoding="utf-8") as file:
         file.write(text)
     os.chmod(f"{path}.new", 0o755)
@@ -61,7 +66,8 @@ def main() -> None:
     shells = {name: text for name, text in request["stand_ins"].items() if shutil.which(name)}
     places = {name: {f"/bin/{name}", shutil.which(name) or ""} for name in shells}
     of_shells = sorted(os.path.dirname(place) for name in shells for place in places[name])
-    for written in (*of_shells, *request["saved"], home(), "/tmp"):  # P11
+    # Refuse to write to folders that are shared with the server (P11).
+    for written in (*of_shells, *request["saved"], home(), "/tmp"):
         if set(identities([written])) & set(request["server"]):
             sys.exit(f"{written} is the server's own folder; a sandbox needs one of its own")
     folder = request["folder"]
@@ -69,7 +75,7 @@ def main() -> None:
     os.symlink(os.path.realpath(sys.executable), f"{folder}/{request['interpreter']}")
     for name, text in request["scripts"].items():
         write(f"{folder}/{name}", text)
-    for name in shells:  # all before the first is replaced: sh may be a link to bash
+    for name in shells:  # copy all before replacing any, because sh may be a link to bash
         shutil.copy(shutil.which(name) or "", f"{folder}/real/{name}")
     for name, text in shells.items():
         for place in places[name]:

@@ -16,24 +16,29 @@ if TYPE_CHECKING:
 MARK = b"QUIESCE_COMMAND"  # as in shell.py
 OF_SHELLS = (b"_", b"SHLVL", b"OLDPWD", MARK)  # variables that say nothing about the setup
 ESTABLISHED, LISTENING = "01", "0A"  # in /proc/net/tcp
-DOOR, OTHER = "door", "other"  # roles of sockets; one that listens has its address instead
+# Roles of sockets: connected to the gateway, or any other. A listener's role is its address.
+DOOR, OTHER = "door", "other"
 LISTINGS = 10
 WAKERS = ("anon_inode:[eventfd]", "anon_inode:[timerfd]")
 
 
 def processes(request: Message, _: bytes) -> tuple[Message, bytes]:
-    """Describe every process. `runner` is the name of the one that started the program, `env` the
-    variables that it added, and `door` the URL that differs at each start."""
+    """Describe every process.
+
+    In the request, `runner` is the name of the process that started the program, and `env` has the
+    variables that it added. `door` is the gateway URL, which is masked because it differs at each
+    start.
+    """
     found = _all_described()
     runner = next((pid for pid, one in found.items() if one["name"] == request["runner"]), "")
     inherited = {(os.fsencode(name), os.fsencode(value)) for name, value in request["env"].items()}
     inherited.update(os.environb.items())  # Python may add a locale to what /proc shows
-    with contextlib.suppress(OSError):  # it has just ended
+    with contextlib.suppress(OSError):  # the runner has just ended
         inherited.update(_environment(runner).items() if runner else ())
     sockets, door = _sockets(request["door_port"]), request["door"].encode()
     for pid, one in found.items():
         one["command"] = one["command"].replace(request["door"], "{url}")
-        with contextlib.suppress(OSError):  # another user's, or it protects its memory
+        with contextlib.suppress(OSError):  # it is another user's process, or non-dumpable
             env = _environment(pid)
             one["marked"] = MARK in env and (MARK, env[MARK]) not in inherited
             one["env"] = {
@@ -50,7 +55,7 @@ def processes(request: Message, _: bytes) -> tuple[Message, bytes]:
 
 
 def _all_described() -> dict[str, Message]:
-    """List again after a process has ended, because it may have left a child."""
+    """Describe all processes, listing again whenever one ends, because it may have left a child."""
     found: dict[str, Message] = {}
     for _ in range(LISTINGS):
         ended = False
@@ -115,7 +120,7 @@ def _environment(pid: str) -> dict[bytes, bytes]:
 
 
 def _io(pid: str) -> dict[str, list[int]] | None:
-    """Count by thread, because the totals of a process include the children that it has reaped."""
+    """Return I/O counters by thread, because a process's totals include its reaped children."""
     threads = _per_thread(pid, "io")
     counts = {tid: [int(line.split()[1]) for line in lines[:4]] for tid, lines in threads.items()}
     return counts or None

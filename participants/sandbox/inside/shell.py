@@ -1,11 +1,11 @@
-"""Stands in for sh and bash: `shell.py REAL_SHELL ARGV0 ARGUMENTS...` (P5).
+r"""The wrapper that replaces sh and bash: `shell.py REAL_SHELL ARGV0 ARGUMENTS...` (P5).
 
-It asks the door before each command. A recorded one is not run: its output is printed again. Any
-other runs in the real shell, while its output goes to the door too, as frames of
-`<kind> <length>\\n<bytes>`. A kind is a descriptor, or `x` for the exit code. The open connection
-tells the door that the command still runs.
+It sends each command to the gateway first. If the command is already recorded, its output is
+printed again and it does not run. Otherwise it runs in the real shell, and its output is also
+streamed to the gateway in frames of `<kind> <length>\n<bytes>`. The kind is a file descriptor, or
+`x` for the exit code. The open connection tells the gateway that the command is still running.
 
-It starts with every command, so it imports as little as it can.
+This script starts for every command, so it imports as little as possible.
 """
 
 from __future__ import annotations
@@ -21,15 +21,15 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
     from typing import NoReturn
 
-RECORDED_BYTES = 1 << 20  # of one command's output
-MARK = b"QUIESCE_COMMAND"  # in the environment of a recorded command: its shells are the real ones
-FRAME_BYTES = 16  # at most, beside its data
+RECORDED_BYTES = 1 << 20  # limit on one command's recorded output
+MARK = b"QUIESCE_COMMAND"  # set for a recorded command, so that its shells are not recorded again
+FRAME_BYTES = 16  # the most that a frame adds to its data
 FORWARDED = [getattr(_signal, f"SIG{n}") for n in ("HUP", "INT", "QUIT", "TERM", "USR1", "USR2")]
 PR_SET_PDEATHSIG = 1
 
 
 class Door:
-    """One HTTP request."""
+    """One HTTP request to the gateway."""
 
     def __init__(self, route: bytes, headers: bytes) -> None:
         authority, _, key = os.environb[b"QUIESCE_DOOR"].partition(b"://")[2].partition(b"/")
@@ -61,7 +61,8 @@ class Door:
 def main(real: str, argv: list[str]) -> NoReturn:
     if _signal.getsignal(_signal.SIGINT) is _signal.default_int_handler:
         _signal.signal(_signal.SIGINT, _signal.SIG_DFL)
-    while os.open(os.devnull, os.O_RDWR) < 2:  # else the door takes the place of a closed stdout
+    # Fill descriptors 0 to 2, or the gateway's socket could take the place of a closed stdout.
+    while os.open(os.devnull, os.O_RDWR) < 2:
         pass
     with open("/proc/self/environ", "rb") as file:  # Python adds to os.environ
         env = dict(pair.split(b"=", 1) for pair in file.read().split(b"\0") if pair.find(b"=") > 0)
@@ -71,24 +72,27 @@ def main(real: str, argv: list[str]) -> NoReturn:
     status, body = door.status(), door.body()
     if status == 200:
         say_again(body)
-    if status == 204:  # nothing of it can be recorded
+    if status == 204:  # the command is not to be recorded
         become(real, argv, {**env, MARK: b"session"})
     if status in (201, 202):
         door = Door(body, b"transfer-encoding: chunked\r\nexpect: 100-continue\r\n")
         if door.status() == 100:
-            # 202: it may be a wrapper of the program itself, whose commands must come here too.
+            # 202 means setup. It may wrap the program, whose commands must still be recorded.
             run(door, real, argv, {**env, MARK: b"recorded"} if status == 201 else env)
     sys.exit("quiesce: this run is over")
 
 
 def become(real: str, argv: list[str], env: dict[bytes, bytes]) -> NoReturn:
-    for ignored in (_signal.SIGPIPE, _signal.SIGXFSZ):  # by Python, and the shell would inherit it
+    """Replace this process with the real shell."""
+    # Python ignores these signals, and the shell would inherit that.
+    for ignored in (_signal.SIGPIPE, _signal.SIGXFSZ):
         _signal.signal(ignored, _signal.SIG_DFL)
     os.execve(real, argv, env)
 
 
 def say_again(frames: bytes) -> NoReturn:
-    at, code = 0, -_signal.SIGKILL  # without an exit code, somebody killed it
+    """Print a command's recorded output, and exit as it did."""
+    at, code = 0, -_signal.SIGKILL  # a record without an exit code means that it was killed
     while (end := frames.find(b"\n", at)) > 0:
         kind, length = frames[at:end].split()
         at = end + 1 + int(length)
@@ -100,13 +104,15 @@ def say_again(frames: bytes) -> NoReturn:
 
 
 def run(door: Door, real: str, argv: list[str], env: dict[bytes, bytes]) -> NoReturn:
+    """Run the real shell, stream its output to the gateway, and exit as it did."""
     import ctypes
 
-    merged = os.fstat(1)[1:3] == os.fstat(2)[1:3]  # one pipe keeps the order of the two
+    merged = os.fstat(1)[1:3] == os.fstat(2)[1:3]  # one pipe keeps stdout and stderr in order
     pipes = {fd: os.pipe() for fd in ((1,) if merged else (1, 2))}
     parent, child = os.getpid(), os.fork()
     if child == 0:
-        ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, _signal.SIGKILL)  # who kills us means the shell
+        # A kill of this wrapper is meant for the shell.
+        ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, _signal.SIGKILL)
         if os.getppid() != parent:
             os._exit(1)
         os.dup2(pipes[1][1], 1)
@@ -123,7 +129,7 @@ def run(door: Door, real: str, argv: list[str], env: dict[bytes, bytes]) -> NoRe
     door.frame(b"x", b"%d" % code)
     door.send(b"0\r\n\r\n")
     door.status()
-    list(copy(sources, 0))  # most pipes are at their end
+    list(copy(sources, 0))  # close the pipes that are at EOF, as most are
     for source, fd in sources.items():
         if os.fork() == 0:
             pass_on(source, fd)
@@ -131,8 +137,10 @@ def run(door: Door, real: str, argv: list[str], env: dict[bytes, bytes]) -> NoRe
 
 
 def pass_on(source: int, fd: int) -> NoReturn:
-    """What the command left running may go on printing. This holds no other descriptor: the program
-    may wait for the end of one."""
+    """Forward the output of processes that the command left running.
+
+    All other descriptors are closed, because the program may be waiting for EOF on one of them.
+    """
     for other in {*map(int, os.listdir("/proc/self/fd"))} - {source, fd}:
         os.closerange(other, other + 1)
     while (data := os.read(source, RECORDED_BYTES)) and write(fd, data):
@@ -141,7 +149,7 @@ def pass_on(source: int, fd: int) -> NoReturn:
 
 
 def pump(door: Door, child: int, sources: dict[int, int]) -> int:
-    """Until the shell has ended. Returns its exit code."""
+    """Forward and record the shell's output until it ends, and return its exit code."""
     room_bytes, ended, status = RECORDED_BYTES, 0, 0
     while not ended:
         ended, status = os.waitpid(child, os.WNOHANG if sources else 0)
@@ -153,9 +161,12 @@ def pump(door: Door, child: int, sources: dict[int, int]) -> int:
 
 
 def copy(sources: dict[int, int], timeout_s: float) -> Iterator[tuple[int, bytes]]:
-    """What the pipes have now, to our own descriptors. Each piece is yielded first: the program may
-    kill us as soon as it has read it. A pipe leaves `sources` at its end, or when the program stops
-    reading: the command then finds it broken."""
+    """Copy the available output from the pipes to our own descriptors, and yield each piece.
+
+    A piece is yielded before it is written, because the program may kill us once it has read it. A
+    pipe is closed and removed from `sources` at EOF, or when the program stops reading, so that the
+    command gets a broken pipe.
+    """
     for source in select.select(list(sources), [], [], timeout_s)[0]:
         if data := os.read(source, RECORDED_BYTES):
             yield sources[source], data
@@ -175,6 +186,7 @@ def write(fd: int, data: bytes) -> bool:
 
 
 def end_with(code: int) -> NoReturn:
+    """Exit with this code, or die of the signal if the code is negative."""
     if code < 0:
         if -code != _signal.SIGKILL:
             _signal.signal(-code, _signal.SIG_DFL)

@@ -1,7 +1,9 @@
-"""Answers one request of the host on stdin: a line of JSON, then bytes. The answer has that form.
+"""Serves the host's requests inside a sandbox.
 
-With a descriptor as its argument it is the first process of a sandbox instead, and forks for each
-connection that the host passes it. When the host dies, it ends, and the kernel ends all others.
+A request or a response is a line of JSON followed by bytes. Without arguments, the script handles
+one request from stdin. Given a descriptor and ports, it is the sandbox's first process, and forks
+for each connection that the host passes to it. It exits when the host dies, and the kernel then
+kills all other processes.
 """
 
 from __future__ import annotations
@@ -29,14 +31,14 @@ else:
     import image
     import processes
 
-OUTPUT_BYTES = 1 << 20  # of the end of what a command prints
+OUTPUT_BYTES = 1 << 20  # how much of the end of a command's output is returned
 PR_SET_NAME, PR_SET_CHILD_SUBREAPER = 15, 36
 PR_CAP_AMBIENT, PR_CAP_AMBIENT_CLEAR_ALL = 47, 4
 
 
 def run(request: Message, _: bytes) -> tuple[Message, bytes]:
-    """A command to its end, whatever it leaves running."""
-    env = {**os.environ, "PWD": request["cwd"], **request["env"]}  # some programs believe PWD
+    """Run a command until it exits, without waiting for processes that it leaves running."""
+    env = {**os.environ, "PWD": request["cwd"], **request["env"]}  # some programs trust PWD
     os.makedirs(env["TMPDIR"], exist_ok=True)
     for name, content in request["files"].items():
         path = os.path.join(env["HOME"], name)
@@ -73,8 +75,10 @@ def run(request: Message, _: bytes) -> tuple[Message, bytes]:
 
 
 def _adopt_orphans(name: str) -> None:
-    """Keep every process that the program starts below this one, however it detaches (P21). The
-    host finds this process by its name, and takes no save point if there is none."""
+    """Become a subreaper, so that the program's processes stay our descendants (P21).
+
+    The host finds this process by `name`, and takes no save point if it cannot.
+    """
     with contextlib.suppress(ImportError):  # a Python without ctypes
         if _prctl(PR_SET_CHILD_SUBREAPER, 1) == 0:
             _prctl(PR_SET_NAME, name.encode())
@@ -118,14 +122,17 @@ def answer(source: BinaryIO, sink: BinaryIO) -> None:
 
 
 def serve(host: socket.socket, ports: list[int]) -> None:
-    """Hands the host a listener for each port: it alone accepts what leaves this network."""
+    """Pass the host a listener for each port, then serve requests until the host disconnects.
+
+    The listeners are the only way out of the sandbox's network, and only the host accepts on them.
+    """
     # This process may read every file of the sandbox; the programs that it starts may not.
     _prctl(PR_CAP_AMBIENT, PR_CAP_AMBIENT_CLEAR_ALL)
     with contextlib.ExitStack() as stack:
         listeners = [stack.enter_context(socket.create_server(("127.0.0.1", at))) for at in ports]
         passed = array.array("i", [listener.fileno() for listener in listeners])
         host.sendmsg([b"."], [(socket.SOL_SOCKET, socket.SCM_RIGHTS, passed)])
-    signal.signal(signal.SIGINT, signal.SIG_DFL)  # then the first process does not get it
+    signal.signal(signal.SIGINT, signal.SIG_DFL)  # PID 1 gets no signal that it does not handle
     signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # the kernel reaps orphans
     while received := socket.recv_fds(host, 1, 1)[1]:
         with socket.socket(fileno=received[0]) as connection:
