@@ -1,7 +1,7 @@
-"""The hold of one Gym server: its states, and what each message does in them (specs/hold.md).
+"""The HOLD table: the states of one Gym server, and the messages that each state accepts.
 
-A server's gate, the explorer's model of it and the suite for servers in other languages all read
-their rules here.
+The server's gate, the model checker and the conformance suite for servers in other languages all
+read their rules from here. The specification is specs/hold.md.
 """
 
 from __future__ import annotations
@@ -29,8 +29,9 @@ def _line(name: str, rollouts: str, **moves: str) -> State:
     return State(name, moves, None, rollouts)
 
 
-# A save goes `open → closing → held → committed → open`, a restore `open → fencing → fenced →
-# staged → open`. `newer`: a message with a higher fence ends the older hold first (H1).
+# A save goes `open → closing → held → committed → open`, and a restore goes `open → fencing →
+# fenced → staged → open`. The event `newer` is a message with a higher fence, which ends the older
+# hold first (H1).
 # fmt: off
 HOLD = Table("hold", OPEN, EVENTS, (
     #     state      rollouts
@@ -40,29 +41,34 @@ HOLD = Table("hold", OPEN, EVENTS, (
     _line(COMMITTED, PARKED,                    resume=OPEN,    **_LET_GO),
     _line(FENCING,   PARKING,  quiet=FENCED,    rollback=OPEN,  **_LET_GO),
     _line(FENCED,    PARKED,   stage=STAGED,    rollback=OPEN,  **_LET_GO),
-    # R1: only here does resume activate; rollback, lapse and a newer fence drop what is staged.
+    # Only here does resume activate. Rollback, lapse and a newer fence drop the staged state (R1).
     _line(STAGED,    PARKED,   resume=OPEN,     rollback=OPEN,  **_LET_GO),
 ), rules=Rules(unaided=frozenset({LAPSE})))
 # fmt: on
 CLOSED = frozenset(HOLD.states) - {OPEN}
-STOPPING = frozenset({CLOSING, FENCING})  # no new work, and what is under way still moves
+STOPPING = frozenset({CLOSING, FENCING})  # no new work, but work in flight continues
 RESTORING = frozenset({FENCING, FENCED, STAGED})
 
 # -- messages, by the last part of their route -----------------------------------------------------
 
-# Why a message was refused. It has changed nothing then.
-INVALID_PHASE = "invalid_phase"  # the server is in no state that takes it (H2)
+# The codes for refusing a message. A refused message changes nothing.
+INVALID_PHASE = "invalid_phase"  # the server's state does not accept the message (H2)
 CONFLICT = "checkpoint_conflict"  # it was sent before, with other arguments (H2)
-STALE_FENCE = "stale_fence"  # its fence is older than the newest, or the hold of it was ended (H1)
-LEASE_EXPIRED = "lease_expired"  # its hold ended by itself (H3)
-FOREIGN_ROOT = "foreign_root"  # rollouts of another root live here (H1)
+STALE_FENCE = "stale_fence"  # its fence is older than the newest, or its hold was ended (H1)
+LEASE_EXPIRED = "lease_expired"  # the lease of its hold expired (H3)
+FOREIGN_ROOT = "foreign_root"  # the server has live rollouts of another root (H1)
 
 
 @frozen
 class Message:
-    """event: of HOLD, which the message causes. taken_in: the states in which it is not refused;
-    where HOLD has no cell for the event there, nothing follows. recorded: a repeat gets the first
-    answer; others are done again (H2)."""
+    """How a server handles one kind of control message.
+
+    Attributes:
+        event: The HOLD event that the message causes.
+        taken_in: The states that accept it. If HOLD has no cell for the event in such a state, the
+            state does not change.
+        recorded: Whether a repeat gets the first response instead of running again (H2).
+    """
 
     event: str
     taken_in: frozenset[str]
@@ -70,8 +76,10 @@ class Message:
 
 
 def messages(table: Table) -> Mapping[str, Message]:
-    """Of a server that runs this table. `status` and `precopy` are not among them: they obey no
-    fence and leave a hold as it is."""
+    """Return the rules for each control message of a server that runs this table.
+
+    `status` and `precopy` are not included, because they ignore fences and do not change a hold.
+    """
 
     def where(event: str) -> frozenset[str]:
         return frozenset(row.source for row in table.rows() if row.event == event)
@@ -85,7 +93,8 @@ def messages(table: Table) -> Mapping[str, Message]:
         "restore": Message(STAGE, where(STAGE)),
         "discard": Message("", frozenset({STAGED}), recorded=False),
         "resume": Message(RESUME, where(RESUME)),
-        # `resume` of a restore: a server that has nothing staged must not look restored (R1).
+        # This is the `resume` of a restore. A server that has nothing staged must not appear to be
+        # restored (R1).
         "activate": Message(RESUME, frozenset({STAGED})),
         "rollback": Message(ROLLBACK, where(ROLLBACK)),
     }
@@ -95,10 +104,10 @@ MESSAGES = messages(HOLD)
 
 
 def refusal_after(ended_by: str, event: str, *, restoring: bool) -> str:
-    """Why a message is refused whose hold has ended; "": it is not (H1 to H3).
+    """Return the refusal code for a message whose hold has ended, or "" to accept it (H1 to H3).
 
-    A release of what is released is fine, unless it would claim something else than what happened:
-    of a restore, `resume` says that it was activated, and `rollback` that it was not (R1).
+    A repeated release is accepted unless it contradicts what happened. For a restore, `resume`
+    asserts that it was activated, and `rollback` that it was not (R1).
     """
     released = event in (RESUME, ROLLBACK)
     if released and (not restoring or (ended_by == RESUME) == (event == RESUME)):

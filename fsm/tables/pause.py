@@ -1,7 +1,7 @@
-"""PAUSE: rollouts are held as for a snapshot, and nothing is written (specs/pause.md).
+"""The PAUSE table: rollouts are held as for a snapshot, but nothing is written (specs/pause.md).
 
-The rows that stop rollouts and those that release them are SAVE's own. In the place of its writing
-stands the trainer's block.
+The rows that stop and release rollouts come from SAVE. The trainer's block runs where SAVE would
+write.
 """
 
 from __future__ import annotations
@@ -13,14 +13,14 @@ from quiesce.fsm.tables.save import ABORT, CLAIMED, HOLD_LOST, SAVE, end, line
 from quiesce.fsm.tables.table import NO_DEADLINE, PARKED, STAY, Table
 
 EVENTS = tuple(event for event in save.EVENTS if event != CLAIMED)
-HOLDING = SAVE.state_of("commit").name  # where SAVE's drain leads
+HOLDING = SAVE.state_of("commit").name  # the state after SAVE's drain
 
 # fmt: off
 _LINES = (
     evolve(SAVE.state_of("pause"), name="idle"),
     SAVE.state_of("prepare"),
     SAVE.state_of("drain"),
-    # U3: weights may be half loaded, so one lost hold releases nobody else.
+    # The weights may be half loaded, so one lost hold does not release the others (U3).
     line(HOLDING, PARKED, "hold",    ok="held",      **ABORT | {HOLD_LOST: STAY}),
     line("held",  PARKED, "confirm", ok="confirmed", **ABORT),
     evolve(SAVE.state_of("resume"), name="confirmed"),

@@ -1,7 +1,7 @@
-"""RECOVER: what becomes of one run while the job goes on (specs/recover.md).
+"""The RECOVER table: what happens to one run when a server is lost (specs/recover.md).
 
-A restore replaces everything. When one server is lost, only the runs that it touched end without a
-result, and each goes through this table. Nobody is held.
+A restore replaces the whole job. When one server is lost, only the runs that used it end without a
+result, and each of them goes through this table. The job continues, and no rollout is held.
 """
 
 from __future__ import annotations
@@ -9,13 +9,13 @@ from __future__ import annotations
 from quiesce.fsm.tables.save import FAILED, OK, end, line
 from quiesce.fsm.tables.table import NO_DEADLINE, RUN, STAY, Rules, Table
 
-LOST = "lost"  # a server no longer has what the run needs, or is given up
-SILENT = "silent"  # its agent server was asked several times, and gave no result
-AWAY = "away"  # its agent server does not answer at all, and nobody can take its place yet
+LOST = "lost"  # a server no longer has what the run needs, or is declared lost
+SILENT = "silent"  # the run was sent to its agent server several times, without a result
+AWAY = "away"  # its agent server is unreachable, and no other can replace it yet
 EVENTS = (OK, FAILED, LOST, SILENT, AWAY)
 STEPS = ("play", "recall", "move", "start_over")
 
-# L1: `away` never leads towards `starting_over`, however long it lasts.
+# `away` never leads towards `starting_over`, however long the outage lasts (L1).
 # fmt: off
 RECOVER = Table("recover", "playing", EVENTS, (
     #    state            rollouts  step          ok                else
@@ -23,7 +23,7 @@ RECOVER = Table("recover", "playing", EVENTS, (
                                                   lost="broken",    silent="unheard"),
     line("unheard",       RUN,      "recall",     ok="asking",      failed="starting_over",
                                                   lost="moving",    away="playing"),
-    # The server is there, but it may have come back just now.
+    # The server responds, but it may only just have come back, so the run is sent again.
     line("asking",        RUN,      "play",       ok="over",        failed="starting_over",
                                                   lost="broken",    silent="unheard_again"),
     line("unheard_again", RUN,      "recall",     ok="starting_over", failed="starting_over",

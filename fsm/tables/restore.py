@@ -1,7 +1,7 @@
-"""RESTORE: the states of one restore (specs/restore.md).
+"""The RESTORE table: the states of one restore (specs/restore.md).
 
-Everything is staged and validated on every server before `resume` activates anything (R1);
-until then every failure leads to `aborting`, which drops what was staged.
+Everything is staged and validated on every server before `resume` activates anything. Until then,
+every failure leads to `aborting`, which drops the staged state (R1).
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ DEADLINES = {
     "resume": "release_timeout_s",
     "rollback": "abort_timeout_s",
 }
-HANDED_OVER = "gym_restored"  # where a restore may change its process (R8)
+HANDED_OVER = "gym_restored"  # the state in which a restore may move to another process (R8)
 
 # fmt: off
 RESTORE = Table("restore", "idle", EVENTS, (
@@ -63,11 +63,11 @@ RESTORE = Table("restore", "idle", EVENTS, (
 
 
 def handing_over(restore: Table) -> Table:
-    """RESTORE up to `gym_restored`, where it is handed to another process (R8).
+    """Return the table for the first process of a split restore, up to `gym_restored` (R8).
 
-    From there on whoever has the token decides. This process renews until it is told to stop,
-    and whatever happens it neither activates nor drops: if nobody takes over, leases end the
-    holds, and a hold of a restore that ends drops what is staged (R1).
+    From there on, the holder of the token decides. The first process renews the leases until it is
+    told to stop, and never activates or drops anything. If no process takes over, the leases expire
+    and the servers drop the staged state (R1).
     """
     lines = (
         *restore.before(restore.states[HANDED_OVER]),
@@ -81,7 +81,7 @@ def handing_over(restore: Table) -> Table:
 
 
 def taking_over(restore: Table) -> Table:
-    """RESTORE from `gym_restored` on, in the process that has the token (R8)."""
+    """Return the table for the process that has the token, from `gym_restored` on (R8)."""
     taken = State("handed_over", {OK: HANDED_OVER, **ABORT}, "take_over", PARKED)
     lines = (taken, *restore.lines[len(restore.before(restore.states[HANDED_OVER])) :])
     return evolve(restore, name="restore_taking_over", initial="handed_over", lines=lines)

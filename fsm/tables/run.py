@@ -1,7 +1,7 @@
-"""RUN: what one run of an agent's loop is in, from its start to its result (specs/run.md).
+"""The RUN table: the states of one run of an agent loop, from start to result (specs/run.md).
 
-A run of a saved rollout begins as `replaying`: it hears again what the saved run heard. A fresh one
-has nothing to hear again and is `busy` at once. Only a run at rest can be in a snapshot.
+A run of a saved rollout begins as `replaying`, and receives the saved run's events again. A fresh
+run has nothing to replay and becomes `busy` at once. Only a run at rest can be in a snapshot.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ REPLAYING, AWAITING = "replaying", "awaiting"
 BUSY, IDLE = "busy", "idle"
 FINISHED, CANCELLED = "finished", "cancelled"
 
-# A loop may return while tasks that it began go on, and before it heard all that was saved.
+# A loop may return while tasks that it started are still running, or before its replay has ended.
 _ENDS = {FINISH: FINISHED, CANCEL: CANCELLED}
 
 
@@ -30,7 +30,7 @@ def _line(name: str, rollouts: str, **moves: str) -> State:
 RUN = Table("run", REPLAYING, EVENTS, (
     #     state       rollouts
     _line(REPLAYING,  RUNS,     stir=STAY,       rest=AWAITING,  catch_up=BUSY),
-    # What came next the last time is not there yet: another task or a thread brings it.
+    # The next recorded event is not available yet. Another task or a thread will produce it.
     _line(AWAITING,   RUNS,     stir=REPLAYING,                  catch_up=IDLE),
     _line(BUSY,       RUNS,     stir=STAY,       rest=IDLE),
     _line(IDLE,       PARKED,   stir=BUSY),

@@ -1,7 +1,7 @@
-"""SAVE: the states of one snapshot attempt (specs/save.md).
+"""The SAVE table: the states of one save (specs/save.md).
 
-Read a line as its arrows: the state, what the rollouts do in it, the step that runs,
-then where each event leads. `late` is the deadline of the step.
+Each line gives a state, what the rollouts do in it, the step that runs, and the next state for each
+event. The event `late` means that the step missed its deadline.
 """
 
 from __future__ import annotations
@@ -16,19 +16,19 @@ EVENTS = (OK, FAILED, LATE, HOLD_LOST, CANCELLED, CLAIMED)
 
 # Cells that many lines share, here and in RESTORE.
 ABORT = {FAILED: "aborting", LATE: "aborting", HOLD_LOST: "aborting", CANCELLED: "aborting"}
-# After the cut the parts describe one instant: a hold that ends can no longer spoil them (S4).
+# After the cut, the parts describe one instant, so a lost hold can no longer spoil them (S4).
 _CUT = ABORT | {HOLD_LOST: STAY}
-# From the rename on nothing outside may stop the attempt (S2, S6): these are remembered.
+# From the rename on, outside events are remembered but do not stop the save (S2, S6).
 SHIELDED = {HOLD_LOST: STAY, CANCELLED: STAY}
 
 
 def line(name: str, rollouts: str, step: str, **moves: str) -> State:
-    """A line as it reads: what the rollouts do, the step that runs, where each event leads."""
+    """Build a state from its arguments in the order of the table's columns."""
     return State(name, moves, step, rollouts)
 
 
 def end(name: str, events: tuple[str, ...] = EVENTS, rollouts: str = RUN) -> State:
-    """A terminal state: every event that still comes is expected, and nothing follows from it."""
+    """Build a terminal state, which accepts and ignores every event."""
     return State(name, dict.fromkeys(events, STAY), rollouts=rollouts, terminal=True)
 
 
@@ -56,7 +56,7 @@ DEADLINES = {
 # fmt: off
 SAVE = Table("save", "idle", EVENTS, (
     #    state            rollouts  step        ok                      else
-    # H11: nobody waits yet. What is not copied ahead is written in the pause.
+    # No rollout is waiting yet. What the precopy misses is written during the pause (H11).
     line("idle",          RUN,      "precopy",  ok="precopied",
                                     **ABORT | {FAILED: "precopied", LATE: "precopied"}),
     line("precopied",     RUN,      "pause",    ok="paused",            **ABORT),
@@ -65,7 +65,8 @@ SAVE = Table("save", "idle", EVENTS, (
     line("drained",       PARKED,   "commit",   ok="gym_committed",     **ABORT),
     line("gym_committed", PARKED,   "cut",      ok="rl_cut",            **ABORT),
     line("rl_cut",        PARKED,   "seal",     ok="sealed",            **_CUT),
-    # S2: no `failed` here. Only winning the claim says "not published"; late says "unknown".
+    # There is no `failed` here. Only a successful claim of the folder proves that it was not
+    # published, and `late` means that the outcome is unknown (S2).
     line("sealed",        PARKED,   "publish",  ok="published",         claimed="aborting",
                                                 late="unresolved",      **SHIELDED),
     line("published",     PARKED,   "resume",   ok="resumed",           failed="release_pending",
@@ -83,11 +84,11 @@ SAVE = Table("save", "idle", EVENTS, (
 
 
 def release_at_cut(save: Table) -> Table:
-    """SAVE with its resume before seal (S10): the pause ends with the cut.
+    """Return a variant of SAVE that resumes rollouts after the cut, before the seal (S10).
 
-    No edge leads from there back to a parked state. A release that did not reach every server
-    does not spoil the snapshot, so sealing goes on and the outcome names those servers; a failed
-    seal or publish only discards the folder.
+    No transition leads from there back to a parked state. A release that misses some servers does
+    not spoil the snapshot, so sealing continues and the outcome names those servers. A failed seal
+    or publish only discards the folder.
     """
     cut, publish = save.state_of("seal"), save.state_of("publish")
     anyway = dict.fromkeys((OK, FAILED, LATE), "released")
@@ -114,11 +115,11 @@ def release_at_cut(save: Table) -> Table:
 
 
 def stay_paused(save: Table) -> Table:
-    """SAVE with a state between publish and resume, for a job that is about to be stopped (S11).
+    """Return a variant of SAVE that waits between publish and resume, for a job about to stop.
 
-    Rollouts stay parked and their leases are renewed until somebody lets them go. A hold that
-    ends by itself releases the others too. When the process is stopped there (`cancelled`) nobody
-    is released: what would run then has no controller, so the leases end the holds.
+    Rollouts stay parked and their leases are renewed until `let_go` is called. If one hold is lost,
+    the others are released too. If the process is stopped (`cancelled`), nothing is released,
+    because the rollouts would run without a controller. The holds then end with their leases (S11).
     """
     publish = save.state_of("publish")
     go_on = dict.fromkeys((OK, FAILED, LATE, HOLD_LOST), publish.moves[OK])

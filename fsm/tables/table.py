@@ -1,12 +1,11 @@
-"""A state machine as data that checks itself.
+"""State machines as data, validated at construction.
 
-Two rules: everything that decides *which state follows which* is in a `Table`; nothing here knows
-what a step does, who takes part, or what time it is.
+A `Table` holds everything that decides which state follows which. It knows nothing of what a step
+does, of the participants, or of time.
 
-A table is a matrix. A line is a state, with the step that runs while the machine is in it; a column
-is an event; a cell is the next state. Every cell of the product is written down: `STAY` says
-"expected here, and nothing follows from it", an absent cell says "a bug: refused with
-`IllegalEvent`, and nothing changes".
+A table is a matrix. A line is a state, with the step that runs in that state. A column is an event,
+and a cell is the next state. A `STAY` cell means that the event is expected and changes nothing. A
+missing cell means that the event is a bug, which raises `IllegalEvent` and changes nothing.
 """
 
 from __future__ import annotations
@@ -17,10 +16,11 @@ from attrs import field, frozen
 
 STAY = "="
 RUN, PARKING, PARKED = "run", "parking", "parked"
-NO_DEADLINE = ""  # of a step that only the trainer ends
-# Steps that nothing undoes: a snapshot is there, rollouts run on, another process decides.
+NO_DEADLINE = ""  # for a step without a time limit
+# These steps cannot be undone, because the snapshot exists, rollouts are running again, or another
+# process has taken control.
 IRREVOCABLE = frozenset({"publish", "resume", "hand_over"})
-OPTIONAL = frozenset({"precopy"})  # what such a step has not done is done later
+OPTIONAL = frozenset({"precopy"})  # steps whose unfinished work a later step completes
 
 
 class TableError(ValueError):
@@ -31,8 +31,10 @@ class TableError(ValueError):
 class State:
     """One line of a table.
 
-    `step` runs while the machine is in the state (None: nothing runs). `rollouts` says what
-    the rollouts do meanwhile: run, parking or parked. `moves` maps event to next state.
+    Attributes:
+        moves: The next state for each event.
+        step: The step that runs in this state, if any.
+        rollouts: What the rollouts do in this state: `RUN`, `PARKING` or `PARKED`.
     """
 
     name: str
@@ -44,7 +46,7 @@ class State:
 
 @frozen
 class Row:
-    """One arrow of a table: in `source`, on `event`, go to `target`."""
+    """One transition of a table: in `source`, on `event`, go to `target`."""
 
     source: str
     event: str
@@ -56,14 +58,14 @@ class Row:
 
 @frozen
 class Rules:
-    """What a table promises beyond being well-formed; `Table` walks the rows to check it.
+    """The invariants that a table must satisfy beyond being well-formed.
 
-    abort: the state that every failure leads to before the first `IRREVOCABLE` step.
-    failures: events that say "this went wrong"; each must be answered in every state
-      before that step.
-    releasing: steps that let rollouts go on; only such a step leads from held to running.
-    unaided: events that come without anybody's help (a failure, a deadline): from each
-      state a terminal one must be reachable by them alone.
+    Attributes:
+        abort: The state that every failure leads to before the first `IRREVOCABLE` step.
+        failures: The events that report a failure. Every state before that step must handle each.
+        releasing: The steps that release rollouts. Only these may lead from held to running.
+        unaided: The events that need no participant's cooperation, such as a failure or a deadline.
+            They alone must be enough to reach a terminal state from any state.
     """
 
     abort: str | None = None
@@ -74,11 +76,14 @@ class Rules:
 
 @frozen
 class Table:
-    """Lines and columns. Raises `TableError` at construction when a rule is broken: for the tables
-    of this package that is at import.
+    """A transition table, with a line for each state and a column for each event.
 
-    deadlines: step → the name of its deadline in the configuration, or `NO_DEADLINE`. Steps that
-    name the same one share its time.
+    Attributes:
+        deadlines: For each step, the name of its deadline in the configuration, or `NO_DEADLINE`.
+            Steps that name the same deadline share its time.
+
+    Raises:
+        TableError: A rule is broken. For the tables of this package, that happens at import.
     """
 
     name: str
@@ -100,15 +105,15 @@ class Table:
         return frozenset(line.name for line in self.lines if line.terminal)
 
     def state_of(self, step: str) -> State:
-        """The first state in which `step` runs."""
+        """Return the first state in which `step` runs."""
         return next(line for line in self.lines if line.step == step)
 
     def before(self, state: State) -> tuple[State, ...]:
-        """The lines above that of `state`."""
+        """Return the lines above `state`."""
         return self.lines[: self.lines.index(state)]
 
     def rows(self) -> Iterator[Row]:
-        """Every arrow, in the order of the lines; a `STAY` cell is an arrow to its own state."""
+        """Yield every transition in line order. A `STAY` cell leads to its own state."""
         for line in self.lines:
             for event in self.events:
                 if event in line.moves:
@@ -116,27 +121,28 @@ class Table:
                     yield Row(line.name, event, line.name if target == STAY else target)
 
     def next(self, state: str, event: str) -> str | None:
-        """The state that follows, or None where the table has no such row."""
+        """Return the next state, or None if the table has no such transition."""
         target = self.states[state].moves.get(event)
         return state if target == STAY else target
 
 
 # -- the rules that every table must keep ----------------------------------------------------------
 
-# `transitions` accepts nearly anything: an unknown target, a state that nothing reaches.
-# Names that `transitions` puts on a model: an event of such a name would silently not be bound.
+# These checks exist because `transitions` accepts nearly anything, such as an unknown target or an
+# unreachable state. It also puts the following names on its model, and would silently fail to bind
+# an event with one of them.
 RESERVED = frozenset({"state", "trigger", "machine", "history", "initial", "model"})
 
 
 def check(table: Table) -> None:
-    """Raises `TableError` for the first broken rule; it names the table, the row and the rule."""
+    """Raise `TableError` for the first broken rule, naming the table, the row and the rule."""
     for rule in (_names, _targets, _terminals, _reachable, _ends, _failures, _publish, _release):
         for problem in rule(table):
             raise TableError(f"table {table.name!r}: {problem}")
 
 
 def reachable(rows: Iterable[Row], start: str) -> set[str]:
-    """Every state that some path of `rows` leads to from `start`, itself included."""
+    """Return every state that `rows` can reach from `start`, including `start`."""
     arrows: dict[str, set[str]] = {}
     for row in rows:
         arrows.setdefault(row.source, set()).add(row.target)
@@ -197,7 +203,7 @@ def _reachable(table: Table) -> Iterator[str]:
 
 
 def _ends(table: Table) -> Iterator[str]:
-    """From each state a resting one is reached without any participant's help."""
+    """Check that every state can reach a resting state without a participant's cooperation."""
     if not table.rules.unaided:
         return
     resting = table.terminal or {table.initial}
@@ -209,7 +215,7 @@ def _ends(table: Table) -> Iterator[str]:
 
 
 def before_no_return(table: Table) -> list[str]:
-    """The states from which the first irrevocable step still lies ahead."""
+    """Return the states from which the first irrevocable step still lies ahead."""
     last = {line.name for line in table.lines if line.step in IRREVOCABLE}
     forward = [row for row in table.rows() if row.source not in last | {table.rules.abort}]
     on_the_way = reachable(forward, table.initial) - last
@@ -217,8 +223,10 @@ def before_no_return(table: Table) -> list[str]:
 
 
 def _failures(table: Table) -> Iterator[str]:
-    """S1: before the point of no return every failure is answered, and leads to abort; that of an
-    optional step may lead on."""
+    """Check that every failure before the point of no return is handled and aborts (S1).
+
+    After a failure of an optional step, the operation may continue instead.
+    """
     rules = table.rules
     if rules.abort is None:
         return
@@ -243,7 +251,7 @@ def _failures(table: Table) -> Iterator[str]:
 
 
 def _publish(table: Table) -> Iterator[str]:
-    """S2: the outcome of the rename is never decided by a failure or a deadline."""
+    """Check that no failure or deadline decides the outcome of the rename (S2)."""
     rules = table.rules
     if "claimed" not in table.events:
         return
@@ -258,7 +266,7 @@ def _publish(table: Table) -> Iterator[str]:
 
 
 def _release(table: Table) -> Iterator[str]:
-    """Whoever was held is let go by a step that does so, never by an arrow alone."""
+    """Check that held rollouts become running only through a step that releases them."""
     rules, states = table.rules, table.states
     if not rules.releasing:
         return
