@@ -83,7 +83,10 @@ def _problems(kind: Any, given: Mapping[str, Any]) -> Iterator[str]:
 
 
 def _reporting_all_problems(kind: type[T]) -> type[T]:
-    """attrs stops at the first bad argument, and each failed start of a job costs minutes."""
+    """Make the class's constructor report all bad arguments at once.
+
+    attrs stops at the first one, and each failed start of a job costs minutes.
+    """
     init = kind.__init__
 
     @functools.wraps(init)
@@ -111,7 +114,7 @@ def _check_share(_: object, key: Attribute[Any], value: Any) -> None:
 
 
 def seconds(name: str, given: Duration) -> float:
-    """An argument, read as the keys that end in `_s` are. Raises ValueError."""
+    """Parse a duration argument like a key that ends in `_s`, or raise ValueError."""
     key = fields_dict(EngineConfig)["prepare_timeout_s"].evolve(name=name)
     found_s: float = _seconds(given)
     _SECONDS(None, key, found_s)

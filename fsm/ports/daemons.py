@@ -1,6 +1,9 @@
-"""Threads that keep no process from ending: a disk that hangs may have one for ever, and those of a
-pool are waited for at exit. What they were writing then is what a crash leaves: a folder that was
-never published, or one on its way out (F1, F4). The engine and its stores have no others."""
+"""Executors whose daemon threads never keep the process from exiting.
+
+A hung disk can block a thread forever, and Python waits for the threads of a pool at exit. The
+engine and its stores therefore use only these threads. One that is killed at exit leaves what a
+crash would: an unpublished folder, or one that was being deleted (F1, F4).
+"""
 
 from __future__ import annotations
 
@@ -19,19 +22,20 @@ IDLE_S = 2.0
 
 
 class Daemons(Executor):
-    """One thread for each call."""
+    """An executor that starts a daemon thread for each call."""
 
     def submit(self, fn: Callable[..., T], /, *args: Any, **kwargs: Any) -> Future[T]:
-        """Raises OSError where the system gives no thread."""
+        """Schedule the call. Raises OSError if the system cannot start a thread."""
         future, calls = Future[T](), [partial(fn, *args, **kwargs)]
 
         def work() -> None:
             if not future.set_running_or_notify_cancel():
                 return
             try:
-                # Popped: whoever has the answer may close what the call held open.
+                # Drop our reference to the call, so that what it holds open can be closed as soon
+                # as the caller has the result.
                 future.set_result(calls.pop()())
-            except BaseException as error:  # noqa: BLE001  handed to whoever waits
+            except BaseException as error:  # noqa: BLE001  passed on to the caller
                 future.set_exception(error)
 
         self._start(work)
@@ -45,7 +49,10 @@ class Daemons(Executor):
 
 
 class SerialDaemon(Daemons):
-    """One thread for all calls, which are too frequent to start one each. It ends when idle."""
+    """An executor with one daemon thread, for calls that are too frequent to start one each.
+
+    The thread exits after `IDLE_S` without work.
+    """
 
     def __init__(self) -> None:
         self._queue, self._changed = deque[Callable[[], None]](), threading.Condition()
@@ -72,6 +79,6 @@ DAEMONS = Daemons()
 
 
 async def to_daemon(function: Callable[..., T], *arguments: Any) -> T:
-    """As `asyncio.to_thread`."""
+    """Run the function in a daemon thread, like `asyncio.to_thread`."""
     work = partial(contextvars.copy_context().run, function, *arguments)
     return await asyncio.get_running_loop().run_in_executor(DAEMONS, work)

@@ -1,7 +1,7 @@
-"""The command that adds an extra to this installation.
+"""Builds the command that adds an extra to this installation.
 
-quiesce is on no package index, so the command never asks one for it by name. It names the source
-that the installer recorded (PEP 610), or else the packages of the extra.
+quiesce is not on a package index, so the command never requests it from one by name. It names the
+source that the installer recorded (PEP 610), or else the packages of the extra.
 """
 
 from __future__ import annotations
@@ -23,13 +23,13 @@ _OF_EXTRA = re.compile(r"""extra == ["']([\w-]+)["']""")
 
 
 def missing_extra(what: str, extras: str, error: ModuleNotFoundError) -> ModuleNotFoundError:
-    """The error to raise when `what` fails to import a package of `extras`."""
+    """Return the error to raise when `what` fails to import a package of `extras`."""
     message = f"{what} needs {error.name}: {install_command(extras)}"
     return ModuleNotFoundError(message, name=error.name)
 
 
 def install_command(extras: str) -> str:
-    """A shell command that installs `extras`, such as "testing,server", from any folder."""
+    """Return a shell command that installs `extras`, such as "testing,server", from any folder."""
     # A build leaves an egg-info in the checkout. It can come first, and it records no source.
     installed = list(metadata.distributions(name="quiesce"))
     if not installed:  # a checkout on PYTHONPATH
@@ -40,14 +40,18 @@ def install_command(extras: str) -> str:
 
 
 def pip_install(*arguments: str) -> str:
-    """A shell command that installs into this environment, whether it is activated or not."""
+    """Return a shell command that installs into this environment, even if it is not activated."""
     if importlib.util.find_spec("pip") is None:  # uv creates environments without pip
         return shlex.join(["uv", "pip", "install", "--python", sys.executable, *arguments])
     return shlex.join([sys.executable, "-m", "pip", "install", *arguments])
 
 
 def _source(origin: dict[str, Any], extras: str) -> list[str]:
-    """pip's arguments for the same source. Empty if it is gone or its URL may hold a secret."""
+    """Return pip's arguments to install from the recorded source.
+
+    The list is empty if that source cannot be reused, as when it is gone or its URL may hold a
+    secret.
+    """
     url = origin.get("url", "").replace(" ", "%20")  # pip records git+file URLs unquoted
     parts = urlsplit(url)
     path = Path(unquote(parts.path))

@@ -14,8 +14,13 @@ from quiesce.fsm.ports.spelling import nearest
 
 
 def imported(given: str) -> Any:
-    """given: `module:name` or `path/to/file.py:name`; the name may have dots. The current folder is
-    importable. Raises ValueError."""
+    """Import and return the object named by `module:name` or `path/to/file.py:name`.
+
+    The name may contain dots. The current folder is added to `sys.path`.
+
+    Raises:
+        ValueError: The argument is malformed, the import fails, or the name does not exist.
+    """
     source, _, name = given.rpartition(":")
     if not source or not name:
         raise ValueError(f"{given!r} is not module:name or path/to/file.py:name")
@@ -24,7 +29,7 @@ def imported(given: str) -> Any:
         raise ValueError(f"{Path(source)} is not a Python file")
     try:
         found: Any = _file(Path(source)) if _is_path(source) else importlib.import_module(source)
-    except (Exception, SystemExit) as error:  # noqa: BLE001  a module is somebody's code
+    except (Exception, SystemExit) as error:  # noqa: BLE001  a module can raise anything
         raise ValueError(f"cannot import {source}: {_explained(error)}") from None
     for part in name.split("."):
         if not hasattr(found, part):
@@ -45,7 +50,10 @@ def _make_importable(folder: Path) -> None:
 
 
 def _file(path: Path) -> ModuleType:
-    """Under the name that an import gives it: a journal knows steps by their module's name."""
+    """Import a file under the module name that a normal import would give it.
+
+    The name matters because a journal identifies recorded steps by their module's name.
+    """
     path = path.resolve()
     top, names = path.parent, [] if path.stem == "__init__" else [path.stem]
     while (top / "__init__.py").is_file():

@@ -1,4 +1,4 @@
-"""Who looks on while an engine works."""
+"""The interface for observing an engine's operations."""
 
 from __future__ import annotations
 
@@ -11,14 +11,14 @@ Outcome = SaveOutcome | Paused | NotPaused | Restored | RestoreToken
 
 
 class Observer:
-    """Sees nothing; override what is wanted."""
+    """An observer that does nothing. Override the methods that you need."""
 
     def watching(self) -> AbstractAsyncContextManager[None]:
-        """Entered for the time of each save and restore, and at both ends of a pause."""
+        """Return a context that surrounds each save and restore, and each end of a pause."""
         return nullcontext()
 
     def ended(self, outcome: Outcome) -> None:
-        """What it came to. Not called for one that raises."""
+        """Receive an operation's outcome. It is not called if the operation raises without one."""
 
     def closing(self) -> None:
-        """The engine is about to release the store, if it has it."""
+        """Prepare for the engine to release the store, which may not be open."""

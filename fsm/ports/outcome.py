@@ -1,8 +1,7 @@
-"""How an attempt ended, as data: outcomes, and closed lists of reasons.
+"""The outcomes of saves, pauses and restores, their reasons, and quiesce's errors.
 
-An attempt that goes wrong is an answer, not an exception. What is raised is a bug
-(`InvariantError`), a wrong call (`ValueError`), or a snapshot that may not be used
-(`SnapshotRejected`).
+A save that fails returns an outcome instead of raising. Exceptions are for cases such as a bug
+(`InvariantError`), a wrong call (`ValueError`) or an unusable snapshot (`SnapshotRejected`).
 """
 
 from __future__ import annotations
@@ -85,10 +84,13 @@ class InvariantError(QuiesceError):
 
 
 class BadValue(QuiesceError, ValueError):
-    """A participant handed over something that a snapshot cannot hold (S12).
+    """A participant provided a value that a snapshot cannot hold (S12).
 
-    where: the document, record or fact, and the path of keys (`state.json: loader.cursor[3]`).
-    participant: whose it is, where it is not its own hook that raises this.
+    Attributes:
+        where: The document, record or fact, with the path of keys, such as `state.json:
+            loader.cursor[3]`.
+        why: What is wrong with the value.
+        participant: The value's owner, if the error is raised outside that participant's hooks.
     """
 
     def __init__(self, where: str, why: str, participant: str | None = None) -> None:
@@ -244,8 +246,11 @@ class Skipped:
 
 
 def left_out(facts: Mapping[str, Mapping[str, Any]]) -> dict[str, str]:
-    """Rollouts that a snapshot is published without, and why: any participant may name those that
-    lack something in its fact `restarts` (S13). facts: by participant."""
+    """Return the rollouts that a snapshot leaves out, each with its reason.
+
+    `facts` is keyed by participant. Any participant can name incomplete rollouts in its fact
+    `restarts` (S13).
+    """
     found: dict[str, str] = {}
     for said in facts.values():
         if isinstance(restarts := said.get("restarts"), Mapping):

@@ -1,10 +1,10 @@
-"""The base class of everything that takes part in a snapshot, and what its hooks are given.
+"""The base class of all participants, and the contexts that their hooks receive.
 
-A participant overrides the hooks it needs; the engine skips the others. Hooks are coroutines.
-They answer by returning (done), by raising `Refused` (no, and why), `Unavailable` (a server is
-away), `SnapshotRejected` (in a restore), `OSError` or `TimeoutError` (I/O). What else may befall
-them (S9) aborts as well. Anything else that they raise is a bug and reaches the trainer as
-`InvariantError`, after everyone has been released.
+A participant overrides the hooks that it needs, and the engine skips the others. Hooks are
+coroutines. They report a failure by raising `Refused`, `Unavailable` (a server is unreachable),
+`SnapshotRejected` (in a restore), `OSError` or `TimeoutError`. Some other errors, such as running
+out of memory, also abort the operation (S9). Any other exception is a bug, and reaches the trainer
+as `InvariantError` after all participants have been released.
 """
 
 from __future__ import annotations
@@ -31,7 +31,8 @@ from quiesce.fsm.ports.store import (
 )
 
 T = TypeVar("T")
-Facts = Mapping[str, Any]  # values that a snapshot can hold (S12), but for keys that begin with `_`
+# The values must fit in a snapshot, except under keys that begin with `_` (S12).
+Facts = Mapping[str, Any]
 Generations = Literal["finish", "freeze"]
 
 
@@ -169,7 +170,7 @@ class Attempt(Context):
         return self._open_draft().part(self.participant)
 
     def precopy_part(self) -> PartWriter:
-        """Like `part`, for the hook `precopy`, and only for `keyed` records.
+        """Return a writer like `part`, for use in the hook `precopy` and only for `keyed` records.
 
         The part will not have to write those again unless their versions change.
         """
@@ -219,7 +220,7 @@ class Pause(Attempt):
         policy_version: The last version that the trainer set in this pause.
     """
 
-    # Field by field: in older attrs, kw_only on the class applies to inherited fields too.
+    # `kw_only` is set per field, because older attrs applies the class option to inherited fields.
     why: str = field(kw_only=True)
     generations: Generations = field(default="finish", kw_only=True)
     policy_version: int | None = field(default=None, kw_only=True)
@@ -295,7 +296,7 @@ class Participant:
     saves_hold_rollouts: bool = True
     repeats_precopy: bool = False
 
-    # -- both ----------------------------------------------------------------------------------
+    # -- save and restore ----------------------------------------------------------------------
 
     async def describe(self) -> Mapping[str, Any]:
         """Return facts about the topology that must be the same at a restore."""
@@ -351,7 +352,10 @@ class Participant:
         """Write and fsync the part. Return any facts for the manifest and for later steps."""
 
     async def cut(self, attempt: Attempt) -> Facts | None:
-        """Like `commit`, but under the data-plane barrier. Do not call Gym servers here (S3)."""
+        """Write the part like `commit`, but under the data-plane barrier.
+
+        Do not call Gym servers here (S3).
+        """
 
     async def after_publish(self, attempt: Attempt) -> None:
         """React to a published snapshot. A failure here is only logged."""
@@ -444,7 +448,7 @@ _NAME = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,127}")
 
 
 def hook_of(participant: Participant, name: str) -> Hook | None:
-    """The participant's own hook, or None where it does not override the base class."""
+    """Return the participant's hook, or None if it does not override the base class's."""
     if getattr(type(participant), name) is getattr(Participant, name):
         return None
     hook: Hook = getattr(participant, name)
@@ -452,9 +456,11 @@ def hook_of(participant: Participant, name: str) -> Hook | None:
 
 
 def ranks(participants: Iterable[Participant]) -> list[list[Participant]]:
-    """Participants from callers to callees: each rank calls only later ones (S5).
+    """Group participants into ranks from callers to callees. A rank calls only later ones (S5).
 
-    Raises ValueError for two of one name, an unknown name, a cycle, and what is no participant.
+    Raises:
+        ValueError: A name is duplicated or unknown, the calls form a cycle, or a participant is
+            invalid.
     """
     by_name: dict[str, Participant] = {}
     for participant in participants:
@@ -490,7 +496,7 @@ def ranks(participants: Iterable[Participant]) -> list[list[Participant]]:
 
 
 def check(participant: object) -> None:
-    """What would fail in the first save fails at construction, with what to do: ValueError."""
+    """Raise ValueError for an invalid participant now, rather than fail in the first save."""
     if not isinstance(participant, Participant):
         raise ValueError(
             f"{participant!r} is no participant: give an instance of a Participant subclass"

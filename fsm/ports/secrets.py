@@ -1,4 +1,4 @@
-"""Keeps secrets out of what people read, and out of the environment of child processes."""
+"""Keeps secrets out of messages, and out of the environment of child processes."""
 
 from __future__ import annotations
 
@@ -13,29 +13,32 @@ _kept: dict[str, str] = {}
 
 
 def redacted_url(url: str) -> str:
-    """Without its query, user and password. Also of a URL whose password has unquoted characters,
-    and of one that became a path, with a single slash."""
+    """Return the URL without its query, and with its user and password masked.
+
+    This also works if the password has unquoted characters, or if conversion to a path has left the
+    URL with a single slash.
+    """
     login, at, rest = url.rpartition("@")
     return (re.sub(r"(?s)(:/+).*", r"\1***", login) + at + rest).partition("?")[0]
 
 
 def redacted(text: str) -> str:
-    """A library's message, in which there may be valid URLs."""
+    """Mask the credentials in a library's message, which may contain valid URLs."""
     text = re.sub(r"://[^/\s]*@", "://***@", text)
     return re.sub(r"(?i)(key|token|secret|password|sig|signature)=[^&\s]+", r"\1=***", text)
 
 
 def environment() -> dict[str, str]:
-    """As `os.environ`, with what is hidden from children."""
+    """Return a copy of `os.environ` that includes the secrets hidden from child processes."""
     return _kept | os.environ
 
 
 @contextlib.contextmanager
 def hidden_from_children() -> Iterator[None]:
-    """Takes our secrets out of `os.environ`, since tools may run what a model wrote.
+    """Remove quiesce's secrets from `os.environ`, because tools may run code that a model wrote.
 
-    Outside the main thread it hides nothing: there a server is only a part of its process, whose
-    other code may still read them.
+    Outside the main thread this hides nothing. There the server is only one part of its process,
+    whose other code may still need the variables.
     """
     is_main = threading.current_thread() is threading.main_thread()
     names = {KEY, TOKEN, RUN_TOKEN} & os.environ.keys() if is_main else set[str]()

@@ -1,4 +1,4 @@
-"""Values as people write them: durations with units, and names that are nearly right."""
+"""Parses numbers and durations as people write them, and suggests fixes for misspelled names."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ _SLURM = re.compile(r"(?:([0-9]+)-)?([0-9]+):([0-5][0-9]):([0-5][0-9])")
 
 
 def number(text: str) -> float | None:
-    """The finite number in `text` ("600", "1e3", "1_000"), or None."""
+    """Parse a finite number such as "600", "1e3" or "1_000", or return None."""
     try:
         found = float(text)
     except ValueError:
@@ -34,9 +34,10 @@ def number(text: str) -> float | None:
 
 
 def duration_s(text: str) -> float | None:
-    """The seconds in a duration that has units ("500ms", "7 days", "1h30m", "00:10:00"), or None.
+    """Parse a duration such as "500ms", "7 days", "1h30m" or "00:10:00" into seconds.
 
-    What has two readings is not a duration: "1M" (minute or month), "1:30", "1,500s".
+    Return None for anything else, including ambiguous forms such as "1M" (minute or month), "1:30"
+    and "1,500s".
     """
     text = text.strip()
     if clock := _SLURM.fullmatch(text):
@@ -52,7 +53,7 @@ def duration_s(text: str) -> float | None:
 
 
 def nearest(typed: str, names: Iterable[str]) -> str | None:
-    """The name that `typed` most likely misspells or abbreviates, or None."""
+    """Return the name that `typed` most likely misspells or abbreviates, or None."""
     typed, names = typed.strip().lower(), list(names)
     containing = [name for name in names if len(typed) > 2 and typed in name]
     close = difflib.get_close_matches(typed, containing or names, 1, 0 if containing else 0.6)
@@ -60,13 +61,13 @@ def nearest(typed: str, names: Iterable[str]) -> str | None:
 
 
 def suggestion(typed: object, names: Iterable[str]) -> str:
-    """The end of a message about a wrong name: " (did you mean 'x'?)", or nothing."""
+    """Return " (did you mean 'x'?)" to append to a message, or "" if no name is close."""
     meant = nearest(str(typed), names)
     return "" if meant is None else f" (did you mean {meant!r}?)"
 
 
 def check_choice(name: str, given: object, literal: Any) -> None:
-    """Raises ValueError unless the argument `name` is one of the values of a `Literal` type."""
+    """Raise ValueError unless `given` is one of the values of a `Literal` type."""
     choices = get_args(literal)
     if given not in choices:
         listed = f"{', '.join(map(repr, choices[:-1]))} or {choices[-1]!r}"

@@ -1,7 +1,7 @@
-"""What the engine needs of a place that keeps snapshots. `storage.FolderStore` is one.
+"""The interface of a snapshot store, such as `storage.FolderStore`.
 
-The engine decides *when*; a store decides *how*, and owns rules F1 to F6 (specs/folder.md).
-Methods are coroutines: a store does its disk work off the event loop.
+The engine decides when to write. The store decides how, and enforces rules F1 to F6
+(specs/folder.md). Its methods are coroutines, and do their disk work off the event loop.
 """
 
 from __future__ import annotations
@@ -14,13 +14,13 @@ from attrs import field, frozen
 
 from quiesce.fsm.ports.outcome import Anchor
 
-MANIFEST_BYTES = 64 << 20  # at most: what a snapshot says of itself is read whole
+MANIFEST_BYTES = 64 << 20  # the size limit of a manifest, which is read into memory at once
 TOO_LONG = f"at most {MANIFEST_BYTES} are read again: put what is large into a document or records"
 
 
 @frozen(order=True)
 class Fence:
-    """Which attempt a message belongs to. Greater (incarnation, sequence) is newer (H1)."""
+    """The fencing token of an operation. A greater (incarnation, sequence) is newer (H1)."""
 
     root: str
     incarnation: int
@@ -29,7 +29,7 @@ class Fence:
 
 @frozen
 class FileEntry:
-    """One file of a snapshot: path below the snapshot's folder, size, SHA-256 in hex."""
+    """One file of a snapshot, with its path relative to the snapshot and its SHA-256 in hex."""
 
     path: str
     size_bytes: int
@@ -38,8 +38,13 @@ class FileEntry:
 
 @frozen
 class Publication:
-    """What became of the rename. `published` False: the claim was won, it will never appear.
-    why: it is not, in words."""
+    """The result of the rename that publishes a snapshot.
+
+    Attributes:
+        published: False means that the draft was moved to the trash, and will never appear.
+        durable: Whether the rename is confirmed on disk.
+        why: Why the snapshot was not published, for people.
+    """
 
     published: bool
     durable: bool = False
@@ -48,16 +53,18 @@ class Publication:
 
 @frozen
 class Wanted:
-    """Which snapshot a restore is to take; with nothing set, the newest of the line in force.
+    """Which snapshot to restore. The default is the newest of the current line.
 
-    snapshot: its id, or its path below the root, on the line in force or left behind. anchor: the
-    newest of the line in force whose trainer checkpoint it accepts. Set either is a choice: going
-    back on purpose (R9).
+    Setting `snapshot` or `anchor` means going back on purpose (R9).
+
+    Attributes:
+        snapshot: The snapshot's id, or its path below the root. It may be an abandoned one.
+        anchor: Selects the newest snapshot of the current line whose trainer checkpoint it accepts.
     """
 
     snapshot: str | None = None
     anchor: Callable[[Anchor], bool] | None = None
-    asked: str = ""  # for people: what `anchor` looks for
+    asked: str = ""  # describes `anchor` in messages
 
     @property
     def chosen(self) -> bool:
@@ -68,7 +75,7 @@ NEWEST = Wanted()
 
 
 class Location(NamedTuple):
-    """Where a record's line is: its file's path below the snapshot, and its bytes in that file."""
+    """The position of a record's line: a path relative to the snapshot, and a range of bytes."""
 
     path: str
     offset: int
@@ -81,8 +88,8 @@ class RestoredRecords:
 
     Attributes:
         saved: The part that they were read from.
-        name: Their name in it.
-        records: By key, the version that equals the saved record, and its location.
+        name: Their name in that part.
+        records: For each key, the version that equals the saved record, and the record's location.
     """
 
     saved: SavedPart
@@ -96,8 +103,8 @@ class LogAccess:
 
     Attributes:
         key: Authenticates the log. It is derived from the store's key, and cannot sign a snapshot.
-        first_incarnation: That of the last restore that went back on purpose. What earlier
-            incarnations have logged is abandoned (R9).
+        first_incarnation: The incarnation of the last restore that went back on purpose. The logs
+            of earlier incarnations are abandoned (R9).
     """
 
     root: Path
@@ -106,30 +113,40 @@ class LogAccess:
 
 
 class PartWriter(Protocol):
-    """One participant's folder while it is written; files are hashed as they are written,
-    fsynced on leaving the context. An error inside leaves a part that will not be sealed."""
+    """An async context manager that writes one participant's folder in a draft.
+
+    Files are hashed as they are written, and fsynced when the context exits. After an error inside
+    the context, the part will not be sealed.
+    """
 
     @property
     def path(self) -> Path: ...
     def records(self, name: str) -> Callable[[Any], None]:
-        """A function that appends one record to `<name>.jsonl`. It raises `BadValue` for one that
-        JSON would lose something of (S12)."""
+        """Return a function that appends one record to `<name>.jsonl`.
+
+        The function raises `BadValue` for a record that JSON cannot hold without loss (S12).
+        """
 
     def keyed(
         self, name: str, versions: Mapping[str, Any], restored: RestoredRecords | None = None
     ) -> tuple[list[str], Callable[[str, Any], None]]:
-        """As `records`, of which only those are written that changed since the last snapshot.
+        """Begin a set of records of which only those changed since the last snapshot are written.
 
-        versions: of all that belong to this one, by key; equal only as long as the record is.
-        restored: what need not be written either, in the first save after a restore.
-        Returns the keys of those to write, and the function that appends one, by its key.
+        Args:
+            name: The name of the records, as in `records`.
+            versions: The version of every record in this snapshot, by key. A version must change
+                whenever its record does.
+            restored: The records that the first save after a restore need not write either.
+
+        Returns:
+            The keys of the records to write, and a function that appends a record under its key.
         """
 
     def document(self, name: str, value: Any) -> None:
-        """Write one value as `<name>.json`. Raises `BadValue` as for a record."""
+        """Write one value as `<name>.json`. Raises `BadValue` if JSON cannot hold it."""
 
     def adopt(self) -> None:
-        """Digest and fsync files that somebody else wrote below `path`."""
+        """Hash and fsync the files that other code has written below `path`."""
 
     async def __aenter__(self) -> Self: ...
     async def __aexit__(self, kind: object, error: BaseException | None, trace: object) -> None: ...
@@ -144,7 +161,7 @@ class Draft(Protocol):
     def fence(self) -> Fence: ...
     @property
     def name(self) -> str:
-        """The unpublished folder's name below the root: what a Gym server is told to write into."""
+        """The unpublished folder's name below the root, which Gym servers are told to write to."""
 
     def part(self, folder: str) -> PartWriter: ...
     def precopy(self, folder: str) -> PartWriter:
@@ -154,11 +171,11 @@ class Draft(Protocol):
         """
 
     def note(self, files: tuple[FileEntry, ...]) -> None:
-        """Enter files that a server wrote itself, with the digests it computed (F2)."""
+        """Register the files that a server wrote itself, with the digests that it computed (F2)."""
 
     @property
     def size_bytes(self) -> int:
-        """Of all files entered so far, those that it shares with other snapshots too."""
+        """The size of all files registered so far, including those shared with other snapshots."""
 
 
 class SavedPart(Protocol):
@@ -172,7 +189,7 @@ class SavedPart(Protocol):
         """Iterate over the records that were written under this name."""
 
     def located(self, name: str) -> Iterator[tuple[Any, Location]]:
-        """Like `records`, each with its location."""
+        """Iterate over the records like `records`, and yield each with its location."""
 
     def document(self, name: str) -> Any:
         """Return the value that was written as `<name>.json`."""
@@ -183,7 +200,7 @@ class SavedPart(Protocol):
 
 @frozen
 class SavedSnapshot:
-    """A published snapshot that verified. part: a participant's folder in it, by its name."""
+    """A published and verified snapshot. `part` returns a participant's folder by its name."""
 
     id: str
     fence: Fence
@@ -194,36 +211,41 @@ class SavedSnapshot:
 
 
 class Store(Protocol):
-    """Begin, seal, publish, discard; newest, begin_restore, restored; open and close.
+    """The storage for a job's snapshots.
 
-    Errors are `OSError` for the disk, `SnapshotRejected` for a snapshot that may not be used.
+    Its methods raise `OSError` for disk errors, and `SnapshotRejected` for an unusable snapshot.
     """
 
     @property
     def incarnation(self) -> int: ...
     async def open(self) -> None:
-        """Take the root (one writer), raise the incarnation, sweep what nobody published (F6)."""
+        """Become the root's only writer, increase the incarnation, and delete old drafts (F6)."""
 
     async def close(self) -> None: ...
     async def fence(self) -> Fence:
-        """The fence of a new operation: the next sequence of this incarnation."""
+        """Return the fence for a new operation, with this incarnation's next sequence number."""
 
     async def begin(self, fence: Fence) -> Draft:
-        """Make the unpublished folder. OSError: no room, not writable."""
+        """Create the unpublished folder. Raises OSError if the disk is full or not writable."""
 
     async def seal(self, draft: Draft, body: Mapping[str, Any]) -> None:
-        """Manifest last; every file and directory fsynced.
+        """Write the manifest last, and fsync every file and directory.
 
-        body: exactly the keys `topology` (what must be equal at restore), `config`, `anchor`
-        (an Anchor or None), `formats` (participant: format version) and `facts` (participant:
-        its facts); all JSON-able. The store adds ids, files, digests and counts.
+        Args:
+            body: The manifest's contents, to which the store adds ids, files, digests and counts.
+                It has exactly these keys, all serializable as JSON: `topology` (what must be equal
+                at a restore), `config`, `anchor` (an `Anchor` or None), `formats` (format versions
+                by participant) and `facts` (by participant).
         """
 
     async def publish(self, draft: Draft) -> Publication:
-        """One rename. Never raises for an unknown outcome: it looks until it knows (S2)."""
+        """Publish the draft with one rename.
+
+        If the outcome is unknown, this keeps checking until it is known, and never raises (S2).
+        """
 
     async def discard(self, draft: Draft) -> None:
-        """Claim the folder (rename to trash), then delete it. Safe to repeat."""
+        """Claim the folder by renaming it to the trash, then delete it. It is safe to repeat."""
 
     async def newest(
         self,
@@ -233,39 +255,55 @@ class Store(Protocol):
         if_bad: str,
         wanted: Wanted = NEWEST,
     ) -> SavedSnapshot | None:
-        """The newest snapshot that is wanted, verified whole before anything is read from it (F3).
+        """Return the newest wanted snapshot, fully verified before anything is read from it (F3).
 
-        if_bad: "raise", or "older" to quarantine a rejected one and try the one before (R2).
-        Raises SnapshotRejected for one that is wanted and not there, naming those that are.
+        Args:
+            if_bad: "raise", or "older" to quarantine a rejected snapshot and try the previous one
+                (R2).
+
+        Raises:
+            SnapshotRejected: The snapshot is unusable, or the chosen one does not exist. In that
+                case the message lists those that do.
         """
 
     async def begin_restore(self, chosen: SavedSnapshot | None) -> Fence:
-        """The fence of a restore, in an incarnation that nothing was done in yet: runs of the one
-        before are older, whatever their numbers (R3, R9).
+        """Return the fence for a restore, in an incarnation that has not been used yet.
 
-        chosen: going back to it is recorded durably before this returns (F6.7).
+        All existing runs are then older, whatever their run numbers (R3, R9).
+
+        Args:
+            chosen: The snapshot that the caller is going back to, if any. The choice is recorded
+                durably before this returns (F6.7).
         """
 
     async def withdraw(self) -> None:
-        """The restore was rolled back: what it recorded since `begin_restore` holds no longer, and
-        saves go on as before. Only by whom `begin_restore` was called, also if that failed."""
+        """Undo what a rolled-back restore has recorded, so that saves continue as before.
+
+        Only the caller of `begin_restore` calls this, and does so even if that call failed.
+        """
 
     async def take_over(self, fence: Fence, snapshot: str | None) -> SavedSnapshot | None:
-        """Instead of `open`: go on in the incarnation of `fence`, which began a restore of
-        `snapshot` in another process and has let the root go (R8).
+        """Open the store to continue another process's restore of `snapshot`, instead of `open`.
 
-        Raises BlockingIOError while somebody has the root, ValueError when another controller
-        began since, or that restore is over. The snapshot was verified by the one who began.
+        That process has verified the snapshot and released the root. This one continues in the
+        incarnation of `fence` (R8).
+
+        Raises:
+            BlockingIOError: Another process holds the root.
+            ValueError: Another controller has started since, or that restore has ended.
         """
 
     async def restored(self, snapshot: SavedSnapshot | None) -> None:
-        """Record durably which snapshot this incarnation goes on from (F6)."""
+        """Record durably which snapshot this incarnation continues from (F6)."""
 
     async def prune(
         self, kept_anchors: frozenset[int] | None = None, keep_latest: int | None = None
     ) -> None:
-        """Retention: only after a newer snapshot is durable (F4).
+        """Delete old snapshots. Call it only after a newer snapshot is durable (F4).
 
-        kept_anchors: trainer steps of which the newest snapshot is kept; None: of none.
-        keep_latest: how many are kept in any case; None: as many as the store was made with.
+        Args:
+            kept_anchors: The trainer steps for each of which the newest snapshot is retained, if
+                any.
+            keep_latest: How many snapshots to retain in any case. None uses the store's own
+                setting.
         """

@@ -1,10 +1,9 @@
-"""Strict reading of data that somebody else wrote: configuration, messages, manifests; and of
-values that somebody else hands over to be written.
+"""Strict parsing of configuration, messages and manifests, and lossless encoding as JSON.
 
-Plain cattrs turns "300", 1.9 and True into numbers and drops unknown keys; here every value has
-to have its own type, and every bad key is named at once. A snapshot has hundreds of thousands of
-records, nearly all of them right: msgspec takes those, and whatever it refuses cattrs looks at
-(specs/adr/0026).
+By default, cattrs converts "300", 1.9 and True to numbers and drops unknown keys. Here every value
+must have its declared type, and all bad keys are reported at once. A snapshot has hundreds of
+thousands of records, nearly all valid, so msgspec parses them first and cattrs examines only what
+msgspec rejects (specs/adr/0026).
 """
 
 from __future__ import annotations
@@ -33,11 +32,11 @@ _DECODE = json.JSONDecoder().decode
 _QUICK_ENCODE, _QUICK_DECODE = msgspec.json.Encoder().encode, msgspec.json.Decoder().decode
 KEPT = "dict, list, tuple, str, int, float (finite), bool, None"
 KEYS = "str, int, float (finite), bool, None"
-MAX_SHOWN = 32  # letters of a value in a message
-MAX_PATH = 200  # letters of a path in a message
-MAX_PROBLEMS = 100  # members of one list or mapping that are named: each costs a traceback
-# Of lists and dicts in each other. A JSON reader gives up at a depth that depends on its caller's:
-# what is written stays far from that.
+MAX_SHOWN = 32  # characters of a value in a message
+MAX_PATH = 200  # characters of a path in a message
+MAX_PROBLEMS = 100  # bad members reported per list or mapping; each costs a traceback
+# The limit for nested lists and dicts. A JSON parser fails at a depth that depends on its caller's
+# stack, so written values stay far below that.
 MAX_NESTING = 500
 _USUAL_NESTING = 32
 _FLAT = frozenset({str, int, float, bool, NoneType})
@@ -52,15 +51,19 @@ class BadInput(ValueError):
         self.what, self.problems = what, problems
 
     def __reduce__(self) -> tuple[Any, ...]:
-        """Ray pickles what an actor raises."""
+        """Support pickling, which Ray applies to the errors that an actor raises."""
         return type(self), (self.what, self.problems)
 
 
 def read(kind: type[T], data: object, what: str) -> T:
-    """`data` as an instance of the attrs class `kind`. Raises `BadInput` naming every bad key, and
-    of long lists the first MAX_PROBLEMS members.
+    """Convert `data` to an instance of the attrs class `kind`.
 
-    what: says whose data it is, for the message ("manifest.json", "the configuration").
+    Args:
+        what: Names the data in the error message, such as "manifest.json".
+
+    Raises:
+        BadInput: The data is invalid. It names every bad key, and up to `MAX_PROBLEMS` members of
+            each list.
     """
     made: T | None = _as_declared(kind, data)
     if made is not None:
@@ -77,16 +80,21 @@ def read(kind: type[T], data: object, what: str) -> T:
 
 
 def write(value: Any) -> Any:
-    """An attrs instance as plain JSON-able data (lists for tuples): the reverse of `read`."""
+    """Convert an attrs instance to plain JSON data, with lists for tuples. This reverses `read`."""
     return _converter().unstructure(value)
 
 
 def encoded(value: Any, where: str) -> str:
-    """The JSON text of a value, if nothing is lost in it (S12): a tuple is read as a list, a key
-    that is a number as its text, a member of an enumeration as its value.
+    """Return the value as JSON text, provided that no information is lost (S12).
 
-    Raises `BadValue` for every other value (NaN, bytes, a set, the keys 1 and "1" in one dict).
-    where: what the value is, for the message; the path of keys to the culprit is put behind it.
+    A tuple reads back as a list, a numeric key as a string, and an enum member as its value.
+
+    Args:
+        where: Names the value in the error message. The path to the bad member is appended.
+
+    Raises:
+        BadValue: JSON cannot hold the value, such as NaN, bytes, a set, or a dict with both the
+            keys 1 and "1".
     """
     if (text := _quickly_kept(value)) is not None:
         return text
@@ -98,14 +106,14 @@ def encoded(value: Any, where: str) -> str:
 
 
 def is_too_deep(value: Any, text: str | bytes) -> bool:
-    """Is a value nested more than MAX_NESTING deep? text: its JSON."""
+    """Return whether the value, whose JSON is `text`, is nested more than `MAX_NESTING` deep."""
     brackets: Any = ("[", "{") if isinstance(text, str) else (b"[", b"{")
     if sum(map(text.count, brackets)) <= MAX_NESTING:
-        return False  # as nearly always
+        return False  # the common case
     level = [value]
     for _ in range(MAX_NESTING):
         members = (outer.values() if isinstance(outer, dict) else outer for outer in level)
-        # By type first: a snapshot waits for this, and nearly all members are plain.
+        # Filter by exact type first for speed: a save is waiting, and most members are scalars.
         level = [one for one in chain.from_iterable(members) if type(one) not in _FLAT]
         level = [one for one in level if isinstance(one, _CONTAINERS)]
         if not level:
@@ -114,7 +122,7 @@ def is_too_deep(value: Any, text: str | bytes) -> bool:
 
 
 def is_shallow(parsed: Any) -> bool:
-    """Return quickly whether a value that a JSON parser made is nested no deeper than usual."""
+    """Return quickly whether a parsed JSON value is nested less than `_USUAL_NESTING` deep."""
     level = [parsed]
     for _ in range(_USUAL_NESTING):
         level = gc.get_referents(*level)  # This lists the members of a whole level in C.
@@ -124,7 +132,7 @@ def is_shallow(parsed: Any) -> bool:
 
 
 def _quickly_kept(value: Any) -> str | None:
-    """msgspec takes a fifth of the time. Return None if `json` has to decide."""
+    """Encode with msgspec, which takes a fifth of the time, or return None to let `json` decide."""
     try:
         data = _QUICK_ENCODE(value)
         if data.isascii() and (parsed := _QUICK_DECODE(data)) == value and is_shallow(parsed):
@@ -135,16 +143,21 @@ def _quickly_kept(value: Any) -> str | None:
 
 
 def _kept(value: Any) -> str | None:
+    """Return the value as JSON text, or None if it would not survive the round trip."""
     try:
         text = _ENCODE(value)
         read = _DECODE(text)
         return text if read == value or read == _as_read(value) else None
-    except (TypeError, ValueError, RecursionError):  # no form, NaN or a circle, too deep
+    except (TypeError, ValueError, RecursionError):  # an unsupported type, NaN, a cycle, too deep
         return None
 
 
 def _as_read(value: Any) -> Any:
-    """With lists for tuples, and texts as keys. ValueError: two keys have one text."""
+    """Return the value as it reads back from JSON, with lists for tuples and strings as keys.
+
+    Raises:
+        ValueError: Two keys become the same string.
+    """
     if isinstance(value, list | tuple):
         return list(map(_as_read, value))
     if not isinstance(value, dict):
@@ -156,12 +169,12 @@ def _as_read(value: Any) -> Any:
 
 
 def _text(key: Any) -> str:
-    # Members of an enumeration of texts have hashes of their own.
+    # Members of a string enum may hash differently from their values, so convert them to `str`.
     return str.__str__(key) if isinstance(key, str) else _ENCODE(key)
 
 
 def _culprit(value: Any) -> tuple[str, str]:
-    """Where the first thing is that is not kept, and what is wrong with it, in one walk."""
+    """Return the path of the first member that JSON cannot hold, and why, in a single traversal."""
     path: list[object] = []
     levels: list[Iterator[tuple[object, Any]]] = [iter([("", value)])]
     while levels:
@@ -186,7 +199,10 @@ def _culprit(value: Any) -> tuple[str, str]:
 
 
 def _comes_back(value: Any) -> bool:
-    """Of what has others in it: only if these are plain; deeper ones are looked at one by one."""
+    """Return whether the value survives a JSON round trip.
+
+    A container passes only if it holds nothing but scalars. The caller descends into the others.
+    """
     if isinstance(value, _CONTAINERS):
         inside = value.values() if isinstance(value, dict) else value
         return _FLAT.issuperset(map(type, inside)) and _kept(value) is not None
@@ -210,8 +226,10 @@ def _wrong_key(value: dict[Any, Any]) -> str | None:
 
 
 def _as_declared(kind: Any, data: object) -> Any:
-    """An instance of `kind` if `data` has every key, and nothing but what is declared. None: cattrs
-    has to look at it, which knows what is wrong, and which keys may be left out."""
+    """Convert `data` with msgspec if it has exactly the declared keys and types.
+
+    Otherwise return None, so that cattrs can report the problems or fill in the optional keys.
+    """
     if (form := _form(kind)) is None:
         return None
     try:
@@ -223,8 +241,11 @@ def _as_declared(kind: Any, data: object) -> Any:
 
 @functools.cache
 def _form(kind: type) -> Any:
-    """`kind` as a class of msgspec, which lets unknown keys pass where it is one of attrs. None: it
-    has fields of which msgspec would take more than we do."""
+    """Return a msgspec struct that mirrors `kind` and forbids unknown keys.
+
+    msgspec ignores unknown keys for an attrs class. Return None if `kind` has fields for which
+    msgspec would accept more than this module does.
+    """
     try:
         return _strict_form(kind)
     except (TypeError, NameError):
@@ -232,7 +253,12 @@ def _form(kind: type) -> Any:
 
 
 def _strict_form(hint: Any) -> Any:
-    """Raises TypeError, or NameError for a class that is made in a function."""
+    """Translate a type hint for `_form`.
+
+    Raises:
+        TypeError: The hint is not supported.
+        NameError: It refers to a class that is defined inside a function.
+    """
     origin, inside = get_origin(hint), get_args(hint)
     if hint in (str, int, bool, NoneType, Any, Ellipsis) or origin is Literal:
         return hint
@@ -264,13 +290,13 @@ def _converter() -> cattrs.Converter:
 
 
 def _has_members(kind: Any) -> bool:
-    """Is it a `tuple[X, ...]` or a `dict[str, X]`?"""
+    """Return whether the type is a `tuple[X, ...]` or a `dict[str, X]`."""
     inside = get_args(kind)
     return inside[1:] == (Ellipsis,) or (get_origin(kind) is dict and inside[0] is str)
 
 
 def _members_of(kind: Any, converter: cattrs.Converter) -> Callable[[Any, Any], Any]:
-    """As cattrs does it, which does not stop at MAX_PROBLEMS."""
+    """Return a structure hook like that of cattrs, except that it stops after `MAX_PROBLEMS`."""
     of_mapping = get_origin(kind) is dict
     shape, name, key_kind = (Mapping, "mapping", str) if of_mapping else (Sequence, "list", int)
     member = get_args(kind)[of_mapping]
@@ -284,7 +310,7 @@ def _members_of(kind: Any, converter: cattrs.Converter) -> Callable[[Any, Any], 
         for key, item in value.items() if of_mapping else enumerate(value):
             try:
                 made[_exact(key, key_kind)] = read(item, member)
-            except Exception as error:  # noqa: BLE001  of whatever class the member is
+            except Exception as error:  # noqa: BLE001  a member's class can raise anything
                 error.add_note(IterableValidationNote(f"member {key!r}", key, member))
                 errors.append(error)
                 if len(errors) == MAX_PROBLEMS:
@@ -320,7 +346,10 @@ def _one_of(value: Any, kind: Any) -> Any:
 
 
 def _shown(value: Any) -> str:
-    """Short values help; a long one may be somebody's prompt, and this text may be logged."""
+    """Describe a value for an error message.
+
+    Only short values are quoted, because a long one may be a prompt and the message may be logged.
+    """
     text = repr(value) if isinstance(value, str | int | float | None) else ""
     return text if 0 < len(text) <= MAX_SHOWN else f"a value of type {type(value).__name__}"
 
@@ -346,7 +375,7 @@ def _with_path(problem: str, path: str) -> str:
 
 
 def _out_of_range(kind: type, data: Mapping[Any, Any]) -> list[str]:
-    """What the validators say of each value by itself: construction stops at the first."""
+    """Run each field's validator separately, because the constructor stops at the first failure."""
     problems = []
     for attribute in attrs.fields(kind) if attrs.has(kind) else ():
         if attribute.validator is None or attribute.name not in data:
@@ -356,5 +385,5 @@ def _out_of_range(kind: type, data: Mapping[Any, Any]) -> list[str]:
         except ValueError as error:
             problems.append(str(error))
         except TypeError:
-            continue  # of another type: named already
+            continue  # the wrong type has already been reported
     return problems

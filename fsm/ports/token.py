@@ -1,4 +1,4 @@
-"""What goes from the process that began a restore to the one that goes on with it (R8)."""
+"""The token that passes a restore from the process that began it to another one (R8)."""
 
 from __future__ import annotations
 
