@@ -1,4 +1,4 @@
-"""How a save with a deadline shares out its time (S14)."""
+"""Divides the time of a save with a deadline among its steps (S14)."""
 
 from __future__ import annotations
 
@@ -19,7 +19,11 @@ def now_s() -> float:
 
 @frozen
 class Budget:
-    """`total_s` seconds from `begun_s`. write_s: what writing took lately, if that is known."""
+    """The time available to a save with a deadline: `total_s` seconds from `begun_s`.
+
+    Attributes:
+        write_s: How long writing took recently, if known.
+    """
 
     total_s: float
     write_s: float | None = None
@@ -31,31 +35,31 @@ class Budget:
 
     @property
     def last_s(self) -> float:
-        """The instant after which only the release is left to do."""
+        """The time by which everything except the release must be done."""
         return self.end_s - min(RELEASE_S, self.total_s / 20)
 
     @property
     def answer_s(self) -> float:
-        """Who takes longer to answer a short message is silent."""
+        """How long a server may take to respond to a short message before it counts as silent."""
         return min(MAX_ANSWER_S, self.total_s / 10)
 
     @property
     def reserve_s(self) -> float:
-        """Kept for writing. A straggler costs one rollout, and a late write all of them."""
+        """The time reserved for writing. A straggler costs one rollout, but a late write all."""
         return self.total_s / 2 if self.write_s is None else max(self.total_s / 4, 2 * self.write_s)
 
     def share_s(self) -> float:
-        """For one wait that others follow: half of what is left."""
+        """Return the limit for one wait that others will follow: half of the remaining time."""
         return max(RELEASE_S, self.end_s - now_s()) / 2
 
     def deadline_s(self, step: str) -> float:
-        """The instant at which the step is late."""
+        """Return the time at which the step is late."""
         return max(self.end_s, now_s() + RELEASE_S) if step in RULES.releasing else self.last_s
 
     def target_s(self, step: str) -> float:
-        """The instant that its hooks are told. One that needs a little longer aborts nothing.
+        """Return the deadline that the step's hooks see. Overrunning it a little does not abort.
 
-        Servers give up stragglers by the time of `prepare`; `drain` has to outlast that.
+        Servers give up on stragglers at the target of `prepare`, so that of `drain` must be later.
         """
         left_s = max(0.0, self.last_s - now_s())
         patience_s = max(left_s - self.reserve_s, left_s / 10)

@@ -1,9 +1,9 @@
-"""One operation on its table, and the one task that owns both.
+"""Runs one operation through its table, in a single task that owns both.
 
-The owner starts the step of the current state, then waits for events: the step's answer, its
-deadline, a lost hold, a cancellation from outside. Each event names the epoch it belongs to; a
-late answer of an earlier epoch is dropped. The next step starts only after the last one has ended,
-so an abort never runs beside what it undoes.
+That task starts the step of the current state, then waits for an event: the step's result, its
+deadline, a lost hold or an outside cancellation. Each step has an epoch number, and events from an
+earlier epoch are dropped. The next step starts only after the previous one has ended, so an abort
+never runs concurrently with the work that it undoes.
 """
 
 from __future__ import annotations
@@ -21,15 +21,15 @@ from quiesce.fsm.running.performing import Performing
 from quiesce.fsm.tables.save import CANCELLED, LATE, OK
 from quiesce.fsm.tables.table import NO_DEADLINE, RUN, Table
 
-UNSTOPPABLE = frozenset({"publish"})  # steps that are never cancelled, only left behind (S2)
+UNSTOPPABLE = frozenset({"publish"})  # steps that are never cancelled, only left running (S2)
 STOPPING_HOOKS = ("pause", "prepare", "drain")
-# A step that does not end when it is cancelled is left behind after this long.
+# A step that ignores its cancellation is left running after this long.
 CANCEL_GRACE_S = 5.0
 
 
 @frozen
 class Event:
-    """epoch None: it concerns the attempt, whatever step it is in."""
+    """An event for the table. If `epoch` is None, it applies to whichever step is running."""
 
     name: str
     cause: Cause | None = None
@@ -38,9 +38,11 @@ class Event:
 
 @frozen
 class Activity:
-    """What the engine is doing right now. Times are seconds; waiting: participant → names.
+    """What the engine is doing now. Times are in seconds.
 
-    then: the state that follows at the deadline; the same state where nothing does.
+    Attributes:
+        waiting: The names that each participant is waiting for.
+        then: The state that follows at the deadline, or the current state if none does.
     """
 
     operation: str
@@ -54,20 +56,25 @@ class Activity:
 
 
 def preflight(operation: Operation, waiting: Mapping[str, tuple[str, ...]]) -> Activity:
-    """A save that has not begun: others are asked whether it may (S7)."""
+    """Return the activity of a save that is still checking whether it may begin (S7)."""
     since_s = operation.trace.clock() - operation.begun_s
     label, state = operation.label, "idle"
     return Activity(operation.kind, label, state, "preflight", since_s, None, dict(waiting), state)
 
 
 class Drive:
-    """Takes one operation from the first to a terminal state, whatever happens outside.
+    """Runs one operation from its initial state to a terminal state, whatever happens outside.
 
-    left_s: what another process has left of a deadline, instead of what the configuration gives.
-    cause: of the end; before that, of what went wrong last. cancelled: from outside, which the
-    table answers; the caller raises it once everybody has been released. pause_s: how long rollouts
-    were held; 0 if no participant holds any. not_held: the participants whose rollouts keep running
-    (S17).
+    Args:
+        left_s: Seconds by deadline name that override the configuration, such as the time that
+            another process has left.
+
+    Attributes:
+        cause: Why the operation left its normal path, or until then, the latest failure.
+        cancelled: Whether it was cancelled from outside. The table handles the cancellation, and
+            the caller raises it after all participants have been released.
+        pause_s: How long rollouts were held, or 0 if no participant holds any.
+        not_held: The participants whose rollouts keep running (S17).
     """
 
     def __init__(
@@ -89,15 +96,15 @@ class Drive:
             for hook in STOPPING_HOOKS
         )
         self._left_s = left_s or {}
-        self._until_s: dict[str, float] = {}  # the instant of each deadline that has begun
+        self._until_s: dict[str, float] = {}  # when each deadline that has started expires
         self._entered_s = self.trace.clock()
         self._epoch = 0
-        self._turned = False  # what went wrong has led elsewhere than `ok`
+        self._turned = False  # whether a failure has led to a different state than `ok` would
         self._inbox: asyncio.Queue[Event] = asyncio.Queue()
         performing.post = self.post
 
     def post(self, name: str, cause: Cause | None = None) -> None:
-        """Something happened outside the running step."""
+        """Queue an event that happened outside the running step."""
         self._inbox.put_nowait(Event(name, cause))
 
     def cancel_step(self, cause: Cause) -> None:
@@ -105,8 +112,10 @@ class Drive:
         self._inbox.put_nowait(Event(CANCELLED, cause, self._epoch))
 
     async def go(self, until: str | None = None) -> None:
-        """To the end of the table, or until a state is entered: then nothing of it has been done
-        yet, and `go` again goes on from there."""
+        """Run to a terminal state, or until the state `until` is entered.
+
+        In that case the state's step has not started, and calling `go` again continues from there.
+        """
         try:
             while not self.machine.over and self.machine.state != until:
                 await self._one_state()
@@ -114,12 +123,13 @@ class Drive:
             if self.machine.state != until:
                 await self.performing.renewal.stop()
 
-    # -- for those who look on -----------------------------------------------------------------
+    # -- status --------------------------------------------------------------------------------
 
     def activity(self) -> Activity:
         machine, operation = self.machine, self.operation
         now = self.trace.clock()
-        # Of the step: what hooks see may be their share of it (a release has rounds and ranks).
+        # Use the whole step's deadline. Hooks may see only a share of it, as a release has several
+        # rounds and ranks.
         until_s = self._until_s.get(machine.table.deadlines.get(machine.step or "", ""))
         return Activity(
             operation.kind,
@@ -133,7 +143,7 @@ class Drive:
         )
 
     def left_s(self, deadline: str) -> float:
-        """Seconds that are left until then; all of them if none of its steps has begun."""
+        """Return the seconds until the deadline, or its full time if none of its steps began."""
         until_s = self._until_s.get(deadline)
         return (
             self._seconds(deadline) if until_s is None else max(0.0, until_s - self.trace.clock())
@@ -168,7 +178,10 @@ class Drive:
             self._inbox.put_nowait(Event(OK, None, epoch))
 
     def _arm(self, step: str) -> asyncio.TimerHandle | None:
-        """Steps that name the same deadline share its time. Hooks see what is left of it."""
+        """Start the timer for the step's deadline, and tell the hooks how much time is left.
+
+        Steps that name the same deadline share its time.
+        """
         deadline = self.machine.table.deadlines[step]
         if deadline == NO_DEADLINE:
             self.operation.until_s = None
@@ -176,7 +189,7 @@ class Drive:
         loop = asyncio.get_running_loop()
         self._until_s.setdefault(deadline, loop.time() + self._seconds(deadline))
         self.operation.until_s = until_s = self._until_s[deadline]
-        if (budget := self.operation.budget) is not None:  # S14
+        if (budget := self.operation.budget) is not None:  # a save with a deadline (S14)
             self._until_s[deadline] = until_s = min(until_s, budget.deadline_s(step))
             self.operation.until_s = min(until_s, budget.target_s(step))
         return loop.call_at(until_s, self._inbox.put_nowait, Event(LATE, None, self._epoch))
@@ -193,7 +206,7 @@ class Drive:
             return Event(CANCELLED)
 
     def _take(self, event: Event, step: str) -> bool:
-        """Fire the event's row; True when it led to another state."""
+        """Fire the event's transition, and return whether the state changed."""
         if event.epoch not in (None, self._epoch):
             self.trace.add("dropped", event.name, state=self.machine.state, epoch=event.epoch)
             return False
@@ -213,7 +226,7 @@ class Drive:
         return moved
 
     async def _end(self, step: str, task: asyncio.Task[None]) -> None:
-        """Wait until the step's task is really over, or leave it behind and say so."""
+        """Cancel the step's task unless it is unstoppable, and report it if it keeps running."""
         if step not in UNSTOPPABLE:
             loop = asyncio.get_running_loop()
             until_s = loop.time() + CANCEL_GRACE_S
@@ -226,7 +239,7 @@ class Drive:
         if not task.done():
             self.operation.left_behind(step, task)
 
-    # -- what an error means -------------------------------------------------------------------
+    # -- classifying errors --------------------------------------------------------------------
 
     def _judge(self, step: str, error: BaseException) -> tuple[str, Cause]:
         raised = error.__cause__ if isinstance(error, HookFailed) else error

@@ -1,4 +1,4 @@
-"""What saves, pauses and restores have in common: whose turn it is, and what is under way."""
+"""The locking and state that saves, pauses and restores share."""
 
 from __future__ import annotations
 
@@ -25,11 +25,11 @@ OutcomeT = TypeVar("OutcomeT", bound=Outcome)
 
 
 class Driver:
-    """Drives one operation at a time. `observer` may be set before the first.
+    """Runs one operation at a time. Set `observer`, if needed, before the first one.
 
-    Two locks, taken in this order: `_lock` is the right to snapshot or restore, which `exclusive`
-    keeps for its whole block; `_holds` is the right to hold participants. A pause needs only the
-    second, so that it can stand inside of `exclusive` (U5).
+    There are two locks, taken in this order. `_lock` is the right to save or restore, which
+    `exclusive` holds for its whole block. `_holds` is the right to hold participants. A pause needs
+    only the second, so it can run inside `exclusive` (U5).
     """
 
     def __init__(self, setting: Setting, participants: Iterable[Participant]) -> None:
@@ -114,13 +114,17 @@ class Driver:
 
     @asynccontextmanager
     async def _turn(self, what: str) -> AsyncIterator[None]:
-        """Both locks. Raises ValueError where it would wait for its own caller."""
+        """Hold both locks. Raises ValueError if the caller would wait for itself."""
         self._holds.refuse_inside(what)
         async with self._lock.take(what), self._holds.lock:
             yield
 
     async def _make_way(self) -> None:
-        """Ends what this process handed over; rollouts that stay paused it does not touch."""
+        """End the background hold of an earlier operation, such as the first half of a restore.
+
+        Raises:
+            ValueError: Rollouts are staying paused after a save. They are not released.
+        """
         if self._held is not None and not self._handed_over and not self._held.over:
             raise ValueError("rollouts stay paused since the last snapshot: call let_go() first")
         await self.let_go()
@@ -128,7 +132,7 @@ class Driver:
 
     @asynccontextmanager
     async def _doing_chore(self, timeout_s: float | None = None) -> AsyncIterator[asyncio.Timeout]:
-        """Work outside of a table, which a save with a deadline may time out early (S15)."""
+        """Run work outside a table, which a save with a deadline may time out early (S15)."""
         try:
             async with asyncio.timeout(timeout_s) as self._chore:
                 yield self._chore
@@ -138,9 +142,12 @@ class Driver:
     async def _observed(
         self, operation: Coroutine[Any, Any, OutcomeT], *, skips: bool = True
     ) -> OutcomeT:
-        """S11, R8: a caller that gets no outcome does not know that it has to call `let_go`.
+        """Run the operation under the observer, and end any new background hold if it raises.
 
-        skips: the observer hears of these, too.
+        A caller that gets no outcome cannot know that it has to call `let_go` (S11, R8).
+
+        Args:
+            skips: Whether to report `Skipped` outcomes to the observer too.
         """
         held_before = self._held
         try:

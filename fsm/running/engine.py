@@ -1,4 +1,4 @@
-"""The engine: saves and restores, and what comes of them."""
+"""The engine's entry points for saving and restoring."""
 
 from __future__ import annotations
 
@@ -57,10 +57,15 @@ KeptAnchors = Callable[[], Iterable[int]]
 class SnapshotEngine(Pauser):
     """Takes and restores snapshots of its participants.
 
-    kept_anchors: trainer steps whose checkpoints are still kept; the newest snapshot of each is
-    kept too (R6). Raises ValueError at construction for two participants of one name, an unknown
-    name or a cycle. `save` answers with data; what is raised is a bug (`InvariantError`), a wrong
-    call (ValueError) and a cancellation.
+    `save` returns its outcome, and raises only for a bug (`InvariantError`), a wrong call
+    (`ValueError`) or a cancellation.
+
+    Args:
+        kept_anchors: Returns the trainer steps whose checkpoints still exist. The newest snapshot
+            of each is retained (R6).
+
+    Raises:
+        ValueError: A participant's name is duplicated or unknown, or their calls form a cycle.
     """
 
     def __init__(
@@ -236,14 +241,17 @@ class SnapshotEngine(Pauser):
     # -- save ----------------------------------------------------------------------------------
 
     async def _save_when_due(self) -> SaveOutcome:
-        """For the timer: it waits for a pause, or frequent ones would leave no snapshot (U5)."""
+        """Run the timer's save, waiting for a pause in progress instead of skipping.
+
+        Otherwise frequent pauses would prevent all snapshots (U5).
+        """
         if self._lock.locked() or not self._holds.pauses:
             return await self.save()
         async with self._lock.take("save"), self._holds.lock:
             return await self._observed(self._attempt("resume"))
 
     async def _attempt(self, then: Then, budget: Budget | None = None) -> SaveOutcome:
-        """One attempt, with both locks held."""
+        """Run one save. The caller holds both locks."""
         await self.open()
         with heap.undisturbed():
             self._asking = self._operation("save")
@@ -272,17 +280,17 @@ class SnapshotEngine(Pauser):
         return outcome
 
     def _table(self, then: Then, budget: Budget | None) -> Table:
-        if then == "stay_paused":  # whatever `release_at` says: nobody is released before
+        if then == "stay_paused":  # this overrides `release_at`, as nothing may be released early
             return SAVE_STAY_PAUSED
         # With a deadline, no release may take the time that the seal needs.
         return SAVE if budget or self.config.release_at == "publish" else SAVE_RELEASE_AT_CUT
 
     async def _preflight(self, operation: Operation) -> Saving:
-        """Every reason to leave the attempt out, before anybody is told anything (S7)."""
+        """Raise `Skip` if there is any reason not to save, before anything is paused (S7)."""
         if self._held is not None:
             if not self._held.over:
                 raise Skip(SkipReason.STAYING_PAUSED, self._held.drive.operation.label)
-            await self.let_go()  # it ended by itself, with a hold that was lost
+            await self.let_go()  # the hold was lost, so it has already ended
         await self._leftovers.settle(operation)
         if self._setting.held_off:
             why = self._setting.held_off[-1]
@@ -317,7 +325,7 @@ class SnapshotEngine(Pauser):
         try:
             async with self._doing_chore(self.config.seal_timeout_s):
                 await self.store.prune(kept, self.config.keep_latest)
-        except OSError as error:  # old snapshots stay: not a reason to call the new one a failure
+        except OSError as error:  # the new snapshot is valid even if old ones remain
             why = str(error) or f"waited for {SLOW_STORE}"
             log.warning("pruning failed, old snapshots are kept: %s", why)
 
@@ -340,6 +348,7 @@ class SnapshotEngine(Pauser):
         return await self._hand_over(drive, restoring)
 
     async def _hand_over(self, drive: Drive, restoring: Restoring) -> RestoreToken:
+        """Release the store and return the token, while renewing the leases in the background."""
         token = restoring.token(drive.left_s("restore_timeout_s"))
         self._held = Held(drive)
         if drive.cancelled:
@@ -350,9 +359,11 @@ class SnapshotEngine(Pauser):
         return token
 
     async def _go_on(self, token: RestoreToken, if_diverged: IfDiverged) -> Restored:
+        """Finish the restore that another process began."""
         token.check({each.name: each.format_version for each in self.participants})
         await self._opening.close()
-        # Before anybody is told: a token that is used twice must not disturb its first user.
+        # Validate the token before calling any participant, so that a second use of it cannot
+        # disturb the first.
         snapshot = await self._opening.take_over(token.fence, token.snapshot)
         choices = Choices(if_diverged=if_diverged)
         restoring = Restoring(self._setting, self._operation("restore"), choices)

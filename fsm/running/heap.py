@@ -1,11 +1,12 @@
-"""Garbage collections are put off while rollouts wait for us (H12).
+"""Defers garbage collections while rollouts wait for a save or a restore (H12).
 
-A full collection looks at every object of the process: with thousands of live rollouts, or a
-trainer's own objects, that takes seconds, and a snapshot makes enough objects to bring one about.
-One of young objects looks at all that they refer to. While a server is held, lists of everything in
-it are among them: it is made after more objects than the usual 700, of which 10,000 rollouts would
-bring about dozens in a pause. `gc.freeze` would do as well, but the collector counts what is frozen
-as gone, and makes up for it with a full collection right after.
+A full collection scans every object in the process, which takes seconds with thousands of live
+rollouts or a trainer's own objects. A snapshot allocates enough to trigger one.
+
+A young collection scans everything that the young objects refer to, and while a server is held they
+include lists of all its state. At the usual threshold of 700 objects, 10,000 rollouts would trigger
+dozens in one pause, so the threshold is raised. `gc.freeze` would also work, but the collector
+counts frozen objects as gone, and runs a full collection right afterwards.
 """
 
 from __future__ import annotations
@@ -16,17 +17,21 @@ import weakref
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-YOUNG = 50_000  # objects before they are looked at, while a server is held: some 10 MB
+YOUNG = 50_000  # the young generation's threshold while a server is held, about 10 MB
 _NEVER = 1 << 30  # collections of the middle generation before a full one
 
-_waiting = weakref.WeakSet[object]()  # for whom full ones are put off
-_held = weakref.WeakSet[object]()  # and of young objects too
-_usual: list[int] = []  # the thresholds before
+_waiting = weakref.WeakSet[object]()  # holders that defer full collections
+_held = weakref.WeakSet[object]()  # holders that also defer young collections
+_usual: list[int] = []  # the original thresholds
 
 
 def put_off(holder: object, *, held: bool = False) -> None:
-    """Until `go_on(holder)`. held: nobody works meanwhile who would leave much garbage. Safe to
-    repeat."""
+    """Defer full collections until `go_on(holder)`. It is safe to repeat.
+
+    Args:
+        held: Also make young collections rarer. Use it if nothing that makes much garbage is
+            running.
+    """
     _usual[:] = _usual or gc.get_threshold()
     _waiting.add(holder)
     if held:
@@ -35,7 +40,7 @@ def put_off(holder: object, *, held: bool = False) -> None:
 
 
 def go_on(holder: object) -> None:
-    """Safe to repeat."""
+    """Undo `put_off(holder)`. It is safe to repeat."""
     _waiting.discard(holder)
     _held.discard(holder)
     if _usual:
@@ -45,23 +50,24 @@ def go_on(holder: object) -> None:
 
 
 def put_off_for_others(holder: object) -> bool:
-    """Whether anybody but `holder` wants no full collection now."""
+    """Return whether any holder other than this one is deferring full collections."""
     return len(_waiting) > (holder in _waiting)
 
 
 def _set_thresholds() -> None:
     young, middle, full = _usual
-    if _held and young:  # 0: somebody has switched them off
+    if _held and young:  # a threshold of 0 means that collections are disabled
         young = max(young, YOUNG)
     gc.set_threshold(young, middle, _NEVER if _waiting else full)
 
 
 class _Stretch:
-    """Of one `with`."""
+    """The holder for one `undisturbed` block."""
 
 
 @contextmanager
 def undisturbed(*, held: bool = False) -> Iterator[None]:
+    """Defer garbage collections during the block, as `put_off` does."""
     stretch = _Stretch()
     put_off(stretch, held=held)
     try:
@@ -75,15 +81,18 @@ _building = threading.Lock()
 
 @contextmanager
 def building() -> Iterator[None]:
-    """No collection at all while much is made that stays: each would look at all of it again. Nor
-    does the next one: what is here counts as old afterwards."""
-    with _building:  # one at a time, or the first to end would be in the way of the others
+    """Disable the collector while the block creates many long-lived objects.
+
+    Each collection would scan them all again. Afterwards all objects move to the oldest generation,
+    so that the next young collection skips them too.
+    """
+    with _building:  # otherwise the first block to end would re-enable the collector for all
         was_on = gc.isenabled()
         gc.disable()
         try:
             yield
         finally:
-            if not gc.get_freeze_count():  # else somebody's own freeze would end
+            if not gc.get_freeze_count():  # unfreezing would undo the application's own freeze
                 gc.freeze()
                 gc.unfreeze()
             if was_on:

@@ -1,5 +1,4 @@
-"""An operation that keeps its holds up in the background: a pause, a save that stays paused, a
-restore that is handed over."""
+"""Keeps the holds of a pause, a save that stays paused, or a split restore in the background."""
 
 from __future__ import annotations
 
@@ -14,7 +13,7 @@ log = logger("quiesce.engine")
 
 
 class Held:
-    """Goes on with `drive` from where it stands, until it is let go, left, or lost (S11, R8)."""
+    """Continues a `Drive` in a task until its holds are released, abandoned or lost (S11, R8)."""
 
     def __init__(self, drive: Drive) -> None:
         self.drive = drive
@@ -25,14 +24,24 @@ class Held:
         return self._task.done()
 
     async def let_go(self) -> None:
-        """The step ends well: after a save everyone is released, a hand-over is over."""
+        """End the waiting step successfully, and wait for the operation to finish.
+
+        A save then releases all participants. The first half of a split restore only stops
+        renewing.
+        """
         self.drive.performing.let_go.set()
         await asyncio.wait({self._task})
         self._task.result()
 
     async def let_go_shielded(self) -> bool:
-        """As `let_go`, but it returns only after the release: the next operation must not begin
-        beside it (U2). True: the caller was cancelled meanwhile, and has to raise that."""
+        """Call `let_go`, and wait for the release even if the caller is cancelled.
+
+        The next operation must not overlap with the release (U2).
+
+        Returns:
+            Whether the caller was cancelled meanwhile, in which case it must raise
+            `CancelledError`.
+        """
         cancelled = False
         while not self.over:
             try:
@@ -42,7 +51,7 @@ class Held:
         return cancelled
 
     async def leave(self) -> None:
-        """Nobody is told anything: the holds end with their leases."""
+        """Stop without releasing anything, so that the holds end when their leases expire."""
         self.drive.post(CANCELLED)
         await asyncio.wait({self._task})
 
@@ -50,6 +59,6 @@ class Held:
         drive = self.drive
         await drive.go()
         if any(row.event == HOLD_LOST and row.source != row.target for row in drive.machine.fired):
-            # A restore's holds end with its activation, wherever that happens.
+            # For a restore this is normal, because the other process's activation ends the holds.
             level = logging.WARNING if drive.operation.kind == "save" else logging.INFO
             log.log(level, "%s is not held any more: %s", drive.operation.label, drive.cause)

@@ -1,4 +1,4 @@
-"""A save with a deadline: it clears its way, and tries until the time is up (S14 to S16)."""
+"""Saves with a deadline, which preempt other operations and retry while time lasts (S14 to S16)."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ LOOK_EVERY_S = 0.05
 RETRY_PAUSE_S = 0.2
 STOPPING = frozenset({"precopy", "pause", "prepare", "drain"})
 WRITING = frozenset({"commit", "cut", "seal"})
-# What ends by itself, so that another try may succeed.
+# These conditions are transient, so another try may succeed.
 PASSING = frozenset(
     {
         SkipReason.HELD_OFF,
@@ -54,23 +54,26 @@ Finish = Callable[[SaveOutcome], Awaitable[None]]
 class HurryingEngine(SnapshotEngine):
     """The part of the engine behind `save_before`."""
 
-    _hurrying: Budget | None = None  # of the attempt that has the turn
+    _hurrying: Budget | None = None  # the budget of the deadline save that holds the locks
 
     async def _save_within(
         self, budget: Budget, then: Then, finish: Finish | None = None
     ) -> SaveOutcome:
-        """Observers hear of each attempt that began, and of a skip only if it is the last word.
+        """Try to save until it succeeds, fails permanently, or runs out of time.
+
+        The observer receives the outcome of each attempt that began, but a skip only if it is the
+        final outcome.
 
         Args:
-            finish: Runs once at the end. After an attempt that published, no other operation comes
-                before it.
+            finish: Runs once at the end. If the save published, no other operation runs before it.
         """
         outcome: SaveOutcome | None = None
         silent, clearing = list[str](), None
         try:
             while outcome is None or _may_pass(outcome, budget):
                 if outcome is not None:
-                    await asyncio.sleep(RETRY_PAUSE_S)  # The trainer may need the turn to go on.
+                    # The trainer may need the locks to continue.
+                    await asyncio.sleep(RETRY_PAUSE_S)
                 found: tuple[str, ...] = ()
                 if outcome is None or _is_of_servers(outcome):
                     try:
@@ -91,7 +94,11 @@ class HurryingEngine(SnapshotEngine):
         return outcome
 
     async def _leave_out_silent(self, budget: Budget) -> tuple[str, ...]:
-        """S16: before the turn, because whoever has it may be waiting for those very servers."""
+        """Have the participants leave out their unresponsive servers, and return the names.
+
+        This runs before the locks are taken, because their holder may be waiting for those very
+        servers (S16).
+        """
         operation, silent = self._operation("save"), list[str]()
 
         async def ask(participant: Participant) -> None:
@@ -113,7 +120,7 @@ class HurryingEngine(SnapshotEngine):
         async def attempt() -> SaveOutcome:
             self._hurrying = budget
             try:
-                # S16: rollouts move to other servers only while nobody is held.
+                # Rollouts can move to other servers only while nothing is held (S16).
                 await asyncio.sleep(min(budget.answer_s if wait else 0.0, budget.share_s()))
                 outcome = await self._attempt(then, budget)
             finally:
@@ -135,6 +142,7 @@ class HurryingEngine(SnapshotEngine):
             return self._in_the_way()
 
     def _in_the_way(self) -> Skipped:
+        """Return a `Skipped` that names what kept this save from getting the locks."""
         if self._holds.pauses:
             return Skipped(SkipReason.PAUSED, self._holds.pauses[0])
         activity = self.activity()
@@ -142,18 +150,22 @@ class HurryingEngine(SnapshotEngine):
         return Skipped(SkipReason.ATTEMPT_IN_PROGRESS, f"waited for {what}")
 
     async def _clear_the_way(self, budget: Budget) -> None:
-        """S15. It keeps looking, because others may be waiting for the turn ahead of this save."""
+        """Preempt other operations until cancelled, except a save with an earlier deadline (S15).
+
+        It keeps polling, because more operations may be waiting for the locks ahead of this save.
+        """
         while True:
             if self._hurrying is None or self._hurrying.end_s > budget.end_s:
                 self._cut_short(budget)
             await asyncio.sleep(LOOK_EVERY_S)
 
     def _cut_short(self, budget: Budget) -> None:
+        """Cancel or speed up the running work once it has used the time that it is allowed."""
         waited_s, drive = now_s() - budget.begun_s, self._drive
         if self._chore is not None:
             if waited_s >= budget.answer_s and not self._chore.expired():
                 self._chore.reschedule(now_s())
-        elif drive is not None and isinstance(drive.performing, Saving):  # a pause is one, too
+        elif drive is not None and isinstance(drive.performing, Saving):  # this includes pauses
             step = drive.machine.step or ""
             allowed_s = dict.fromkeys(STOPPING, 0.0) | dict.fromkeys(WRITING, budget.reserve_s)
             allowed_s["confirm"] = budget.answer_s
@@ -171,5 +183,6 @@ def _may_pass(outcome: SaveOutcome, budget: Budget) -> TypeGuard[Skipped | Abort
 
 
 def _is_of_servers(outcome: Skipped | Aborted) -> bool:
+    """Return whether a failed or restarted server may have caused this outcome."""
     was_restarted = isinstance(outcome, Aborted) and outcome.cause.code == INVALID_PHASE
     return was_restarted or outcome.reason in OF_SERVERS

@@ -30,7 +30,7 @@ class AutoInterval:
 
     def update(self, outcome: SaveOutcome, now_s: float) -> None:
         """Choose the next interval, after a save that has just ended."""
-        # A slow store costs the rollouts nothing once they are released, but it needs a rest too.
+        # A slow store costs released rollouts nothing, but it still needs idle time between saves.
         took_s = 0.0 if isinstance(outcome, Skipped) else sum(outcome.phases.values())
         owed_s = max(self._paid_at_s - now_s, -CREDIT_S) + lost_s(outcome) / self._share
         # It shrinks slowly, because the next save may meet the same slow tool.

@@ -1,4 +1,4 @@
-"""What attempts that are over may leave behind, and what it means for the next one."""
+"""Tracks the unfinished work of earlier operations, which can block the next save."""
 
 from __future__ import annotations
 
@@ -18,16 +18,21 @@ PUBLISH, A_THREAD = "publish", "a thread of a participant"
 
 
 class Leftovers:
-    """running: steps and threads that go on: a publish whose outcome is not known yet (S2), a cut
-    that outlived its deadline and cannot be stopped (S3). A release that is not confirmed by
-    everyone is tried again (S6)."""
+    """Work that has outlived its operation, and any release that is still unconfirmed.
+
+    An unconfirmed release is retried before the next save (S6).
+
+    Attributes:
+        running: The steps and threads that are still running, such as a publish whose outcome is
+            unknown (S2), or a cut that missed its deadline and cannot be stopped (S3).
+    """
 
     def __init__(self) -> None:
         self.running: dict[asyncio.Future[Any], str] = {}
         self._pending: Release | None = None
 
     def take(self, step: str, future: asyncio.Future[Any]) -> None:
-        """Something may go on after its step is over. step: "" for a thread."""
+        """Track work that may keep running after its step has ended. `step` is "" for a thread."""
         if step:
             log.warning("%r outlived its deadline and is left behind", step)
         self.running[future] = step or A_THREAD
@@ -35,18 +40,18 @@ class Leftovers:
 
     @property
     def waiting(self) -> Mapping[str, tuple[str, ...]]:
-        """Who is asked once more to let go, participant → servers."""
+        """For each participant, the servers whose release has to be retried."""
         silent = {} if self._pending is None else self._pending.silent()
         return {name: tuple(sorted(servers)) for name, servers in silent.items()}
 
     def released(self, release: Release) -> Mapping[str, frozenset[str]]:
-        """An operation has let go as well as it could; returns who has not confirmed."""
+        """Remember the release if it is incomplete, and return the unconfirmed servers."""
         silent = release.silent()
         self._pending = release if silent else None
         return silent
 
     async def settle(self, attempt: Operation) -> None:
-        """Raises Skip for what stands in the way of an attempt (S7)."""
+        """Retry a pending release, and raise `Skip` if any leftover still blocks a save (S7)."""
         running = sorted(set(self.running.values()))
         if PUBLISH in running:
             raise Skip(SkipReason.PUBLISH_UNRESOLVED)
@@ -58,15 +63,18 @@ class Leftovers:
                 raise Skip(SkipReason.RELEASE_PENDING, pending.failure().detail)
 
     async def end(self) -> None:
-        """Wait for threads that go on, within a bound, and name all that is left: they may write
-        into a folder that somebody sweeps (F6.10). A hook that does not end writes nothing."""
+        """Wait up to `CLOSE_WAIT_S` for leftover threads, and log everything still running.
+
+        A thread may write into a folder that is being deleted (F6.10). A stuck hook writes nothing,
+        so it is not waited for.
+        """
         if threads := {future for future in self.running if not isinstance(future, asyncio.Task)}:
             await asyncio.wait(threads, timeout=CLOSE_WAIT_S)
         left = [what for future, what in self.running.items() if not future.done()]
-        if left := sorted(what for what in left if what != PUBLISH):  # the store's to name
+        if left := sorted(what for what in left if what != PUBLISH):  # the store logs a publish
             log.warning("closed; left running: %s", ", ".join(left))
 
     def _ended(self, future: asyncio.Future[Any]) -> None:
         self.running.pop(future, None)
         if not future.cancelled():
-            future.exception()  # seen: nobody waits for it any more
+            future.exception()  # mark it as retrieved, since nothing awaits it any more

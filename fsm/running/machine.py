@@ -1,6 +1,6 @@
-"""The one module that imports `transitions`.
+"""Runs a table with the `transitions` library, which no other module imports.
 
-Only its synchronous `Machine` is used: a transition that cannot be suspended is atomic. Its
+Only its synchronous `Machine` is used, because a transition that cannot be suspended is atomic. The
 asynchronous one swallows outside cancellation and drops queued events (specs/adr/0002).
 """
 
@@ -25,8 +25,10 @@ class IllegalEvent(RuntimeError):
 
 
 class _Model:
-    """What `transitions` hangs its state on. It defines nothing: a name that is already there
-    would keep the library from binding its own."""
+    """The object on which `transitions` stores the state.
+
+    It defines nothing, because an existing attribute would keep the library from binding its own.
+    """
 
     state: str
 
@@ -63,7 +65,7 @@ class Machine:
         return self.state in self.table.terminal
 
     def fire(self, event: str) -> Row:
-        """Take the row for `event`. Without one: `IllegalEvent`, and nothing changed."""
+        """Take the transition for `event`, or raise `IllegalEvent` and change nothing."""
         source = self.state
         if self.table.next(source, event) is None:
             raise IllegalEvent(self.table.name, source, event)
@@ -74,6 +76,6 @@ class Machine:
 
 
 def _arrow(row: Row) -> dict[str, str | None]:
-    # An arrow to its own state is internal (dest None): nothing is left or entered.
+    # A transition to the same state is internal (dest None), so no state is exited or entered.
     dest = None if row.source == row.target else row.target
     return {"trigger": row.event, "source": row.source, "dest": dest}

@@ -1,4 +1,4 @@
-"""Whether an engine has its store."""
+"""Opens and closes an engine's store."""
 
 from __future__ import annotations
 
@@ -15,10 +15,10 @@ SAY_AFTER_S = 10.0
 
 
 class Opening:
-    """Opens a store once, whoever asks, and closes it.
+    """Opens a store once, however many callers request it, and closes it.
 
-    Opening runs in a task of its own: a caller that is cancelled half way would leave a root
-    that is locked by an engine which does not know that it has it (F6).
+    Opening runs in its own task. Otherwise a caller that is cancelled halfway could leave the root
+    locked by an engine that does not know it holds the lock (F6).
     """
 
     def __init__(self, store: Store) -> None:
@@ -33,7 +33,7 @@ class Opening:
             await asyncio.shield(self._task)
 
     async def take_over(self, fence: Fence, snapshot: str | None) -> SavedSnapshot | None:
-        """Instead of `open`, after `close`: as `Store.take_over`."""
+        """Open the store with `Store.take_over` instead of `open`. Call `close` first."""
 
         async def take() -> SavedSnapshot | None:
             try:
@@ -54,7 +54,10 @@ class Opening:
             self.is_open = False
 
     async def _open(self) -> None:
-        """No deadline: nobody is held yet, and nothing can go on without a store."""
+        """Open the store, and log a warning if that is slow.
+
+        There is no deadline, because nothing is held yet and nothing can proceed without a store.
+        """
         loop = asyncio.get_running_loop()
         said = loop.call_later(SAY_AFTER_S, log.warning, "opening waits for %s", SLOW_STORE)
         try:

@@ -1,4 +1,4 @@
-"""What the steps of one save or restore share: who was told, what they said, who is awaited."""
+"""The state that an operation's steps share, and helpers for calling participants' hooks."""
 
 from __future__ import annotations
 
@@ -29,20 +29,20 @@ from quiesce.fsm.tables.save import CLAIMED, FAILED, HOLD_LOST, LATE
 T = TypeVar("T")
 Call = Callable[[Participant], Coroutine[Any, Any, Any]]
 NAMES_SHOWN = 100
-# How long a call may go on that was cancelled. `release_timeout_s` has twice as much beside its
-# rounds: a longer wait would cost one of them (S6).
+# How long to wait for a cancelled call to end. `release_timeout_s` allows twice this much extra
+# time per round, and a longer wait would cost a round (S6).
 GRACE_S = 0.5
 HOLDING_HOOKS = frozenset({"prepare", "fence"})
-IO_ERROR = "io_error"  # how a server says it (specs/wire.md)
+IO_ERROR = "io_error"  # a server's code for an I/O error (specs/wire.md)
 SLOW_STORE = "the store: look whether its disk answers"
 
 
 class HoldLost(Exception):
-    """A hold ended, or something moved under it (S4)."""
+    """A hold ended, or state changed during it (S4)."""
 
 
 class NotPublished(Exception):
-    """The claim was won: the name will never appear (S2)."""
+    """The draft was claimed for deletion, so the snapshot will never appear (S2)."""
 
 
 class TrainerMoved(Exception):
@@ -67,31 +67,30 @@ _MEANING: tuple[tuple[type[BaseException], str, AbortReason], ...] = (
     (SnapshotRejected, FAILED, AbortReason.REFUSED),
     (TimeoutError, FAILED, AbortReason.TIMEOUT),
     (asyncio.CancelledError, FAILED, AbortReason.CANCELLED),
-    # Also what of the world outside the standard library does not call an OSError: a stream that
-    # ended too early, a program that failed.
+    # Two kinds of I/O failure are not an OSError: a stream that ends early, and a failed
+    # subprocess.
     *((kind, FAILED, AbortReason.IO_ERROR) for kind in (OSError, EOFError, SubprocessError)),
     (BadValue, FAILED, AbortReason.BAD_VALUE),
     (MemoryError, FAILED, AbortReason.EXHAUSTED),
     (RecursionError, FAILED, AbortReason.EXHAUSTED),
 )
-# How libraries that this one does not know call it (torch, ray); they derive it from other errors.
+# torch and ray use this class name, and do not derive the class from MemoryError.
 _OUT_OF_MEMORY = "OutOfMemoryError"
 
 
 def judge(step: str, error: BaseException) -> tuple[str, Cause]:
-    """Which event an exception of a step means, and why it ended. What nobody raises on purpose
-    is a bug (S9)."""
+    """Return the event and the cause for a step's exception. An unexpected one is a bug (S9)."""
     participant = None
     if isinstance(error, HookFailed) and error.__cause__ is not None:
         participant, error = error.participant, error.__cause__
     if participant is None and isinstance(error, BadValue):
         participant = error.participant
     code = error.code if isinstance(error, Refused) else ""
-    # S2: an error of publish says nothing about the rename; its outcome is unknown.
+    # An error in publish leaves the outcome of the rename unknown (S2).
     failed = LATE if step == "publish" else FAILED
     for kind, event, reason in _MEANING:
         if isinstance(error, kind):
-            # A server's disk is a disk: often it is the same one.
+            # A server's disk error counts as an I/O error, since it is often the same disk.
             why = AbortReason.IO_ERROR if code == IO_ERROR else reason
             cause = Cause(step, why, participant, str(error) or type(error).__name__, code)
             return (failed if event == FAILED else event), cause
@@ -101,8 +100,10 @@ def judge(step: str, error: BaseException) -> tuple[str, Cause]:
 
 
 def answer_of(error: BaseException) -> BaseException:
-    """What a hook says that raised a group: its task group may have held several answers. A bug
-    among them counts first."""
+    """Return the exception that represents an exception group: its first bug, or else its first.
+
+    Any other exception is returned unchanged.
+    """
     if not isinstance(error, BaseExceptionGroup):
         return error
     answers = [answer_of(raised) for raised in error.exceptions]
@@ -111,15 +112,18 @@ def answer_of(error: BaseException) -> BaseException:
 
 
 class Operation:
-    """One save or restore under way. Participants see it through `Attempt` and `Restore`.
+    """One save, pause or restore in progress. Participants see it through `Attempt` and `Restore`.
 
-    told: participants in the order in which they were told; entered *before* the call (S6).
-    holding: those that confirmed a hold, so that there is a lease to renew.
-    waiting: what the running step waits for, participant → names (shown by status).
-    kind: `save`, `pause` or `restore`; label: which one, for people.
-    budget: of a save with a deadline, until it has its outcome.
-    left_behind: told of what may go on when the operation is over: a step that was given up, by its
-    name, and each thread ("").
+    Attributes:
+        kind: "save", "pause" or "restore".
+        label: The operation's name in logs.
+        told: The participants that need a release, in the order in which they were called. Each is
+            added before its call is made (S6).
+        holding: The participants that confirmed a hold, and so have a lease to renew.
+        waiting: The names that each participant is waiting for in this step, shown in the status.
+        budget: The time budget of a save with a deadline, until the save has its outcome.
+        left_behind: A callback for work that may outlive the operation. It receives each abandoned
+            step with its name, and each thread with "".
     """
 
     def __init__(self, label: str, participants: Iterable[Participant], trace: Trace) -> None:
@@ -137,14 +141,14 @@ class Operation:
         self.holding: dict[str, Participant] = {}
         self.waiting: dict[str, tuple[str, ...]] = {}
         self._renewing = set[str]()
-        self.waits_s: list[float] = []  # as participants report them
+        self.waits_s: list[float] = []  # the mean waits that participants reported
         self._deferred: list[tuple[str, AsyncExitStack]] = []  # with the participant's name
         self.bug: BaseException | None = None
         self.rejected: SnapshotRejected | None = None
         self.left_behind: Callable[[str, asyncio.Future[Any]], None] = lambda *_: None
 
     def within_budget_s(self, wait_s: float) -> float:
-        """S14: how long one wait may take for which the configuration gives `wait_s`."""
+        """Return the configured `wait_s`, shortened to fit the budget if there is one (S14)."""
         return wait_s if self.budget is None else min(wait_s, self.budget.share_s())
 
     # -- what participants see -----------------------------------------------------------------
@@ -152,14 +156,14 @@ class Operation:
     def remaining_s(self) -> float:
         if self.until_s is None:
             return self.lease_s
-        return max(0.0, self.until_s - self.trace.clock())  # also in a thread
+        return max(0.0, self.until_s - self.trace.clock())  # this clock also works in a thread
 
     def waiting_for(self, participant: str, names: Iterable[str]) -> None:
-        if participant in self.waiting:  # a renewal may come when no step waits for it
+        if participant in self.waiting:  # a renewal may call this while no step is waiting
             self.waiting[participant] = tuple(names)[:NAMES_SHOWN]
 
     def waited_for(self) -> str:
-        """Who has not answered, and for which rollouts or servers: what there is to look at."""
+        """Describe who has not responded, and for which rollouts or servers, for a timeout."""
         waiting = self.waiting.items()
         named = [f"{who} ({', '.join(names)})" if names else who for who, names in waiting]
         named = named or [f"{who} to renew its hold" for who in sorted(self._renewing)]
@@ -175,9 +179,12 @@ class Operation:
         self._deferred.append((participant, stack))
 
     async def in_thread(self, function: Callable[[], T]) -> T:
-        """Raises OSError where the system gives no thread: that is nobody's bug."""
+        """Run the function in a daemon thread.
+
+        If no thread can be started, this raises OSError, so that it does not count as a bug.
+        """
         future = asyncio.get_running_loop().run_in_executor(DAEMONS, function)
-        self.left_behind("", future)  # whoever waits for it may be cancelled, and it goes on
+        self.left_behind("", future)  # the thread keeps running if the caller is cancelled
         return await asyncio.shield(future)
 
     # -- calling participants ------------------------------------------------------------------
@@ -185,13 +192,18 @@ class Operation:
     async def call(
         self, participant: Participant, name: str, seen: object, *, tell: bool = False
     ) -> Any:
-        """One hook, traced. Whatever it raises comes out as `HookFailed`."""
+        """Call one hook and trace it. Any failure is raised as `HookFailed`.
+
+        Args:
+            seen: The hook's argument.
+            tell: Add the participant to `told` before the call.
+        """
         hook = hook_of(participant, name)
         if hook is None:
             return None
         if tell:
             self.told.setdefault(participant.name, participant)
-        waited_for = name != "renew"  # it runs beside the hook that the step waits for
+        waited_for = name != "renew"  # a renewal runs concurrently with the step's own hook
         if waited_for:
             self.waiting[participant.name] = ()
         else:
@@ -239,12 +251,12 @@ class Operation:
         return {name: member.format_version for name, member in self.participants.items()}
 
     async def topology(self) -> dict[str, dict[str, Any]]:
-        """What everyone says of itself. Raises `HookFailed`."""
+        """Return each participant's `describe` result. Raises `HookFailed`."""
         facts = await asyncio.gather(*map(self._describe, self.participants.values()))
         return dict(zip(self.participants, facts, strict=True))
 
     async def _describe(self, participant: Participant) -> dict[str, Any]:
-        """Its facts of the topology, as the manifest keeps them. Raises `HookFailed`."""
+        """Return the participant's topology as the manifest stores it. Raises `HookFailed`."""
         try:
             said = await participant.describe()
         except BaseException as error:
@@ -257,8 +269,11 @@ class Operation:
     def _failed(
         self, participant: Participant, hook: str, error: BaseException
     ) -> HookFailed | None:
-        """None for a cancellation from outside. A hook that raises CancelledError by itself has
-        failed; a task group would take it for an answer, and publish without that part."""
+        """Wrap a hook's error in `HookFailed`, or return None for a cancellation from outside.
+
+        A hook that raises `CancelledError` on its own has failed. A task group would ignore that
+        error, and the snapshot would be published without the hook's part.
+        """
         if isinstance(error, asyncio.CancelledError) and being_cancelled():
             return None
         answer = answer_of(error)
@@ -266,23 +281,26 @@ class Operation:
         return HookFailed(participant.name, hook, answer)
 
     def note_bug(self, step: str, error: BaseException) -> None:
-        """Keep the first one: it is raised once everybody has been released (S9)."""
+        """Remember the first bug, to raise it after all participants have been released (S9)."""
         if judge(step, error)[1].reason is AbortReason.BUG and self.bug is None:
             self.bug = error
 
     async def callers_first(self, call: Call) -> None:
-        """Stop order (S5): rank by rank, concurrently within one."""
+        """Call all participants in stopping order, rank by rank and concurrently in each (S5)."""
         for rank in self.ranks:
             await together([call(participant) for participant in rank])
 
     async def callees_first(self, call: Call) -> None:
-        """Open order (S5)."""
+        """Call all participants in resuming order, the reverse of `callers_first` (S5)."""
         for rank in reversed(self.ranks):
             await together([call(participant) for participant in rank])
 
     def add_facts(self, participant: str, facts: Mapping[str, Any] | None) -> None:
-        """What a hook returned, for later steps and the manifest. Raises `HookFailed` for facts
-        that a snapshot cannot hold (S12)."""
+        """Store the facts that a hook returned, for later steps and the manifest.
+
+        Raises:
+            HookFailed: A snapshot cannot hold these facts (S12).
+        """
         if facts is None:
             return
         said = self.facts.setdefault(participant, {})
@@ -290,7 +308,7 @@ class Operation:
         said.update((key, facts[key]) for key in facts if _is_own(key))
 
     def public_facts(self) -> dict[str, dict[str, Any]]:
-        """Facts for the manifest: keys that start with `_` serve this operation only."""
+        """Return the facts for the manifest, without the temporary keys that start with `_`."""
         return {
             name: {key: value for key, value in facts.items() if not _is_own(key)}
             for name, facts in self.facts.items()
@@ -304,14 +322,17 @@ def _is_own(key: Any) -> bool:
 def _plain(
     participant: str, what: str, said: Any, but_for: Callable[[Any], bool] = lambda _: False
 ) -> dict[str, Any]:
-    """A copy of a mapping: its owner may change it before it is written. Raises `HookFailed` with
-    a `BadValue` for what a snapshot cannot hold (S12)."""
+    """Return a JSON copy of a mapping, because its owner may change it before it is written.
+
+    Raises:
+        HookFailed: A snapshot cannot hold the mapping. The cause is a `BadValue` (S12).
+    """
     try:
         if not isinstance(said, Mapping):
             raise BadValue(what, f"a value of type {type(said).__name__} instead of a mapping")
         mapping = {key: value for key, value in said.items() if not but_for(key)}
         text = encoded(mapping, what)
-        if len(text) > MANIFEST_BYTES:  # its seal would say so, with everybody waiting
+        if len(text) > MANIFEST_BYTES:  # fail now rather than in the seal, after a longer pause
             raise BadValue(what, f"{len(text)} bytes; {TOO_LONG}")
         plain: dict[str, Any] = json.loads(text)
         return plain
@@ -320,7 +341,10 @@ def _plain(
 
 
 def being_cancelled() -> bool:
-    """Told apart from a step that raises CancelledError by itself, which is a failure."""
+    """Return whether this task is being cancelled.
+
+    If it is not, a `CancelledError` comes from the step itself and is a failure.
+    """
     task = asyncio.current_task()
     return task is not None and task.cancelling() > 0
 
@@ -331,9 +355,12 @@ async def bounded(
     left_behind: Callable[[asyncio.Task[T]], None],
     too_late: Callable[[], Exception] = TimeoutError,
 ) -> T:
-    """The answer of `call`, or the exception `too_late` after `limit_s` seconds: it is made while
-    `call` still waits. Unlike `asyncio.timeout` it ends also when `call` swallows its cancellation:
-    then that is left behind."""
+    """Return the result of `call`, or raise `too_late()` after `limit_s` seconds.
+
+    The exception is created before `call` is cancelled, so it can describe what the call is waiting
+    for. Unlike `asyncio.timeout`, this ends even if `call` swallows its cancellation. Its task is
+    then passed to `left_behind`.
+    """
     task = asyncio.ensure_future(call)
     try:
         await asyncio.wait({task}, timeout=limit_s)
@@ -345,7 +372,7 @@ async def bounded(
 
 
 async def _give_up(task: asyncio.Task[T], left_behind: Callable[[asyncio.Task[T]], None]) -> None:
-    """Nothing, if it is done; but it may have failed at the instant in which nobody waited more."""
+    """Cancel the task if it is unfinished, and pass it to `left_behind` if it does not end soon."""
     try:
         if task.cancel():
             await asyncio.wait({task}, timeout=GRACE_S)
@@ -353,18 +380,18 @@ async def _give_up(task: asyncio.Task[T], left_behind: Callable[[asyncio.Task[T]
         if not task.done():
             left_behind(task)
         elif not task.cancelled():
-            task.exception()  # seen: it is too late for an answer
+            task.exception()  # mark it as retrieved, since it may have failed too late to report
 
 
 async def to_their_ends(calls: Iterable[Coroutine[Any, Any, Any]]) -> None:
-    """Run all at once, each past the failures of the others; then raise the first failure."""
+    """Run all calls concurrently to completion, even if some fail, then raise the first failure."""
     for answer in await asyncio.gather(*calls, return_exceptions=True):
         if isinstance(answer, BaseException):
             raise answer
 
 
 async def together(calls: Iterable[Coroutine[Any, Any, Any]]) -> None:
-    """Run all at once; on the first failure cancel the rest, wait for them, raise the failure."""
+    """Run all calls concurrently. On a failure, cancel and await the rest, then raise it."""
     try:
         async with asyncio.TaskGroup() as group:
             for call in calls:

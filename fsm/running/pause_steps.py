@@ -1,4 +1,4 @@
-"""What the steps of PAUSE do, and what the trainer has in its hands meanwhile (specs/pause.md)."""
+"""The steps of the PAUSE table, and the handle that the trainer's block gets (specs/pause.md)."""
 
 from __future__ import annotations
 
@@ -15,13 +15,14 @@ from quiesce.fsm.tables.pause import PAUSE
 
 log = logger("quiesce.engine")
 
-MAX_WHY = 100  # letters: it is in every message to a server
+MAX_WHY = 100  # characters; the reason is sent in every message to a server
 
 
 class Pausing(Saving, tables=[PAUSE]):
-    """The steps of one pause: those of a save that has no folder, and two of its own.
+    """The steps of one pause: those of a save without a folder, plus `hold` and `confirm`.
 
-    lost: why the first hold that was lost ended.
+    Attributes:
+        lost: The cause of the first lost hold, if any.
     """
 
     def __init__(
@@ -31,7 +32,7 @@ class Pausing(Saving, tables=[PAUSE]):
         self.why, self.generations = why, generations
         self.policy_version: int | None = None
         self.lost: Cause | None = None
-        self.renewal.past_losses = True  # U3
+        self.renewal.past_losses = True  # keep the other holds if one is lost (U3)
 
     def view(self, participant: Participant) -> Pause:
         return Pause(
@@ -50,12 +51,15 @@ class Pausing(Saving, tables=[PAUSE]):
         await self.let_go.wait()
 
     async def confirm(self) -> None:
-        """U4: a block that kept the event loop from running has let no renewal notice anything."""
+        """Check every hold, since a block that stalled the event loop stalled the renewals (U4)."""
         if self.lost is None:
             await self.renewal.check()
 
     async def new_weights(self, policy_version: int) -> None:
-        """No step: the trainer calls it during `hold`. Raises what the first hook raised."""
+        """Call every participant's `new_weights` hook, and raise the first error.
+
+        This is not a step. The trainer calls it during `hold`.
+        """
         self.policy_version, operation = policy_version, self.operation
         self.anchor = self.setting.anchor()
         calls = to_their_ends(map(self.calling("new_weights"), operation.participants.values()))

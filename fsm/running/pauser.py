@@ -1,4 +1,4 @@
-"""`engine.paused`: the trainer's block between the two halves of PAUSE (specs/pause.md)."""
+"""Implements `engine.paused`, which runs the trainer's block inside PAUSE (specs/pause.md)."""
 
 from __future__ import annotations
 
@@ -71,11 +71,16 @@ class Pauser(Driver):
                     finally:
                         await self._end_pause(held, pausing, active)
                     return
-            # The other servers' rollouts run until this one answers or is declared lost (U14).
+            # The other servers' rollouts run until the silent one responds or is declared lost
+            # (U14).
             await asyncio.sleep(RETRY_PAUSE_S)
 
     async def _begin_pause(self, why: str) -> Operation:
-        """Raises ValueError where its release would start rollouts that are meant to stand."""
+        """Create the pause's operation.
+
+        Raises:
+            ValueError: Its release would start rollouts that must stay paused or await a restore.
+        """
         await self.open()
         if snapshot := getattr(self.store, "unrestored", None):
             raise ValueError(f"{snapshot} has not been restored: call restore() before paused()")
@@ -86,12 +91,13 @@ class Pauser(Driver):
         return operation
 
     async def _park(self, drive: Drive, pausing: Pausing) -> None:
+        """Run PAUSE until all rollouts are held, or release them and raise `PauseFailed`."""
         async with self.observer.watching():
             with heap.undisturbed():
                 await self._go(drive, HOLDING)
             if not drive.machine.over and not drive.cancelled:
                 return
-            drive.post(CANCELLED)  # where that came just as the drain ended
+            drive.post(CANCELLED)  # in case the cancellation arrived just as the drain ended
             await drive.go()
             outcome = verdict.of_failed_pause(
                 drive, pausing, self._leftovers.released(pausing.releasing)

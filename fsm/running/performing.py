@@ -1,4 +1,4 @@
-"""What saving and restoring have in common: what an engine gives them, and how hooks are called."""
+"""The base class for the steps of an operation, and the engine state that they share."""
 
 from __future__ import annotations
 
@@ -25,10 +25,12 @@ Barrier = Callable[[], AbstractAsyncContextManager[None]]
 
 @define
 class Setting:
-    """What every attempt of one engine has in common.
+    """The state that all operations of one engine share.
 
-    held_off: why the trainer holds snapshots off, if it does. hold_offs: how many times it began
-    to. cutting: held during the cut, for trainers in another thread.
+    Attributes:
+        held_off: The reasons of the `hold_off` blocks that are active.
+        hold_offs: How many `hold_off` blocks have been entered in total.
+        cutting: A lock that is held during the cut, for trainers in another thread.
     """
 
     config: EngineConfig
@@ -41,15 +43,15 @@ class Setting:
 
 
 class Performing:
-    """One operation: a coroutine for each step of its tables, of the step's name.
+    """The steps of one operation. A subclass has a coroutine named after each step of its tables.
 
-    post: where to say what happens outside of the running step. let_go: ends a step that waits for
-    the trainer.
+    Attributes:
+        post: Reports an event that happens outside the running step.
+        let_go: Set it to end a step that waits for the trainer.
     """
 
     def __init_subclass__(cls, *, tables: Iterable[Table]) -> None:
-        """Raises `TableError` at import for a step that the class does not have, and for a deadline
-        that the configuration does not have."""
+        """Raise `TableError` if the class lacks a step, or the configuration lacks a deadline."""
         for table in tables:
             for step, deadline in table.deadlines.items():
                 where = f"table {table.name!r}: step {step!r}"
@@ -67,7 +69,7 @@ class Performing:
         self.renewal = Renewal(operation, self.view, every_s, self._hold_lost)
 
     def view(self, participant: Participant) -> Attempt | Restore:
-        """What its hooks are given."""
+        """Return the context to pass to this participant's hooks."""
         raise NotImplementedError
 
     def call(

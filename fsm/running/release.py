@@ -1,4 +1,4 @@
-"""Letting go: the same routine after a save, an abort and a restore (S6)."""
+"""Releases participants, in the same way after a save, an abort and a restore (S6)."""
 
 from __future__ import annotations
 
@@ -13,13 +13,15 @@ RETRY_PAUSE_S = 1.0
 
 
 class Release:
-    """Calls one hook on everyone who was told, callees first, past failures, in bounded rounds.
+    """Calls one hook on all participants in `operation.told`, callees first, despite failures.
 
-    The ranks share the time of a round, so that a silent one uses up its own share and not that of
-    those after it: the last one opens dispatch, which no lease does (S6).
-    After each round `operation.unreleased` names who is still silent. A participant that opened
-    while others were silent is called again when that set changes: dispatch opens to those that
-    confirmed, then to the rest.
+    It retries for a limited number of rounds. The ranks share the time of a round, so an
+    unresponsive rank cannot use up the time of later ones. That matters because the last rank
+    reopens dispatch, which no expiring lease would do (S6).
+
+    After each round, `operation.unreleased` names the servers that have not confirmed. A
+    participant that resumed while others were unconfirmed is called again when that set changes, so
+    dispatch opens first to the confirmed servers and later to the rest.
     """
 
     def __init__(self, performing: Performing, hook: str) -> None:
@@ -29,18 +31,20 @@ class Release:
         self._stuck: set[str] = set()
         self._why: dict[str, str] = {}
         self._patience_s: float | None = None
-        self._waits: dict[asyncio.Timeout, float] = {}  # for calls, and since when
+        self._waits: dict[asyncio.Timeout, float] = {}  # the timeout and start of each open call
 
     def hurry(self, patience_s: float) -> None:
-        """S15: wait so long for each call, and begin no further round. To cancel the step instead
-        would leave the later ranks held."""
+        """Limit each call to `patience_s`, and start no further round (S15).
+
+        Cancelling the step instead would leave the later ranks held.
+        """
         self._patience_s = patience_s
         for wait, begun_s in self._waits.items():
             if not wait.expired():
                 wait.reschedule(begun_s + patience_s)
 
     async def rounds(self) -> None:
-        """Raises `NotReleased` when somebody is silent after the last one."""
+        """Run rounds until all have confirmed, or raise `NotReleased` after the last round."""
         for number in range(self._config.resume_attempts):
             if number:
                 await asyncio.sleep(RETRY_PAUSE_S)
@@ -51,7 +55,7 @@ class Release:
         raise self.failure()
 
     def silent(self) -> dict[str, frozenset[str]]:
-        """Who has not confirmed: participant → its servers, or itself."""
+        """Return each unconfirmed participant, with its unconfirmed servers or else its name."""
         unreleased = self.operation.unreleased
         return {
             name: unreleased.get(name, frozenset({name}))
@@ -60,24 +64,29 @@ class Release:
         }
 
     def failure(self) -> NotReleased:
-        """Who has not confirmed, and what kept them from it, as far as somebody said."""
+        """Return an error that names the unconfirmed servers, and any reasons that were given."""
         silent = frozenset[str]().union(*self.silent().values())
         names = ", ".join(sorted(silent))
         why = "; ".join(filter(None, map(self._why.get, self.operation.unreleased)))
         return NotReleased(silent, f"{names}: {why}" if why not in ("", names) else names)
 
     async def one_round(self, waiting: Operation) -> bool:
-        """waiting: the operation whose time it takes; a later one, if this one is over."""
+        """Try once to release all participants, and return whether all confirmed.
+
+        Args:
+            waiting: The operation whose time budget applies. It is a later operation if this
+                release is being retried.
+        """
         operation, now = self.operation, asyncio.get_running_loop().time
         if waiting is not operation:
-            self._patience_s = None  # or a slow participant could never confirm
+            self._patience_s = None  # otherwise a slow participant could never confirm
         end_s = now() + waiting.within_budget_s(self._config.resume_timeout_s)
         step_until_s = operation.until_s
         silent: frozenset[str] = frozenset()
         for ranks_left, rank in zip(
             range(len(operation.ranks), 0, -1), reversed(operation.ranks), strict=True
         ):
-            # What the hooks see as `remaining_s`: so they can say in time who of theirs is silent.
+            # Hooks see this as `remaining_s`, so they can report their silent servers in time.
             operation.until_s = now() + max(0.0, end_s - now()) / ranks_left
             told = [participant for participant in rank if participant.name in operation.told]
             await asyncio.gather(*(self._let_go(participant, silent) for participant in told))
@@ -86,7 +95,7 @@ class Release:
         return not operation.unreleased
 
     async def _let_go(self, participant: Participant, silent: frozenset[str]) -> None:
-        """silent: servers of its callees that have not confirmed in this round."""
+        """Release one participant. `silent` has the servers of earlier ranks still unconfirmed."""
         if self._opened.get(participant.name) == silent:
             return
         error = await self._try(participant)
@@ -99,8 +108,10 @@ class Release:
             self._why[participant.name] = error.detail if isinstance(error, Refused) else str(error)
 
     async def _try(self, participant: Participant) -> BaseException | None:
-        """What kept it from confirming. A call that does not end keeps nobody else held, and is
-        not made a second time while it goes on."""
+        """Call the hook, and return the error if it did not confirm.
+
+        A stuck call does not delay the release of others, and is not repeated while it is running.
+        """
         if participant.name in self._stuck:
             return TimeoutError()
 

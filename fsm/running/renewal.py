@@ -1,4 +1,4 @@
-"""Keeping the leases while an attempt holds others, and telling when one is lost (S4, H3)."""
+"""Renews the leases during an operation, and reports lost holds (S4, H3)."""
 
 from __future__ import annotations
 
@@ -18,13 +18,18 @@ from quiesce.fsm.running.operation import (
 
 
 class Renewal:
-    """Calls `renew` on everyone who confirmed a hold, every `every_s` seconds.
+    """Calls `renew` every `every_s` seconds on each participant that confirmed a hold.
 
-    A refusal means that a hold ended or something moved: `lost` is called at once. A server that
-    does not answer may be slow: it is lost when its lease could have ended. No hook makes a round
-    longer than half a lease: one that swallows its cancellation is left behind by name, and a
-    server refuses what it still sends for a hold that has ended (H1).
-    past_losses: the others are renewed on when one is lost, and `lost` may be called again.
+    A refusal means that a hold ended or state changed, so `lost` is called at once. A server that
+    does not respond may only be slow. Its hold counts as lost after half a lease without a
+    successful round, since the lease could then expire before the next one ends.
+
+    A round takes at most half a lease. A hook that swallows its cancellation is reported by name
+    and left running. Servers refuse whatever it still sends for a hold that has ended (H1).
+
+    Attributes:
+        past_losses: Keep renewing the other holds after one is lost. `lost` may then be called more
+            than once.
     """
 
     def __init__(
@@ -40,18 +45,18 @@ class Renewal:
         self.past_losses = False
 
     def start(self, *, at_once: bool = False) -> None:
-        """at_once: with a round now, not after `every_s`."""
+        """Start renewing. With `at_once`, the first round runs now instead of after `every_s`."""
         self._task = asyncio.ensure_future(self._loop(0.0 if at_once else self._every_s))
 
     async def stop(self) -> None:
-        """Ends before a release is sent, so that no renewal re-arms a lease that was let go."""
+        """Stop renewing. Call it before a release, so that no renewal re-arms a released lease."""
         task, self._task = self._task, None
         if task is not None:
             task.cancel()
-            await asyncio.wait({task})  # bounded: the loop only sleeps, and waits for a round
+            await asyncio.wait({task})  # this is bounded, as the loop only sleeps or runs a round
 
     async def check(self) -> None:
-        """One round now. Raises `HoldLost` if any hold no longer stands."""
+        """Run one round now, and raise `HoldLost` if any hold has been lost."""
         limit_s, holding = self._operation.lease_s / 2, dict(self._operation.holding)
         silent, running = set(holding), set(holding)
 

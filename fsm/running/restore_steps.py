@@ -1,4 +1,4 @@
-"""What the steps of RESTORE do; `restore.py` says which follows which (rules: specs/restore.md)."""
+"""The steps of the RESTORE table. `tables/restore.py` has their order (specs/restore.md)."""
 
 from __future__ import annotations
 
@@ -31,8 +31,10 @@ log = logger("quiesce.engine")
 
 @frozen
 class Choices:
-    """What the caller of a restore wants (R9), and what it allows (R2, H1): each is refused unless
-    it says otherwise."""
+    """The snapshot that a restore should take (R9), and the fallbacks that it may use (R2, H1).
+
+    By default, a missing or bad snapshot and servers of another job are refused.
+    """
 
     wanted: Wanted = NEWEST
     if_none: IfNone = "raise"
@@ -48,7 +50,7 @@ class Choices:
 
 
 def wanted(snapshot: SnapshotWanted, anchor: AnchorWanted | None) -> Wanted:
-    """What the caller of a restore chose, if anything. Raises ValueError for what is no choice."""
+    """Convert the arguments of `restore` to a `Wanted`, or raise ValueError if they are invalid."""
     if snapshot is not None and anchor is not None:
         raise ValueError(
             "give snapshot= or anchor=, not both: each of them names what to go back to"
@@ -70,7 +72,7 @@ def wanted(snapshot: SnapshotWanted, anchor: AnchorWanted | None) -> Wanted:
 
 
 def check_token(token: object, choices: Choices) -> None:
-    """Raises ValueError for what is no token, and for a choice that comes too late."""
+    """Raise ValueError if the token is invalid, or is combined with a choice of snapshot."""
     if token is not None and not isinstance(token, RestoreToken):
         raise ValueError(
             f"restore(...) takes the token of a restore that is handed over, not {token!r}; to go "
@@ -92,7 +94,7 @@ class Restoring(Performing, tables=RESTORES):
         super().__init__(setting, operation)
         self.choices = choices or Choices()
         self.snapshot: SavedSnapshot | None = None
-        self._begun = False  # in the store, by this process
+        self._begun = False  # whether this process has called `Store.begin_restore`
         self.activation = Release(self, "resume")
         self.dropping = Release(self, "rollback")
 
@@ -115,7 +117,7 @@ class Restoring(Performing, tables=RESTORES):
             raise SnapshotRejected("(none)", "the root", why, way_out="")
 
     async def fence(self) -> None:
-        # R9: going back is durable before anybody is told of it.
+        # The choice to go back must be durable before any participant is fenced (R9).
         chosen = self.snapshot if self.choices.wanted.chosen else None
         self._begun = True
         self.operation.fence = await self.setting.store.begin_restore(chosen)
@@ -139,11 +141,11 @@ class Restoring(Performing, tables=RESTORES):
         await self.operation.callees_first(stage)
 
     async def hand_over(self) -> None:
-        """The renewal goes on until this process is told to stop, or it is too late (R8)."""
+        """Wait while the leases are renewed, until `let_go` is set or the deadline passes (R8)."""
         await self.let_go.wait()
 
     def token(self, left_s: float) -> RestoreToken:
-        """All that another process needs to go on from here."""
+        """Return the token that another process needs to continue from here."""
         operation = self.operation
         return RestoreToken(
             fence=operation.fence,
@@ -157,7 +159,7 @@ class Restoring(Performing, tables=RESTORES):
         )
 
     def go_on_from(self, token: RestoreToken, snapshot: SavedSnapshot | None) -> None:
-        """Be where the process that gave the token is."""
+        """Adopt the state of the process that issued the token."""
         operation, self.snapshot = self.operation, snapshot
         operation.fence, operation.label = token.fence, token.label
         operation.facts = _copy(token.facts)
@@ -166,7 +168,7 @@ class Restoring(Performing, tables=RESTORES):
         operation.holding.update({name: by_name[name] for name in token.holding})
 
     async def take_over(self) -> None:
-        """Whoever was told by the first process learns of it here; the others are fenced now."""
+        """Call `take_over` on the participants that the first process held, and fence the rest."""
         told = frozenset(self.operation.told)
 
         async def take(participant: Participant) -> None:
@@ -181,7 +183,7 @@ class Restoring(Performing, tables=RESTORES):
         await self._load("load_controller")
         if self.snapshot is not None:
             await self.operation.callers_first(self.calling("reconcile"))
-        # The last moment at which a lapsed lease may still roll back (R1).
+        # This is the last point at which an expired lease can still roll the restore back (R1).
         await self.renewal.check()
         await self.setting.store.restored(self.snapshot)
 
@@ -191,8 +193,11 @@ class Restoring(Performing, tables=RESTORES):
         await self.activation.rounds()
 
     async def rollback(self) -> None:
-        """What lived goes on once everybody let go, so the choice is withdrawn then, not before:
-        a crash in between leaves it standing (R9)."""
+        """Roll all participants back, then withdraw the choice of snapshot.
+
+        The earlier work continues only once all are released, so the choice is not withdrawn before
+        that. A crash in between leaves the choice in force (R9).
+        """
         await self.renewal.stop()
         await self.dropping.rounds()
         if not self._begun:
@@ -200,7 +205,7 @@ class Restoring(Performing, tables=RESTORES):
         try:
             async with asyncio.timeout(self.setting.config.seal_timeout_s):
                 await self.setting.store.withdraw()
-        except (OSError, TimeoutError) as error:  # the choice stands: saves wait for a restore
+        except (OSError, TimeoutError) as error:  # saves now have to wait for a restore
             log.warning("going back was not withdrawn: %r; call restore() again", error)
 
 

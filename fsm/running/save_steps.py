@@ -1,4 +1,4 @@
-"""What the steps of SAVE do; `save.py` says which follows which (rules: specs/save.md)."""
+"""The steps of the SAVE table. `tables/save.py` has their order (specs/save.md)."""
 
 from __future__ import annotations
 
@@ -29,14 +29,18 @@ from quiesce.fsm.tables.save import SAVES
 
 log = logger("quiesce.engine")
 
-OUTDATED_S = 0.3  # What changes in less time after a precopy is left to the pause.
+OUTDATED_S = 0.3  # A precopy that ended less than this long ago is not repeated.
 
 
 async def ask_first(
     operation: Operation, hook: str, asking: Coroutine[Any, Any, None], limit_s: float
 ) -> None:
-    """Wait for the calls of a hook that comes before anybody is told. Raises Skip for everything
-    that goes wrong (S7), and InvariantError for a bug."""
+    """Await the calls of a hook that runs before anything is paused.
+
+    Raises:
+        Skip: A call failed or took longer than `limit_s` (S7).
+        InvariantError: A hook has a bug.
+    """
 
     def too_late() -> Skip:
         who = operation.waited_for()
@@ -84,8 +88,13 @@ class Saving(Performing, tables=SAVES):
         )
 
     async def preflight(self) -> None:
-        """Before anybody is told: ask everyone, then make the folder. Raises Skip for everything
-        that goes wrong (S7), InvariantError for a bug, ValueError before the first restore."""
+        """Call every `preflight` hook, then create the draft's folder. Nothing is paused yet.
+
+        Raises:
+            Skip: A hook or the store failed (S7).
+            InvariantError: A hook has a bug.
+            ValueError: The store has a snapshot that has not been restored.
+        """
         limit_s = self.operation.within_budget_s(self.setting.config.prepare_timeout_s)
         asking = self.operation.callers_first(self.calling("preflight"))
         await ask_first(self.operation, "preflight", asking, limit_s)
@@ -98,7 +107,8 @@ class Saving(Performing, tables=SAVES):
             raise Skip(SkipReason.NO_ROOM, str(error)) from error
 
     async def precopy(self) -> None:
-        if self.operation.budget is not None:  # it shortens the pause, and lengthens the whole
+        # a precopy shortens the pause, but lengthens the save
+        if self.operation.budget is not None:
             return
         copy, now_s = self.calling("precopy"), asyncio.get_running_loop().time
         copied_at_s: dict[str, float] = {}
@@ -132,10 +142,10 @@ class Saving(Performing, tables=SAVES):
             self._settle_anchor()
             before = self.setting.hold_offs
             await self.operation.callers_first(lambda participant: self.collect(participant, "cut"))
-            # With a barrier the trainer's changes wait for the end of the cut by themselves.
+            # With a barrier, the trainer's changes already wait for the end of the cut.
             if self.setting.barrier is None and self.setting.hold_offs != before:
                 raise TrainerMoved("snapshots were held off during the cut")
-        # Outside the barrier: a renewal waits for Gym (S3), and must come after the cut (S4).
+        # The check waits for Gym, so it runs outside the barrier (S3), and after the cut (S4).
         await self.renewal.check()
 
     async def seal(self) -> None:
@@ -149,7 +159,10 @@ class Saving(Performing, tables=SAVES):
             raise NotPublished(why)
 
     async def stay(self) -> None:
-        """Nobody is released. A hold that was lost since the cut did no harm until now (S11)."""
+        """Keep all participants held until `let_go` is set.
+
+        The renewals restart at once, because a hold lost since the cut was ignored until now (S11).
+        """
         await self.renewal.stop()
         self.renewal.start(at_once=True)
         await self.let_go.wait()
@@ -159,7 +172,7 @@ class Saving(Performing, tables=SAVES):
         await self.releasing.rounds()
 
     async def abort(self) -> None:
-        """Everyone is let go first; a release never waits for the disk (S6)."""
+        """Release all participants, then discard the draft. No release waits for the disk (S6)."""
         try:
             await self.resume()
         finally:
@@ -169,29 +182,32 @@ class Saving(Performing, tables=SAVES):
         draft, self.draft = self.draft, None
         if draft is None:
             return
-        with suppress(HookFailed):  # The save has failed already, and a bug is noted.
+        with suppress(HookFailed):  # The save has already failed, and any bug has been recorded.
             await self.operation.exit_deferred(NotPublished("the save was aborted"))
         try:
             await self.setting.store.discard(draft)
         except OSError as error:
-            # Unpublished it stays in any case; the next start sweeps it.
+            # The folder stays unpublished either way, and the next start deletes it.
             self.operation.trace.add("note", "discard failed", error=repr(error))
 
     async def announce(self) -> None:
-        """Not a step: nothing that goes wrong here changes the outcome."""
+        """Call every `after_publish` hook. This is not a step, and failures are only logged."""
         for participant in self.operation.participants.values():
             limit_s = self.operation.within_budget_s(self.setting.config.resume_timeout_s)
             try:
                 async with asyncio.timeout(limit_s):
                     await participant.after_publish(self.view(participant))
-            except Exception as error:  # noqa: BLE001  a participant is somebody's code
+            except Exception as error:  # noqa: BLE001  a participant can raise anything
                 log.warning("%s was not told of the new snapshot: %r", participant.name, error)
 
     # -- helpers -------------------------------------------------------------------------------
 
     def _settle_anchor(self) -> None:
-        """The trainer's checkpoint at the cut is the snapshot's: the rows and the bookkeeping are
-        of this instant, too. While others drained it may have written new ones (R6)."""
+        """Make the trainer's current checkpoint the snapshot's anchor (R6).
+
+        The rows and the controller's state are taken at this instant too, and the trainer may have
+        written a new checkpoint during the drain.
+        """
         if self.setting.held_off:
             raise TrainerMoved("the trainer held snapshots off when the cut was due")
         anchor = self.setting.anchor()

@@ -1,4 +1,4 @@
-"""What happened when, as data: rows that fired, hooks that ran, how long each took."""
+"""The timeline of an operation: its transitions and hook calls, with their durations."""
 
 from __future__ import annotations
 
@@ -10,11 +10,15 @@ from attrs import field, frozen
 
 @frozen
 class Event:
-    """One thing that happened at `at_s` (seconds of the engine's clock).
+    """One entry of a trace.
 
-    kind: `row` (a row fired: state, event, target), `call` (a hook of a participant ended:
-    step, participant, outcome, took_s), `request` (a participant called a process: by, server,
-    ago_s, took_s, problem), `dropped` (a late or repeated event), `note`.
+    Attributes:
+        at_s: When it happened, on the engine's clock.
+        kind: "row" for a transition, "call" for a finished hook, "request" for a participant's call
+            to another process, "dropped" for a late or repeated event, or "note".
+        what: The transition (state, event and target), the participant and hook, or another name.
+        data: Details, such as `outcome` and `took_s` for a call, or `by`, `server`, `ago_s`,
+            `took_s` and `problem` for a request.
     """
 
     at_s: float
@@ -25,7 +29,7 @@ class Event:
 
 @frozen
 class Trace:
-    """The history of one attempt."""
+    """The timeline of one operation."""
 
     table: str
     clock: Callable[[], float]
@@ -38,7 +42,7 @@ class Trace:
         return [event.what for event in self.events if event.kind == "row"]
 
     def phases(self) -> dict[str, float]:
-        """Seconds spent in each step, in order of the first time it ran."""
+        """Return the seconds spent in each step, in the order in which the steps first ran."""
         seconds: dict[str, float] = {}
         for event in self.events:
             if event.kind == "row" and event.data.get("step"):

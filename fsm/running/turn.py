@@ -1,4 +1,4 @@
-"""One operation at a time (S8, U5)."""
+"""The locks that allow only one operation at a time (S8, U5)."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from typing import Any
 
 
 class Turn:
-    """A lock that refuses to wait for its own owner."""
+    """A lock that raises instead of deadlocking when its owner acquires it again."""
 
     def __init__(self) -> None:
         self._lock = asyncio.Lock()
@@ -21,7 +21,7 @@ class Turn:
 
     @asynccontextmanager
     async def take(self, what: str) -> AsyncIterator[None]:
-        """Raises ValueError inside of another `take` of the same task."""
+        """Hold the lock. Raises ValueError if this task already holds it."""
         task = asyncio.current_task()
         if self._owner is task:
             raise waits_for_itself(what, "exclusive")
@@ -34,13 +34,17 @@ class Turn:
 
 
 class Holds:
-    """The right to hold participants. pauses: the reasons of those that have it or wait for it."""
+    """The lock that an operation needs to hold participants.
+
+    Attributes:
+        pauses: The labels of the pauses that have the lock or are waiting for it.
+    """
 
     def __init__(self) -> None:
         self.lock = asyncio.Lock()
         self.pauses: list[str] = []
         self._block: object | None = None
-        # Tasks inherit it: a block may well wait for one that it has started.
+        # Tasks inherit this variable, which matters because a block may await a task it started.
         self._begun_in = ContextVar[object]("the block of a pause")
 
     @asynccontextmanager
@@ -55,7 +59,7 @@ class Holds:
 
     @contextmanager
     def inside(self) -> Iterator[None]:
-        """Around the trainer's block."""
+        """Mark the trainer's block, so that `refuse_inside` can detect calls from within it."""
         self._block = object()
         self._begun_in.set(self._block)
         try:
@@ -64,6 +68,7 @@ class Holds:
             self._block = None
 
     def refuse_inside(self, what: str) -> None:
+        """Raise ValueError if the caller is in a pause's block, or in a task started there."""
         if self._block is not None and self._begun_in.get(None) is self._block:
             raise waits_for_itself(what, "paused")
 

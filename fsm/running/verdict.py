@@ -1,4 +1,4 @@
-"""What a finished operation comes to: an outcome, or an exception for what is not one."""
+"""Turns a finished operation into its outcome, or raises if it has none."""
 
 from __future__ import annotations
 
@@ -24,12 +24,12 @@ from quiesce.fsm.running.save_steps import Saving
 from quiesce.fsm.tables.restore import RESTORE_TAKING_OVER
 from quiesce.fsm.tables.save import STAYING
 
-# What a restore need not find again. After everything else somebody has to change something first.
+# After these failures, a restore can simply be retried. Any other needs a fix first.
 PASSES = frozenset({AbortReason.HOLD_LOST, AbortReason.CANCELLED})
 
 
 def raise_bug(drive: Drive) -> None:
-    """S9: a bug is raised, once everybody has been released."""
+    """Raise `InvariantError` if the operation recorded a bug. Call it after the release (S9)."""
     bug, cause = drive.operation.bug, drive.cause
     if bug is not None:
         known = cause is not None and cause.reason is AbortReason.BUG
@@ -37,7 +37,7 @@ def raise_bug(drive: Drive) -> None:
 
 
 def of_save(drive: Drive, saving: Saving) -> SaveOutcome:
-    """Raises InvariantError for a bug, CancelledError for a cancellation from outside."""
+    """Return a save's outcome, or raise for a bug or a cancellation from outside."""
     raise_bug(drive)
     if drive.cancelled:
         raise asyncio.CancelledError
@@ -62,7 +62,7 @@ def of_save(drive: Drive, saving: Saving) -> SaveOutcome:
 def of_failed_pause(
     drive: Drive, pausing: Pausing, unreleased: Mapping[str, frozenset[str]]
 ) -> NotPaused:
-    """Raises InvariantError for a bug, CancelledError for a cancellation from outside."""
+    """Return the outcome of an aborted pause, or raise for a bug or an outside cancellation."""
     raise_bug(drive)
     if drive.cancelled:
         raise asyncio.CancelledError
@@ -71,7 +71,7 @@ def of_failed_pause(
 
 
 def of_pause(drive: Drive, pausing: Pausing, unreleased: Mapping[str, frozenset[str]]) -> Paused:
-    """Of one whose block has run. Raises InvariantError for a bug."""
+    """Return the outcome of a pause whose block has run, or raise `InvariantError` for a bug."""
     raise_bug(drive)
     lost = pausing.lost or (drive.cause if drive.machine.state == "aborted" else None)
     phases = drive.trace.phases()
@@ -79,7 +79,14 @@ def of_pause(drive: Drive, pausing: Pausing, unreleased: Mapping[str, frozenset[
 
 
 def of_restore(drive: Drive, restoring: Restoring) -> Restored:
-    """Raises InvariantError, RestoreFailed, SnapshotRejected, CancelledError."""
+    """Return the outcome of a successful restore.
+
+    Raises:
+        InvariantError: The restore hit a bug.
+        RestoreFailed: It was rolled back, or some servers did not confirm.
+        SnapshotRejected: There is no usable snapshot.
+        CancelledError: It was cancelled from outside.
+    """
     raise_bug(drive)
     if drive.machine.state == "failed":
         aborted = any(row.target == "aborting" for row in drive.machine.fired)
@@ -112,6 +119,6 @@ def of_restore(drive: Drive, restoring: Restoring) -> Restored:
 
 
 def _anew(drive: Drive) -> str:
-    """R8: what a token stood for is over once its restore has failed."""
+    """Return the call to suggest after a failed restore, which uses up its token (R8)."""
     split = drive.machine.table.name == RESTORE_TAKING_OVER.name
     return "restore() without the token, which is used up" if split else "restore() again"
