@@ -1,4 +1,4 @@
-"""A table as a picture (Mermaid) and as Markdown: drawn from the rows, so they cannot drift."""
+"""Renders a table as a Mermaid diagram or as Markdown, so that the specs match the code."""
 
 from __future__ import annotations
 
@@ -6,8 +6,11 @@ from quiesce.fsm.tables.table import STAY, Table
 
 
 def mermaid(table: Table) -> str:
-    """A `stateDiagram-v2`. Arrows that stay in their state are left out; events that lead from
-    one state to another share an arrow."""
+    """Return the table as a Mermaid `stateDiagram-v2`.
+
+    Transitions to the same state are omitted. Events with the same source and target share an
+    arrow.
+    """
     lines = ["stateDiagram-v2", f"    [*] --> {table.initial}"]
     for state in table.lines:
         if state.step is not None:
@@ -25,8 +28,10 @@ def mermaid(table: Table) -> str:
 
 
 def markdown(table: Table) -> str:
-    """The full product: a line per state, a column per event. `=` stays, an empty cell is an
-    error that changes nothing."""
+    """Return the table as Markdown, with a line per state and a column per event.
+
+    `=` means that the state stays the same. An empty cell is an error that changes nothing.
+    """
     steps = any(state.step for state in table.lines)
     head = ["state", "rollouts", *(["step"] if steps else []), *table.events]
     lines = [_line(head), _line(["---"] * len(head))]

@@ -1,8 +1,9 @@
-"""The breadth-first explorer behind `quiesce check`: every world that can be reached from the
-start of a model, so that what it reports as absent *is* absent, within the bounds it names.
+"""The breadth-first model checker behind `quiesce check`.
 
-It proves three things of a model: no world breaks a rule; from every world an end is reached;
-and nobody is left held where nothing can happen any more. A counterexample is a shortest story.
+It visits every reachable state of a model, called a world, so its results are exhaustive within the
+bounds that it reports. It proves that no world breaks a rule, that every world can reach an end,
+and that there is no deadlock with a participant still held. A counterexample is a shortest sequence
+of moves, called a story.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ from quiesce.fsm.tables.save import HOLD_LOST, SAVES
 from quiesce.fsm.tables.table import Row, State, Table
 
 W = TypeVar("W")
-TABLES = (*SAVES, PAUSE, RESTORE)  # each in one process
+TABLES = (*SAVES, PAUSE, RESTORE)  # the operations that run in a single process
 EVERY_TABLE = (*SAVES, PAUSE, *RESTORES, HOLD, RUN, RECOVER)
 SIZES = ((4, 1), (2, 2))  # servers, faults
 ROLLOUT_FAULTS, RUN_FAULTS = 3, 2
@@ -41,41 +42,46 @@ def _before_renewals(table: Table) -> Iterable[State]:
     return takewhile(lambda state: "start renewal" not in programs[state.step or ""], table.lines)
 
 
-# Rows that nothing can fire: no hold is lost before the renewals begin. S1 asks for them in every
-# state all the same.
+# These rows can never fire, because no hold is lost before the renewals begin. Every state must
+# have them anyway (S1).
 NEVER_FIRED = frozenset(
     f"{table.name}: {Row(state.name, HOLD_LOST, state.moves[HOLD_LOST])}"
     for table in (*SAVES, PAUSE, *RESTORES)
     for state in _before_renewals(table)
-) | {"pause: held --failed--> aborting"}  # whatever makes a hold check fail is a lost hold
+) | {"pause: held --failed--> aborting"}  # any failure of a hold check counts as a lost hold
 
 
 class Model(Protocol[W]):
-    """Worlds, and what can happen in them. Worlds are hashable values."""
+    """A state space to explore. Its worlds are hashable values."""
 
     name: str
     participants: int
     faults: int
-    outcomes: Counter[str]  # how many of its moves ended an attempt how
+    outcomes: Counter[str]  # for each outcome, how many moves ended an operation with it
 
     def start(self) -> W: ...
     def moves(self, world: W) -> Iterator[tuple[str, W]]:
-        """Everything that can happen next: what a story says of it, and the world after it."""
+        """Yield every possible next move, as its description and the resulting world."""
 
     def canonical(self, world: W) -> W:
-        """The one world that stands for all that differ in names only."""
+        """Return one representative for all worlds that differ only in naming."""
 
     def problem(self, world: W) -> str:
-        """The rule that this world breaks, or nothing."""
+        """Return the rule that this world breaks, or ""."""
 
     def ended(self, world: W) -> bool:
-        """Nothing is under way and nobody is held."""
+        """Return whether nothing is in flight and nothing is held."""
 
 
 @frozen
 class Result:
-    """What an exploration found. problem: the rule broken, or nothing; story: how, shortest.
-    outcomes: how many moves ended an attempt how."""
+    """The result of exploring one model.
+
+    Attributes:
+        problem: The broken rule, or "".
+        story: A shortest sequence of moves that breaks it.
+        outcomes: For each outcome, how many moves ended an operation with it.
+    """
 
     name: str
     participants: int
@@ -114,7 +120,7 @@ class _Search(Generic[W]):
         self._todo = deque([first])
 
     def run(self) -> tuple[str, int]:
-        """The first problem and the number of its world; or nothing and -1."""
+        """Return the first problem and the number of its world, or ("", -1)."""
         while self._todo:
             world = self._todo.popleft()
             number = self.numbers[world]
@@ -144,7 +150,7 @@ class _Search(Generic[W]):
         return moved
 
     def _endless(self) -> tuple[str, int]:
-        """Walks back from the ends: a world that is not met can go on for ever."""
+        """Search backwards from the ends, and report a world from which none is reachable."""
         seen = bytearray(len(self.parents))
         todo = list(self.ends)
         for number in todo:
@@ -158,7 +164,10 @@ class _Search(Generic[W]):
         return ("", -1) if lost < 0 else ("no end can be reached from here", lost)
 
     def story(self, number: int) -> tuple[str, ...]:
-        """Told again from the start in worlds as they are, so that each keeps its name."""
+        """Return the descriptions of the moves that lead to this world.
+
+        The path is replayed without canonicalizing, so that each server keeps its name.
+        """
         path = []
         while number > 0:
             path.append(number)
@@ -174,7 +183,7 @@ class _Search(Generic[W]):
 
 
 def explore(model: Model[W]) -> Result:
-    """Walk every world of the model; stops at the first rule that is broken."""
+    """Visit every world of the model, stopping at the first broken rule."""
     begun_s = time.perf_counter()
     search = _Search(model)
     problem, number = search.run()
@@ -189,8 +198,10 @@ def explore(model: Model[W]) -> Result:
 
 
 def protocols(sizes: Iterable[tuple[int, int]] = SIZES) -> list[Servers]:
-    """Each table against HOLD, and the two of a restore that changes its process, in each size
-    (servers, faults)."""
+    """Return a model of each table against HOLD, and one of a split restore, for each size.
+
+    A size is a pair (servers, faults).
+    """
     return [
         model
         for size in sizes
@@ -200,9 +211,9 @@ def protocols(sizes: Iterable[tuple[int, int]] = SIZES) -> list[Servers]:
 
 @define
 class Check:
-    """All explorations, one after the other; then, which rows none of them fired.
+    """Runs all explorations in turn, and tracks which rows they fired.
 
-    for result in check.results(): print(result); a broken one has a `counterexample()`.
+    Iterate over `results()` first. A result with a problem has a `counterexample()`.
     """
 
     sizes: tuple[tuple[int, int], ...] = SIZES
@@ -219,7 +230,7 @@ class Check:
         self.fired |= run.rows_fired | recovery.rows_fired
 
     def never_fired(self) -> list[str]:
-        """Rows that fired nowhere, but for those that are known to have no way to."""
+        """Return the rows that no exploration fired, except those in `NEVER_FIRED`."""
         rows = [(table.name, row) for table in EVERY_TABLE for row in table.rows()]
         silent = [f"{name}: {row}" for name, row in rows if (name, row) not in self.fired]
         return [row for row in silent if row not in NEVER_FIRED]

@@ -1,7 +1,6 @@
 """Small models of servers and rollouts that the checker runs against the real tables.
 
-Two rules: which state follows which is asked of the `Table` objects that the engine and the
-servers use, never written down here; everything else that the engine and the gate do is
-declared as data (`programs.py`, `Guard`), so that a test can leave any of it out and see a rule
-break.
+The models never restate a transition, but read it from the `Table` objects that the engine and the
+servers use. Everything else that the engine and the gate do is declared as data (`programs.py`,
+`Guard`), so that a test can remove any piece and see a rule break.
 """

@@ -1,4 +1,4 @@
-"""The coordinator in small: events fire rows of the real table, steps run their programs."""
+"""A model of the engine, in which events fire rows of the real table and steps run programs."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ Move = tuple[str, World]
 
 
 class Coordinator(Firing):
-    """What the engine does with one table."""
+    """Models how the engine runs one table."""
 
     def __init__(
         self, table: Table, faults: int, programs: Programs | None, guards: frozenset[Guard]
@@ -46,16 +46,16 @@ class Coordinator(Firing):
         self._programs = programs or (RESTORE_PROGRAMS if self.restoring else SAVE_PROGRAMS)
         self._guards = guards
 
-    # -- where it stands -----------------------------------------------------------------------
+    # -- the current action --------------------------------------------------------------------
 
     def action(self, world: World) -> str | None:
-        """What the running step does now; None: it has ended, and its answer is in the inbox."""
+        """Return the running step's current action, or None if the step's result is queued."""
         step = self.steps[world.state]
         program = self._programs[step] if step else ()
         return program[world.done] if world.done < len(program) else None
 
     def verb(self, world: World) -> str:
-        """Which message, if any, the controller waits to see answered."""
+        """Return the verb of the current action, such as a message that awaits its responses."""
         if world.state == OVER:
             return ""
         return (self.action(world) or "").partition(" ")[0]
@@ -66,7 +66,7 @@ class Coordinator(Firing):
     # -- events and actions --------------------------------------------------------------------
 
     def event(self, world: World, event: str, why: str) -> Move:
-        """Fire the row for `event`: what a story says of it, and the world after it."""
+        """Fire the row for `event`, and return the move's description and the resulting world."""
         row = self.fire(world.state, event)
         if row is None:
             wrong = f"{self.table.name} has no row for {event!r} in {world.state!r}"
@@ -79,7 +79,7 @@ class Coordinator(Firing):
         return f"{why}\n    {self.table.name}: {row}", self._follow(self._leave(world, row))
 
     def _follow(self, world: World) -> World:
-        """Begin the step of the new state; after the last one, say what came of it."""
+        """Begin the new state's step, or in a terminal state, count and check the outcome."""
         if world.state not in self.terminal:
             return self.enter(world)
         self.outcomes[world.state] += 1
@@ -88,7 +88,7 @@ class Coordinator(Firing):
         return over(world)._replace(broken=world.broken or wrong or self.late_events(world.state))
 
     def late_events(self, end: str) -> str:
-        """Whatever comes after the end changes nothing."""
+        """Return a problem if any event changes the terminal state `end`, or else ""."""
         for event in self.table.events:
             row = self.fire(end, event)
             if row is None or row.target != row.source:
@@ -96,7 +96,7 @@ class Coordinator(Firing):
         return ""
 
     def _leave(self, world: World, row: Row) -> World:
-        """The step is over: nobody waits for its answers, and its barrier is let go (S3)."""
+        """End the step: stop waiting for its responses, and release the barrier (S3)."""
         behind = row.event not in (OK, CLAIMED) and self.action(world) == "rename"
         in_inbox = self.action(world) is None and row.event not in (OK, FAILED)
         if behind and world.folder != TRASH:
@@ -111,7 +111,7 @@ class Coordinator(Firing):
         )
 
     def enter(self, world: World) -> World:
-        """Do at once what needs no waiting; send the next messages."""
+        """Perform the actions that need no waiting, then send the next messages."""
         while (action := self.action(world)) is not None:
             verb, _, whom = action.partition(" ")
             if action in AT_ONCE:
@@ -133,7 +133,7 @@ class Coordinator(Firing):
 
     def _targets(self, world: World, verb: str, whom: str) -> list[int]:
         if verb == "check" and rules.LOSS_KNOWN in world.facts:
-            return []  # nobody waits for a server to say what is known
+            return []  # a hold is already known to be lost, so the check is skipped
         return [
             number
             for number, server in enumerate(world.servers)
@@ -141,7 +141,7 @@ class Coordinator(Firing):
         ]
 
     def finish(self, world: World) -> World:
-        """The action is done; on to the next."""
+        """Mark the current action as done, and begin the next."""
         action = self.action(world)
         assert action is not None, "a step that has ended finishes nothing"
         if action in world.facts and action not in REPEATED:
@@ -149,7 +149,7 @@ class Coordinator(Firing):
         return self.enter(world._replace(done=world.done + 1, facts=world.facts | {action}))
 
     def perform(self, world: World, action: str) -> World:
-        """What an action of the controller itself changes."""
+        """Apply an action that the controller performs itself, without messages."""
         verb, _, whom = action.partition(" ")
         if action == "start renewal" and world.renewal == ON:
             return world._replace(broken="H3: two renewals run at once")
@@ -178,13 +178,16 @@ class Coordinator(Firing):
         return world._replace(**changes.get(action, {}))  # type: ignore[arg-type]
 
     def rename(self, world: World, *, left_behind: bool = False) -> World:
-        if left_behind:  # asked the rules when it was left behind
+        if left_behind:  # the rules were checked when the rename was left running
             folder = TRASH if world.folder == TRASH else PUBLISHED
             return world._replace(renaming=False, folder=folder)
         return rules.publishing(world)._replace(folder=PUBLISHED)
 
 
 def left(server: Server) -> Server:
-    """A hold check changes nothing on a server, so one that is left behind need not be followed."""
+    """Return the server as it is once the controller has stopped waiting for its response.
+
+    Pending hold checks are dropped, because they change nothing on a server.
+    """
     box = tuple(message for message in server.box if message != "check")
     return server._replace(reply="", box=box)

@@ -1,4 +1,4 @@
-"""A table that is walked: which of its rows fired."""
+"""Records which rows of a table a model has fired."""
 
 from __future__ import annotations
 
@@ -8,7 +8,12 @@ from quiesce.fsm.tables.table import Row, Table
 
 
 class Firing:
-    """fired: where to note the rows, with another table's. outcomes: how often it ended how."""
+    """A base class for models that fire a table's rows.
+
+    Attributes:
+        fired: The rows fired so far. The set may be shared with the model of another table.
+        outcomes: How often each outcome was reached.
+    """
 
     def __init__(self, table: Table, fired: set[tuple[str, Row]] | None = None) -> None:
         self.table = table
@@ -18,11 +23,11 @@ class Firing:
 
     @property
     def rows_fired(self) -> set[tuple[str, Row]]:
-        """Each with the name of its table."""
+        """The rows fired so far, each with the name of its table."""
         return self.fired
 
     def fire(self, state: str, event: str) -> Row | None:
-        """None: the table has no row for it."""
+        """Record and return the row for this state and event, or None if the table has none."""
         row = self._rows.get((state, event))
         if row is not None:
             self.fired.add((self.table.name, row))

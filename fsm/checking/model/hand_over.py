@@ -1,8 +1,8 @@
-"""A restore that changes its process (R8): two tables against HOLD, in one world.
+"""A model of a split restore, which runs both of its tables against HOLD in one world (R8).
 
-The first process runs its table until it gives its token away; after that it is no more than
-somebody who renews (`World.first`). The second one is the controller of the world from the moment
-it takes the token; until then there is none.
+The first process runs its table until it issues the token, and after that only renews the leases
+(`World.first`). The second process becomes the world's controller when it takes the token. In
+between, there is no controller.
 """
 
 from __future__ import annotations
@@ -21,17 +21,17 @@ from quiesce.fsm.tables.save import CANCELLED, FAILED, HOLD_LOST, LATE, OK
 from quiesce.fsm.tables.table import Row, Table
 
 TABLES = (RESTORE_HANDING_OVER, RESTORE_TAKING_OVER)
-# The token: under way to its first user, in use; the same once more, in a third process.
+# The token's states: in transit and in use, first for the second process and then for a third.
 GIVEN, TAKEN, GIVEN_AGAIN, TAKEN_AGAIN = "given", "taken", "given again", "taken again"
 
 
 class HandOver(Protocol):
-    """The worlds of a restore that one process begins and another one finishes."""
+    """Models a restore that one process begins and another one finishes."""
 
     def __init__(
         self, servers: int, faults: int, *, tables: tuple[Table, Table] = TABLES, **options: Any
     ) -> None:
-        """options: as of `Protocol`."""
+        """Create the model. `options` are passed on to `Protocol`."""
         first, second = tables
         super().__init__(first, servers, faults, **options)
         self._second = Protocol(second, servers, faults, **options)
@@ -42,7 +42,7 @@ class HandOver(Protocol):
     def rows_fired(self) -> set[tuple[str, Row]]:
         return super().rows_fired | self._second.rows_fired
 
-    # -- what the explorer asks ----------------------------------------------------------------
+    # -- the Model interface -------------------------------------------------------------------
 
     def ended(self, world: World) -> bool:
         return world.first != ON and super().ended(world)
@@ -67,11 +67,11 @@ class HandOver(Protocol):
     # -- the token -----------------------------------------------------------------------------
 
     def _given(self, world: World) -> World:
-        """The first process renews from here on; nobody else has begun."""
+        """Return the world once the token is issued, in which the first process only renews."""
         return self._waiting(world)._replace(first=ON, token=GIVEN)
 
     def _waiting(self, world: World) -> World:
-        """A token is all that is left of a process: nobody waits for its answers."""
+        """Return the world with an unclaimed token, in which no process awaits responses."""
         servers = tuple(left(server) for server in world.servers)
         return world._replace(
             state=self._second.table.initial,
@@ -94,7 +94,10 @@ class HandOver(Protocol):
             yield "the token is lost", over(world)
 
     def _again(self, world: World) -> Iterator[Move]:
-        """The record of a restore that is over refuses its token."""
+        """Yield a crash of the second process, after which a third one reuses the token.
+
+        That is possible only until the restore is recorded as finished.
+        """
         if world.token != TAKEN or world.state == OVER or not world.faults:
             return
         if rules.RECORD not in world.facts:
@@ -102,15 +105,18 @@ class HandOver(Protocol):
             yield "the second process crashes, and its token is used again", after
 
     def _staged(self) -> frozenset[str]:
-        """What the first process had done when it gave the token."""
+        """Return the actions that the first process had done when it issued the token."""
         steps = [step for step in self.steps.values() if step not in RELEASING]
         return frozenset(action for step in steps if step for action in self._programs[step])
 
     # -- the first process ---------------------------------------------------------------------
 
     def _first_moves(self, world: World) -> Iterator[Move]:
-        """It may stop as soon as the second one renews; before that, and in any other way, it is
-        a fault that it stops."""
+        """Yield the ways in which the first process can stop.
+
+        It may be told to stop once the second process renews. Stopping it earlier or in another way
+        costs a fault.
+        """
         begun = world.token in (TAKEN, TAKEN_AGAIN) or world.state == OVER
         if begun:
             yield self._first_hears(world, OK, "the first process is told to stop")
@@ -127,6 +133,7 @@ class HandOver(Protocol):
             yield "the first process crashes", after._replace(first=OVER)
 
     def _first_hears(self, world: World, event: str, why: str) -> Move:
+        """Deliver an event to the first process, and check that it ends the process."""
         row = self.fire(HANDED_OVER, event)
         broken = rules.given_away(row) or self.late_events(rules.OUT_OF_HAND)
         return f"{why} ({self.table.name}: {row})", world._replace(first=OVER, broken=broken)

@@ -1,8 +1,11 @@
-"""What each step does, action by action, in the engine's order (fsm/running/save_steps.py,
-pause_steps.py, restore_steps.py; inside Gym: participants/gym/client/actor.py).
+"""The actions of each step, called its program, in the order in which the engine performs them.
 
-An action is `verb whom` for a message to a rank of servers, or a thing the controller does
-itself. Callers stand for agents, callees for policy and resource servers (S5).
+They mirror save_steps.py, pause_steps.py and restore_steps.py in fsm/running, and for the order
+among Gym servers, participants/gym/client/actor.py.
+
+An action is either a message to a rank of servers, written `verb whom`, or something that the
+controller does itself. Callers stand for agent servers, and callees for policy and resource servers
+(S5).
 """
 
 from __future__ import annotations
@@ -16,13 +19,13 @@ from quiesce.fsm.tables.table import Table, TableError
 
 Programs = Mapping[str, tuple[str, ...]]
 
-# S5: open from the callee's side. H3: no renewal may re-arm a lease that was let go.
+# Callees resume first (S5). No renewal may re-arm a released lease (H3).
 _RELEASE = ("stop renewal", "resume callees", "resume callers", "open dispatch")
 
 SAVE_PROGRAMS: Programs = {
     "precopy": ("copy ahead",),
     "pause": ("stop dispatch",),
-    # S6: told before sent.
+    # A server is marked as told before its message is sent (S6).
     "prepare": (
         "start renewal",
         "tell callers",
@@ -32,17 +35,17 @@ SAVE_PROGRAMS: Programs = {
     ),
     "drain": ("drain callers", "drain callees"),
     "commit": ("commit callers", "commit callees"),
-    # S3: nothing is asked of Gym under the barrier. S4: the check comes after the cut.
+    # Gym is not called under the barrier (S3). The hold check comes after the cut (S4).
     "cut": ("take barrier", "cut", "drop barrier", "check everyone"),
     "seal": ("seal",),
     "publish": ("rename",),
-    # S11: a hold may have been lost since the cut, which did no harm until now.
+    # A hold may have been lost since the cut, which did not matter until now (S11).
     "stay": ("stop renewal", "start renewal", "check everyone", "wait"),
     "resume": _RELEASE,
-    # S6: a release never waits for the disk.
+    # A release never waits for the disk (S6).
     "abort": (*_RELEASE, "claim"),
     "discard": ("claim",),
-    # Of a pause, whose other steps are those above. U4: the check comes after the block.
+    # A pause adds these two steps to those above. Its hold check comes after the block (U4).
     "hold": ("begin block", "end block"),
     "confirm": ("check everyone",),
 }
@@ -50,7 +53,7 @@ SAVE_PROGRAMS: Programs = {
 RESTORE_PROGRAMS: Programs = {
     "discover": ("choose",),
     "fence": (
-        "begin anew",  # R9: going back is durable before anybody is told of it
+        "begin anew",  # the choice to go back is durable before any server is told (R9)
         "start renewal",
         "tell callers",
         "fence callers",
@@ -61,19 +64,19 @@ RESTORE_PROGRAMS: Programs = {
     ),
     "load_data_plane": ("load rows",),
     "restore_gym": ("stage callees", "stage callers"),
-    # R8: the first process only renews, until it is told to stop.
+    # The first process only renews, until it is told to stop (R8).
     "hand_over": ("wait",),
     "take_over": ("start renewal", "take over", "check everyone"),
-    # R1: the check is the last moment at which a lapsed lease may still roll back.
+    # The check is the last point at which an expired lease can still cause a rollback (R1).
     "load_controller": ("load controller", "check everyone", "record"),
     "resume": ("stop renewal", "activate callees", "activate callers", "open dispatch"),
-    # R9: a choice holds until everybody goes on with what lived.
+    # The choice stays in force until all servers have resumed their earlier work (R9).
     "rollback": ("stop renewal", "rollback callees", "rollback callers", "withdraw"),
 }
 
 
 def must_know(programs: Programs, tables: Iterable[Table]) -> None:
-    """Raises `TableError` for a step without a program: nothing would be proved of its table."""
+    """Raise `TableError` for a step without a program, since its table could not be checked."""
     for table in tables:
         for line in table.lines:
             if line.step is not None and line.step not in programs:
@@ -98,10 +101,10 @@ BEFORE_PUBLISH = _of(SAVE_PROGRAMS, "pause", "prepare", "drain", "commit", "cut"
 BEFORE_ACTIVATION = _of(
     RESTORE_PROGRAMS, "discover", "fence", "load_data_plane", "restore_gym", "load_controller"
 )
-# The parts describe one instant: a hold that ends can no longer spoil them (S4).
+# After the cut, the parts describe one instant, so a lost hold can no longer spoil them (S4).
 _SAVING = list(SAVE_PROGRAMS)
 AFTER_CUT = frozenset(_SAVING[_SAVING.index("cut") + 1 : _SAVING.index("publish")])
-# Callee or not, of the servers that an action is for.
+# For each target of an action, the values of `Server.callee` that it selects.
 RANKS = {"callers": (False,), "callees": (True,), "everyone": (False, True)}
 UNDOING = frozenset({"abort", "rollback", "discard"})
 RELEASING = UNDOING | {"resume"}

@@ -1,4 +1,4 @@
-"""Everything that can happen next: answers, deadlines, and every fault, at any moment."""
+"""Generates every possible next move: responses, deadlines, and each fault at any moment."""
 
 from __future__ import annotations
 
@@ -45,9 +45,9 @@ ALL_GUARDS = frozenset(Guard)
 
 
 class Protocol(Coordinator):
-    """The worlds of one table against HOLD, with so many servers and faults.
+    """Models one table against HOLD, with the given numbers of servers and faults.
 
-    Half of the servers are callers (agents), half callees (policy servers).
+    Half of the servers are callers (agent servers), and half are callees (policy servers).
     """
 
     def __init__(
@@ -69,7 +69,7 @@ class Protocol(Coordinator):
         if self.pausing:
             self._gate.finished = {hold.HELD}
 
-    # -- what the explorer asks ----------------------------------------------------------------
+    # -- the Model interface -------------------------------------------------------------------
 
     def start(self) -> World:
         servers = tuple(Server(callee=name.startswith("policy")) for name in self._names)
@@ -80,8 +80,10 @@ class Protocol(Coordinator):
         )
 
     def canonical(self, world: World) -> World:
-        """Servers of one rank are alike: worlds that differ in their order are one world. What no
-        move and no rule asks about any more is forgotten."""
+        """Sort the servers, and clear the fields that no move or rule reads any more.
+
+        Servers of one rank are interchangeable, so their order does not matter.
+        """
         servers = world.servers
         if rules.WENT_WRONG in world.facts and not world.token:  # a token may be used again
             servers = tuple(server._replace(part=False, still=False) for server in servers)
@@ -94,11 +96,10 @@ class Protocol(Coordinator):
         )
 
     def problem(self, world: World) -> str:
-        """The rule that this world breaks, or nothing."""
         return world.broken or rules.problem(world, self.steps.get(world.state))
 
     def moves(self, world: World) -> Iterator[Move]:
-        """After the end servers have nothing to do with each other: each is followed alone."""
+        """Yield the next moves. After the end, servers are independent and are explored singly."""
         for label, after in self._moves(world):
             if after.state != OVER or len(after.servers) == 1:
                 yield label, after
@@ -114,7 +115,7 @@ class Protocol(Coordinator):
             yield from self._outside_moves(world)
 
     def surroundings(self, world: World) -> Iterator[Move]:
-        """What goes on by itself, whether there is a controller or not."""
+        """Yield the moves that can happen with or without a controller."""
         for number, server in enumerate(world.servers):
             if number == 0 or world.servers[number - 1] != server:
                 yield from self._server_moves(world, number)
@@ -153,16 +154,19 @@ class Protocol(Coordinator):
             return world._replace(broken=str(broken))
 
     def _kept(self, world: World, server: Server) -> bool:
-        """A lease that ends while its controller renews or releases is a fault; later it is how
-        a server helps itself (H3)."""
+        """Return whether a controller is still renewing or releasing this server's lease.
+
+        If so, an expiry costs a fault. Otherwise it is the normal way for the server to reopen
+        (H3).
+        """
         if world.first == ON and server.fence == OURS:
-            return True  # by the first process, until it is over itself (R8)
+            return True  # the first process renews it until that process ends (R8)
         if world.state == OVER or server.fence != OURS:
             return False
         return world.renewal == ON or (self.releasing(world) and not world.hurt)
 
     def _handled(self, world: World, number: int, message: str) -> Iterator[Move]:
-        """A message arrives at a server: what it does, and what becomes of its answer."""
+        """Yield the ways in which a server handles a message, and what happens to its response."""
         name, server = self._name(world, number), world.servers[number].without(message)
         try:
             after, ok = self._gate.handle(server, message)
@@ -185,7 +189,7 @@ class Protocol(Coordinator):
     def _mishandled(
         self, world: World, number: int, around: tuple[Server, Server], verb: str
     ) -> Iterator[Move]:
-        """around: the server before and after it has done what it was asked."""
+        """Yield the faults of one message. `around` is the server before and after handling it."""
         name = self._name(world, number)
         refusing, silent = hit(world, hurt=self.releasing(world)), hit(world)
         before, after = (server._replace(reply=NO) for server in around)
@@ -209,7 +213,7 @@ class Protocol(Coordinator):
         yield from self._deadline(world, action)
 
     def _answers(self, world: World) -> Iterator[Move]:
-        """An answer under way tells the controller nothing before it is the last, or a no."""
+        """Yield the controller's reaction once all responses have arrived, or one is a refusal."""
         verb, releasing = self.verb(world), self.releasing(world)
         replies = {server.reply for server in world.servers} - {""}
         if replies == {YES} or (releasing and ASKED not in replies):
@@ -237,7 +241,10 @@ class Protocol(Coordinator):
             yield self.event(after, FAILED, f"{action!r} fails")
 
     def _renames(self, world: World) -> Iterator[Move]:
-        """S2: not published is said only by a won claim, ours or a newer controller's."""
+        """Yield the outcomes of the rename.
+
+        Only a successful claim, by this controller or a newer one, means "not published" (S2).
+        """
         if world.folder == TRASH and Guard.CLAIMED in self._guards:
             yield self.event(world, CLAIMED, "the folder was claimed")
             return
@@ -248,7 +255,11 @@ class Protocol(Coordinator):
             yield self.event(after, CLAIMED, "the rename fails and the folder is claimed")
 
     def _deadline(self, world: World, action: str | None) -> Iterator[Move]:
-        """Free where something is known to hang, and in publish, whose clock is the hold's."""
+        """Yield the expiry of the step's deadline.
+
+        It costs no fault if something is known to hang, or in publish, whose deadline limits only
+        the hold.
+        """
         step = self.steps[world.state]
         hangs = any(server.reply == LOST for server in world.servers)
         hangs |= (action in ON_DISK and world.bad_disk) or step == "publish"
@@ -256,7 +267,7 @@ class Protocol(Coordinator):
             after = world if hangs else hit(world)
             yield self.event(after, LATE, f"the deadline of {step!r} passes")
 
-    # -- from outside --------------------------------------------------------------------------
+    # -- events from outside the step ----------------------------------------------------------
 
     def _outside_moves(self, world: World) -> Iterator[Move]:
         if world.renewal == ON and any(self._lost(world, server) for server in world.servers):
@@ -274,9 +285,9 @@ class Protocol(Coordinator):
             yield "the controller crashes", self._crash(world)
 
     def _lost(self, world: World, server: Server) -> bool:
-        """Only a confirmed hold has a lease to lose."""
+        """Return whether a renewal would find the server's hold lost. Only confirmed ones count."""
         if rules.LOSS_KNOWN in world.facts:
-            return False  # a pause is told of the first only
+            return False  # a pause learns only of its first lost hold
         rank = "callees" if server.callee else "callers"
         if not world.facts & {f"prepare {rank}", f"fence {rank}"}:
             return False
@@ -287,7 +298,7 @@ class Protocol(Coordinator):
         return over(world._replace(faults=world.faults - 1))
 
     def _take_over(self, world: World) -> World:
-        """Its start claims what is unpublished (F6); then it fences every server."""
+        """Start a newer controller, which claims the draft (F6) and then fences every server."""
         after = world if world.state == OVER else hit(world)
         folder = TRASH if world.folder in (UNPUBLISHED, SEALED) else world.folder
         servers = tuple(server.sent(TAKE) for server in world.servers)
@@ -298,7 +309,7 @@ class Protocol(Coordinator):
 
 
 def _crashed(server: Server) -> Server:
-    """Memory and running handlers are gone; a part on disk stays."""
+    """Return the server without its memory and running handlers. Its part on disk survives."""
     box = tuple(message for message in server.box if message != WRITING)
     reply = LOST if server.reply == ASKED and WRITING in server.box else server.reply
     return server._replace(phase=DOWN, fence=UNKNOWN, ended="", still=False, box=box, reply=reply)

@@ -1,11 +1,12 @@
-"""One rollout whose servers get lost, with the table RECOVER (specs/recover.md).
+"""A model of one rollout whose servers are lost, using the RECOVER table (specs/recover.md).
 
-A fault is a server that stops answering, or an agent server that is too busy for a run. One that is
-away comes back, is started anew, or is given up while it lives on. A whim is a loop that asks
-something else than the last time, a tool that answers otherwise, or a snapshot that cannot be read.
+A fault is a server that stops responding, or an agent server that is too busy for a run. An
+unreachable server comes back, is restarted, or is declared lost while it is still running. A "whim"
+is nondeterminism: a loop that sends a different request than last time, a tool that responds
+differently, or a snapshot that cannot be read.
 
-A resource server that is given up is modelled as one that is started anew: either way the rollout
-finds no session. Restores are in `rollout.py`.
+A resource server that is declared lost is modelled as a restarted one, because the rollout finds no
+session either way. Restores are modelled in `rollout.py`.
 """
 
 from __future__ import annotations
@@ -40,13 +41,13 @@ from quiesce.fsm.tables.save import FAILED, OK
 from quiesce.fsm.tables.table import Table
 
 FAULTS, WHIMS, SAVES, MAX_START_OVERS = 2, 1, 1, 1
-RUNS_PER_FAULT = 3  # the outage, a session that is found missing, an answer that differs
+RUNS_PER_FAULT = 3  # one each for the outage, a missing session and a differing response
 
-Step = tuple[str, str, World]  # what a story says, the event, and the world after it
+Step = tuple[str, str, World]  # the move's description, the event, and the resulting world
 
 
 class Recovery(Firing):
-    """The worlds of one rollout, from its first run to its training row."""
+    """Models one rollout, from its first run to its training row."""
 
     name, participants = "one recovery", 3
 
@@ -62,7 +63,7 @@ class Recovery(Firing):
         return World(self.table.initial, self.faults, WHIMS, SAVES)
 
     def canonical(self, world: World) -> World:
-        """Without what no longer matters."""
+        """Return the world without the state that no longer matters."""
         if self.ended(world):
             ledger = World("", 0, 0, 0, world.number, trained=world.trained, work=world.work)
             return ledger._replace(dropped=world.dropped, broken=world.broken)
@@ -93,7 +94,7 @@ class Recovery(Firing):
                 yield self._follow(label, event, after, world.number)
         if step == self._play:
             yield from _beginnings(world)
-        # What a run does while its server is away, it could as well have done before.
+        # Skip a run's moves while its server is unreachable, as it could have made them earlier.
         if world.run is not None and AGENT not in world.away:
             for label, after, run in self._calls.outcomes(world, world.run):
                 yield f"run {run.number} {label}", after._replace(run=run)
@@ -105,7 +106,7 @@ class Recovery(Firing):
     # -- RECOVER -------------------------------------------------------------------------------
 
     def _follow(self, label: str, event: str, world: World, number: int) -> Move:
-        """number: of the run that goes through the table."""
+        """Fire the event's row. `number` identifies the run that is going through the table."""
         row = self.fire(world.state, event)
         if row is None:
             broken = f"RECOVER has no row for {event!r} in {world.state!r}"
@@ -138,7 +139,11 @@ class Recovery(Firing):
     # -- the servers ---------------------------------------------------------------------------
 
     def _outages(self, world: World) -> Iterator[Move]:
-        """A neighbour's outage begins when the run needs it: nobody can tell if it began before."""
+        """Yield the beginnings and ends of outages.
+
+        An outage of a policy or resource server begins only when the run calls it, because an
+        earlier beginning would look the same.
+        """
         for server in (AGENT, POLICY, TOOLS):
             if server in world.away:
                 yield from self._ends_of_outage(world, server)
@@ -152,7 +157,7 @@ class Recovery(Firing):
     def _ends_of_outage(self, world: World, server: str) -> Iterator[Move]:
         back = world._replace(away=world.away - {server}, waited=world.waited - {server})
         if server == AGENT and world.why == NO_ANSWER:
-            back = back._replace(why=BUSY)  # no look can tell the two apart any more
+            back = back._replace(why=BUSY)  # a health check can no longer tell the two apart
         yield f"{server} answers again", back
         yield f"{server} is started anew", _emptied(back, server)
         if server == AGENT:
@@ -164,22 +169,23 @@ class Recovery(Firing):
             yield f"{server} is given up while it generates", given_up
 
     def _left_behind(self, world: World) -> Iterator[Move]:
-        """Servers that are given up, and live on."""
+        """Yield the moves of servers that were declared lost but are still running."""
         if world.late_row is not None:
             written = world.captured(world.late_row)._replace(late_row=None)
             yield "the given-up policy server writes its capture row", written
         if world.zombie is None:
             return
-        # The whim is for the present run: either way the two differ.
+        # Save the whim for the current run, since the two runs differ whichever of them uses it.
         for label, after, run in self._calls.outcomes(world._replace(whims=0), world.zombie):
             yield f"zombie run {run.number} {label}", after._replace(zombie=run, whims=world.whims)
         if world.zombie.finished and Guard.PRESENT_RUN not in self._guards:
             yield "the zombie's result is sealed", _sealed(world, world.zombie)
-        if Guard.FORGETTING not in self._guards:  # one that forgets is a zombie that does no more
+        if Guard.FORGETTING not in self._guards:  # otherwise the zombie just stops moving
             yield "the zombie's server is back", world._replace(zombie_is_back=True)
 
 
 def _emptied(world: World, server: str) -> World:
+    """Return the world after the server has lost its memory."""
     if server == AGENT:
         return world._replace(run=None, spare=NO_SNAPSHOT)
     if server == POLICY:
@@ -188,13 +194,13 @@ def _emptied(world: World, server: str) -> World:
 
 
 def _left(world: World) -> World:
-    """The job goes on with another agent server."""
+    """Return the world after the job has moved to another agent server."""
     zombie = world.run or world.zombie
     return _emptied(world, AGENT)._replace(away=world.away - {AGENT}, zombie=zombie)
 
 
 def _beginnings(world: World) -> Iterator[Move]:
-    """L6: from the server's own journal, or else from the snapshot, or else from its first line."""
+    """Yield a run's start from its server's journal, else the snapshot, else from scratch (L6)."""
     if world.sent or world.given_up or AGENT in world.away:
         return
     found = [it.journal for it in (world.run, world.spare) if it and it.lineage == world.lineage]
@@ -217,7 +223,7 @@ def _sealed(world: World, run: Run) -> World:
 
 
 def _saves(world: World) -> Iterator[Move]:
-    """A rollout whose session is at another revision is left out."""
+    """Yield a save of the rollout, unless its session is at another revision than its journal."""
     run, session = world.run, world.tools.session
     if run is None or run.ended or not 0 < len(session) == len(history_of(run.journal)):
         return
@@ -243,6 +249,7 @@ def _recall(world: World) -> Iterator[Step]:
 
 
 def _told(world: World, snapshot: Snapshot) -> World:
+    """Return the world after the reachable servers have read the snapshot in a recall."""
     tools = world.tools if TOOLS in world.away else world.tools._replace(spare=snapshot)
     return world._replace(spare=snapshot, tools=tools)
 
@@ -265,5 +272,5 @@ def _start_over(world: World) -> Iterator[Step]:
         yield "its group is dropped", OK, world._replace(dropped=True)
     else:
         anew = _next_run(world)._replace(lineage=world.number + 1, start_overs=start_overs)
-        anew = anew._replace(snapshot=NO_SNAPSHOT)  # no later run is of its lineage
+        anew = anew._replace(snapshot=NO_SNAPSHOT)  # no later run shares the snapshot's lineage
         yield "it starts over", OK, anew

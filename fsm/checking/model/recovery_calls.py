@@ -1,4 +1,4 @@
-"""The next call of a run, and what the policy or resource server makes of it (L4, L5)."""
+"""Models a run's next call, and how the policy or resource server handles it (L4, L5)."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from quiesce.fsm.checking.model.recovery_world import (
     history_of,
 )
 
-Outcome = tuple[str, World, Run]  # what a story says, and the world and the run after it
+Outcome = tuple[str, World, Run]  # the move's description, and the resulting world and run
 
 
 @frozen
@@ -33,7 +33,7 @@ class Calls:
         if (callee := run.callee) is None:
             return
         if callee in world.away:
-            if callee not in world.waited:  # further minutes would only count the runs up
+            if callee not in world.waited:  # waiting again would only increase the run number
                 waited = world._replace(waited=world.waited | {callee})
                 yield f"waits a minute for {callee}", waited, run._replace(ended=SERVER_AWAY)
             return
@@ -53,6 +53,7 @@ class Calls:
                 yield f"asks something else, and {label}", after, its
 
     def _has_kept(self, run: Run) -> bool:
+        """Return whether a repeated call of this run can get the server's cached response."""
         return run.recovering and Guard.KEPT_REPLIES in self.guards
 
     def _model_call(
@@ -61,7 +62,7 @@ class Calls:
         label, call = "gets the kept reply of the model", policy.kept
         if call is None or call.asked != asked or not self._has_kept(run):
             world = world.captured(run.number).worked(POLICY)
-            # The model samples: each generation has other tokens.
+            # The model samples, so each generation has different tokens.
             label, call = "gets a generation", Call(asked, world.rows.count(run.number), run.number)
         yield label, world._replace(policy=policy._replace(kept=call)), _heard(run, call)
 
@@ -83,13 +84,13 @@ class Calls:
             yield "finds another session", world, run._replace(ended=SERVER_LOST)
 
     def _is_on(self, session: History, run: Run) -> bool:
-        """Has the run's history passed through this state, as far as the server can tell?"""
+        """Return whether the run's history passed through this state, as the server can tell."""
         passed = history_of(run.journal)[: len(session)]
         by_chain = run.recovering and Guard.CHAIN in self.guards
         return passed == session if by_chain else len(passed) == len(session)
 
     def _rebuilding(self, world: World, run: Run, saved: History) -> Iterator[Outcome]:
-        """One step towards the session that the journal depends on."""
+        """Yield one step of rebuilding the session that the journal depends on."""
         session = world.tools.session
         start = max((state for state in (session, saved, ()) if self._is_on(state, run)), key=len)
         if start != session:
@@ -112,7 +113,7 @@ def _applied(world: World, asked: int, usual: int) -> Iterator[tuple[str, World,
         return world._replace(tools=world.tools._replace(session=session)).worked(TOOLS)
 
     yield "has a tool applied", answering(world, usual), usual
-    if world.whims and world.number:  # before any recovery, one answer is as good as the other
+    if world.whims and world.number:  # before any recovery, the two responses are equivalent
         yield "gets another answer of a tool", answering(world.whim(), 1 - usual), 1 - usual
 
 

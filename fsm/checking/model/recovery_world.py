@@ -1,4 +1,4 @@
-"""What the trainer and three servers know of one rollout that may have to be recovered."""
+"""The recovery model's state: what the trainer and three servers know of one rollout."""
 
 from __future__ import annotations
 
@@ -6,15 +6,16 @@ from enum import Enum
 from typing import NamedTuple
 
 AGENT, POLICY, TOOLS = "the agent server", "the policy server", "the resource server"
-LOOP = (TOOLS, POLICY, TOOLS)  # whom the loop calls, in order
-# Why a run has no result. Only the first two say that a server is away.
+LOOP = (TOOLS, POLICY, TOOLS)  # the servers that the loop calls, in order
+# The reasons why a run has no result. Only the first two mean that a server is unreachable.
 NO_ANSWER, SERVER_AWAY = "no answer", "server_away"
 BUSY, SERVER_LOST, REFUSED = "busy", "server_lost", "a refusal"
-STRANDED = "stranded"  # its agent server is away and has no replica; another agent takes the task
+# Its agent server is unreachable and has no replica, so another agent takes the task.
+STRANDED = "stranded"
 
 
 class Guard(Enum):
-    """Rules of specs/recover.md that a test can take out."""
+    """The rules of specs/recover.md that a test can disable."""
 
     KEPT_REPLIES = "L4: a call that is made again gets the kept reply"
     CHAIN = "L5: a session is compared by its chain, not only by its revision"
@@ -26,14 +27,19 @@ class Guard(Enum):
 
 ALL_GUARDS = frozenset(Guard)
 
-# What a session was asked and has answered, in order. Its length is the revision, and it stands
-# for its own digest, the chain.
+# A session's requests and responses, in order. Its length is the session's revision, and the tuple
+# itself stands in for its digest, the chain.
 History = tuple[tuple[int, int], ...]
 
 
 class Call(NamedTuple):
-    """In a journal. row: the run that names a model call's capture row. on: the session that really
-    gave a tool's answer; only the checker knows that."""
+    """One entry of a journal.
+
+    Attributes:
+        row: For a model call, the run number under which its capture row is stored.
+        on: For a tool call, the session state that really produced the response. Only the checker
+            knows it.
+    """
 
     asked: int
     answer: int
@@ -45,13 +51,13 @@ Journal = tuple[Call, ...]
 
 
 def history_of(journal: Journal) -> History:
-    """The session that this journal depends on."""
+    """Return the session state that this journal depends on."""
     calls = zip(LOOP, journal, strict=False)
     return tuple([(call.asked, call.answer) for callee, call in calls if callee == TOOLS])
 
 
 class Run(NamedTuple):
-    """On an agent server. ended: why it has no result."""
+    """A run on an agent server. `ended` is the reason if it has ended without a result."""
 
     number: int
     lineage: int
@@ -65,7 +71,7 @@ class Run(NamedTuple):
 
     @property
     def callee(self) -> str | None:
-        """Of its next call."""
+        """The server that the run calls next, or None if it makes no more calls."""
         return None if self.ended or self.finished else LOOP[len(self.journal)]
 
 
@@ -79,8 +85,13 @@ NO_SNAPSHOT = Snapshot()
 
 
 class Neighbour(NamedTuple):
-    """A policy or resource server. run: the last that called it. kept: a policy server's reply.
-    spare: what a resource server has read; None before its first recall."""
+    """A policy or resource server.
+
+    Attributes:
+        run: The last run that called it.
+        kept: A policy server's cached response.
+        spare: The snapshot that a resource server has read, or None before its first recall.
+    """
 
     run: int = 0
     lineage: int = 0
@@ -90,18 +101,24 @@ class Neighbour(NamedTuple):
 
 
 class World(NamedTuple):
-    """state: of RECOVER. faults, whims, saves: how many may still happen.
+    """The state of the controller's ledger and of the three servers.
 
-    The ledger: `number` and `lineage` of its run; sent: the agent server was sent that run; why: it
-    brought no result; trained: the run of each training row.
-
-    The servers: spare: what the agent server has read. away: those that do not answer; waited:
-    those of them for which a run has ended. given_up: the run's agent server is. zombie: the run on
-    an agent server that was given up; zombie_is_back: that server takes part again. late_row: a
-    policy server that was given up still generates for this run. rows: one run number for each time
-    that a capture row was written under it.
-
-    work: generations and tool effects so far; None once there is a reason to do any of them twice.
+    Attributes:
+        state: The state in RECOVER.
+        faults: How many faults may still happen. `whims` and `saves` count down likewise.
+        number: The number of the ledger's current run, whose lineage is `lineage`.
+        sent: Whether that run was sent to the agent server.
+        why: Why that run returned no result.
+        trained: The run number of each training row.
+        spare: The snapshot that the agent server has read.
+        away: The unreachable servers.
+        waited: The unreachable servers because of which a run has already ended.
+        given_up: Whether the run's agent server has been declared lost.
+        zombie: The run on an agent server that was declared lost.
+        zombie_is_back: Whether that server has rejoined the job.
+        late_row: The run for which a policy server that was declared lost is still generating.
+        rows: The run number of each write of a capture row.
+        work: The generations and tool effects so far, or None once repeating any is justified.
     """
 
     state: str
@@ -131,7 +148,7 @@ class World(NamedTuple):
     broken: str = ""
 
     def tidied(self) -> World:
-        """Without capture rows that nobody can name, and run numbers that refuse nobody."""
+        """Drop unreferenced capture rows, and run numbers that can no longer cause a refusal."""
         runs = [run for run in (self.run, self.zombie) if run]
         journals = [self.snapshot.journal, self.spare.journal, *(run.journal for run in runs)]
         calls = [self.policy.kept, *(call for journal in journals for call in journal)]

@@ -1,8 +1,11 @@
-"""What is saved, in small: one rollout of two model calls with a tool call between them, its
-journal, token rows, ledger entry, acknowledgement and training row, across saves, crashes and
-restores. Nothing may be lost, and nothing may happen twice.
+"""A model of one rollout's data across saves, crashes and restores.
 
-The other model proves that a published snapshot describes one instant; here it is one move.
+The rollout makes two model calls with a tool call between them. The model tracks its journal, token
+rows, ledger entry, acknowledgement and training row, and checks that nothing is lost and nothing
+happens twice.
+
+The model in `protocol.py` proves that a published snapshot describes one instant, so a save is a
+single move here.
 """
 
 from __future__ import annotations
@@ -19,7 +22,7 @@ ALL_DOWN, TRAINER_DOWN, UP = "all down", "trainer down", "up"
 
 
 class Care(enum.Enum):
-    """What keeps data whole; a test leaves each of them out."""
+    """The safeguards that keep the data intact. A test disables each of them in turn."""
 
     PARKED = "a rollout whose tool call is under way is not saved (H5)"
     FITS = "a rollout whose session is not the one that it knows is left out (S13)"
@@ -39,11 +42,19 @@ class Care(enum.Enum):
 
 
 class Data(NamedTuple):
-    """Everything that a snapshot holds. Tokens are (call, sample): each upstream call samples anew.
+    """Everything that a snapshot holds.
 
-    journal: outcomes the agent recorded. result: finished, kept until acknowledged. replies and
-    rows: of the policy server and in the data plane. effects, tool_answered: of the session.
-    astray: that one is gone with its server, and the journal still counts on it."""
+    Tokens are modelled as (call, sample) pairs, and each call to the model server samples anew.
+
+    Attributes:
+        journal: The responses that the agent recorded.
+        result: Whether the agent server has a result, which it retains until it is acknowledged.
+        replies: The policy server's recorded responses.
+        rows: The token rows in the data plane.
+        effects: How often the tool has changed the session.
+        tool_answered: Whether the session has recorded the tool's response.
+        astray: The session was lost with its server, but the journal still depends on it.
+    """
 
     journal: tuple[tuple[str, int], ...] = ()
     result: bool = False
@@ -59,11 +70,18 @@ class Data(NamedTuple):
 
 
 class World(NamedTuple):
-    """asked: the call under way; answer: its reply, under way too. late: a tool call of a closed
-    run may still arrive, or run. checkpoint: what the trainer's durable weights have trained on.
-    older: a snapshot before `saved`. chosen: somebody went back to it, and until the next one is
-    published it is what has to be found. late_ack: an acknowledgement of the line that was left may
-    arrive."""
+    """The live data, the snapshots, and the messages in flight.
+
+    Attributes:
+        asked: The call in flight.
+        answer: Its response, if that is in flight.
+        checkpoint: How often the trainer's durable weights have trained on the row.
+        late: A tool call of a closed run may still arrive or be running.
+        older: The snapshot before `saved`.
+        chosen: The snapshot that the trainer went back to. A restore must find it until the next
+            one is published.
+        late_ack: An acknowledgement from the abandoned line may still arrive.
+    """
 
     data: Data
     faults: int
@@ -84,7 +102,7 @@ ALL_CARE = frozenset(Care)
 
 
 class Rollout:
-    """The worlds of one rollout; a fault is a crash or a lost reply."""
+    """Models one rollout. A fault is a crash or a lost response."""
 
     name, participants = "one rollout", 1
 
@@ -213,7 +231,7 @@ class Rollout:
             )
 
     def _tool_server(self, world: World) -> Iterator[Move]:
-        """It dies between two calls of the rollout, which never calls it again."""
+        """Yield a restart of the tool server after the rollout's only call to it."""
         data = world.data
         if world.faults and data.effects and _is_unfinished(data):
             anew = data._replace(effects=0, tool_answered=False, astray=True)
@@ -223,10 +241,13 @@ class Rollout:
     # -- save, crash, restore ------------------------------------------------------------------
 
     def _save(self, world: World) -> Iterator[Move]:
-        """A reply of a model call that has not been recorded is not part of it: it is asked again,
-        by the same name. What does not stand still or fit is left out, and starts over (S13). The
-        weights are those of the last checkpoint, also of one that was written since the attempt
-        began."""
+        """Yield a save.
+
+        A model response that the agent has not recorded is not in the saved journal, so the call is
+        repeated under the same name. A rollout that is not parked, or whose parts do not match, is
+        left out and starts over (S13). The anchor is the latest checkpoint, even if it was written
+        after the save began.
+        """
         moves = world.asked == TOOL and Care.PARKED in self._care
         if moves or (_is_torn(world.data) and Care.FITS in self._care):
             saved, outcome = Data(), "saved without it"
@@ -235,11 +256,11 @@ class Rollout:
             saved, outcome = world.data._replace(trained=checkpoint), "saved"
         if saved != world.saved:
             self.outcomes[outcome] += 1
-            older = world.saved if world.faults else None  # nobody goes back any more
+            older = world.saved if world.faults else None  # going back costs a fault
             yield f"a snapshot is {outcome}", world._replace(saved=saved, older=older, chosen=None)
 
     def _restore(self, world: World) -> World:
-        """Run n+1, from the snapshot or from nothing, into servers that may have lived on."""
+        """Start run n+1 from the snapshot or from nothing, on servers that may have survived."""
         data = world.saved or Data()
         if data.row == USED and not data.trained and Care.ANCHOR in self._care:
             data = data._replace(row=BUFFERED)
@@ -257,7 +278,10 @@ class Rollout:
         )
 
     def _go_back(self, world: World, older: Data) -> World:
-        """Everybody lives on: what they hold is of the line that is left. Counts as a fault."""
+        """Go back to an older snapshot, which costs a fault.
+
+        All processes survive, and their state belongs to the abandoned line.
+        """
         left = world.data
         restored = self._restore(world._replace(saved=older, up=TRAINER_DOWN))
         data = restored.data
@@ -283,22 +307,22 @@ class Rollout:
 
 
 def _is_unfinished(data: Data) -> bool:
-    """It has used the tool, and has no result yet."""
+    """Return whether the rollout has used the tool but has no result yet."""
     return (TOOL, 0) in data.journal and len(data.journal) < len(CALLS)
 
 
 def _is_torn(data: Data) -> bool:
-    """Its parts do not belong together (R2). A result needs no session any more."""
+    """Return whether an unfinished rollout has lost its session (R2). A finished one needs none."""
     return data.astray and _is_unfinished(data)
 
 
 def _knows(world: World) -> bool:
-    """Somebody waits for the outcome, or is dead and will be replaced."""
+    """Return whether the agent awaits the tool's response, or is dead and will be replaced."""
     return world.asked == TOOL or world.up == ALL_DOWN
 
 
 def _crash(world: World, up: str) -> World:
-    """Memory and what is under way to it are gone; snapshots and checkpoints stay."""
+    """Crash the trainer or all processes. Memory and messages to it are lost, but not the disk."""
     down = world._replace(up=up, faults=world.faults - 1)
     if up == TRAINER_DOWN:
         return down

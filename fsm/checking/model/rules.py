@@ -1,4 +1,8 @@
-"""What must never be, world by world. Clauses: specs/save.md, pause.md, restore.md, hold.md."""
+"""The invariants that every world must satisfy.
+
+Their clauses are in save.md, pause.md, restore.md and hold.md in specs/. A check that returns a
+string returns the broken rule, or "" if there is none.
+"""
 
 from __future__ import annotations
 
@@ -28,26 +32,26 @@ from quiesce.fsm.tables import hold
 from quiesce.fsm.tables.save import CANCELLED, CLAIMED, FAILED, HOLD_LOST, LATE, OK
 from quiesce.fsm.tables.table import OPTIONAL, Row
 
-# Facts that are no actions.
+# The members of `World.facts` that are not actions.
 ONE_INSTANT, WENT_WRONG, UNKNOWN = "one instant", "went wrong", "outcome unknown"
 STOPPED = "stopped while everyone stayed paused"  # S11
 LOSS_KNOWN, BREACHED = "a lost hold was heard of", "the block ran without a hold"  # U3, U4
-OUT_OF_HAND = "handed_over"  # how the first process of a restore ends (R8)
+OUT_OF_HAND = "handed_over"  # the terminal state of a split restore's first process (R8)
 RECORD = "record"
 RAN_ON = "rollouts ran on before it went wrong"  # release_at="cut" (S10)
 RELEASE_SENT = frozenset({"resume callers", "activate callers", "rollback callers"})
 _PARKING = (hold.CLOSING, hold.FENCING)
-# How an attempt ends in which nothing went wrong. An unknown outcome is no fault (S2).
+# The terminal states of an operation without faults. An unknown outcome is not a fault (S2).
 _SUCCESS = frozenset({"resumed", "published", "publish_unresolved"})
 
 
 def problem(world: World, step: str | None) -> str:
-    """The first rule that this world breaks, or nothing."""
+    """Return the first rule that this world breaks, or ""."""
     found = _undoing(world, step) or _fences(world) or _sending(world) or _order(world)
     return found or _going_back(world) or _in_block(world, step)
 
 
-# -- at any time -----------------------------------------------------------------------------------
+# -- checks of every world -------------------------------------------------------------------------
 
 
 def _fences(world: World) -> str:
@@ -68,14 +72,17 @@ def _sending(world: World) -> str:
             (server.closed and server.fence == OURS) or set(server.box) - {TAKE}
         ):
             return "S6: a message went to a server that does not count as told"
-        own = "again" not in world.token  # what a dead process sent is for H1 to refuse
+        own = "again" not in world.token  # fencing refuses what a dead process sent (H1)
         if own and world.renewal == "on" and RELEASES.intersection(server.box):
             return "H3: a renewal under way may re-arm a lease that is let go"
     return ""
 
 
 def _order(world: World) -> str:
-    """Only where no fault has touched a server: a crash opens a server in no order at all."""
+    """Check the order of stopping and resuming, unless a fault has affected a server.
+
+    A crash reopens a server regardless of any order.
+    """
     if world.hurt:
         return ""
     callers, callees = _ranks(world.servers)
@@ -95,7 +102,7 @@ def _order(world: World) -> str:
 
 
 def _going_back(world: World) -> str:
-    """R9: a crash at any instant leaves it clear which line is in force."""
+    """Check that a crash at any instant leaves it clear which line is current (R9)."""
     restoring = not world.folder and world.state != OVER
     told = any(server.told for server in world.servers)
     if restoring and told and not world.facts & {"begin anew", WENT_WRONG}:
@@ -130,16 +137,16 @@ def _undoing(world: World, step: str | None) -> str:
     return ""
 
 
-# -- at some moments: each gives the world back, broken where a rule is ----------------------------
+# -- checks at specific moments, which return the world with `broken` set on a violation -----------
 
 
 def remember(world: World, step: str | None, event: str) -> World:
-    """S1, S4: which events mean that the attempt may not succeed any more."""
+    """Record in the world what the event means, such as that success is now ruled out (S1, S4)."""
     if step == "stay" and event == OK and "wait" not in world.facts:
         return world._replace(broken="S11: everyone is let go, and nobody asked for it")
     if event == OK or step is None or (step in OPTIONAL and event in (FAILED, LATE)):
         return world
-    if step == "hold" and event == HOLD_LOST:  # U3: the others are renewed on
+    if step == "hold" and event == HOLD_LOST:  # the other holds are still renewed (U3)
         return world._replace(facts=world.facts | {LOSS_KNOWN}, renewal=ON)
     if step in RELEASING:
         return world._replace(incomplete=world.incomplete or event in (FAILED, LATE))
@@ -150,13 +157,13 @@ def remember(world: World, step: str | None, event: str) -> World:
     after_cut = step in AFTER_CUT and event == HOLD_LOST
     if after_cut or step == "stay" or (step == "publish" and event != CLAIMED):
         return world
-    # What had been done before is of no use any more.
+    # The actions done so far no longer count.
     ran_on = world.incomplete or bool(world.facts & RELEASE_SENT)
     return world._replace(facts=frozenset({WENT_WRONG, RAN_ON} if ran_on else {WENT_WRONG}))
 
 
 def one_instant(world: World, *, staged: bool) -> World:
-    """S4, R1: does everything stand still at the moment of the cut, of the controller's load?"""
+    """Record whether all servers are quiet at the cut, or when the controller loads (S4, R1)."""
     if staged:
         still = all(server.phase == hold.STAGED and server.still for server in world.servers)
     else:
@@ -173,7 +180,10 @@ def beginning_block(world: World) -> World:
 
 
 def ending_block(world: World) -> World:
-    """A hold that has ended never stands again (H1): who is held now was held all along."""
+    """Record whether a hold was lost during the block.
+
+    An ended hold never returns, so a server that is held now was held throughout (H1).
+    """
     if "begin block" not in world.facts:
         return world._replace(broken="U1: a block ends that has not begun")
     return world if _all_held(world) else world._replace(facts=world.facts | {BREACHED})
@@ -212,14 +222,14 @@ def _wrong(world: World, needed: tuple[str, ...], done: str) -> str:
 
 
 def claiming(world: World) -> World:
-    """S6, but for a release that was cut short by its own deadline."""
+    """Check that the release came before the claim, unless the release was incomplete (S6)."""
     if world.dispatch or world.incomplete:
         return world
     return world._replace(broken="S6: a release waits for the disk")
 
 
 def given_away(row: Row | None) -> str:
-    """R8: whoever has the token decides. Who gave it away only ends, whatever happens to it."""
+    """Check that the process that issued the token only ends, whatever happens to it (R8)."""
     if row is None:
         return "R8: the first process has no row for what happens to it"
     if row.target != OUT_OF_HAND:
@@ -227,11 +237,11 @@ def given_away(row: Row | None) -> str:
     return ""
 
 
-# -- at the end ------------------------------------------------------------------------------------
+# -- checks at the end of an operation -------------------------------------------------------------
 
 
 def end(world: World, *, restoring: bool, faultless: bool) -> str:
-    """S6 and what each outcome claims, asked when the attempt ends."""
+    """Check that the outcome is truthful and that all servers were released (S6)."""
     of_saving = _end_of_pause if world.folder == NO_FOLDER else _end_of_save
     meaning = _end_of_restore(world) if restoring else of_saving(world)
     if meaning:
@@ -307,9 +317,9 @@ def _end_of_restore(world: World) -> str:
 
 
 def _released(world: World) -> str:
-    """S6: everyone who was told is let go, and work is sent again."""
+    """Check that every server that was told is released, and that dispatch has resumed (S6)."""
     if world.state == "left_paused":
-        return ""  # S11: what would run then has no controller, so the leases end the holds
+        return ""  # rollouts would have no controller, so the leases end the holds (S11)
     told = any(server.told for server in world.servers)
     if told and not world.facts & (RELEASE_SENT | {RAN_ON}) and not world.incomplete:
         return "S6: the attempt is over, and nobody was released"

@@ -1,5 +1,7 @@
-"""One run of an agent's loop in the explorer's world, with the table RUN: tasks run, things are
-heard, snapshots are taken and continued, and it may end at any moment."""
+"""A model of one run of an agent loop, using the RUN table.
+
+Tasks run, events are delivered, snapshots are taken and restored, and the run may end at any time.
+"""
 
 from __future__ import annotations
 
@@ -10,18 +12,24 @@ from quiesce.fsm.checking.model.firing import Firing
 from quiesce.fsm.tables import run
 from quiesce.fsm.tables.table import PARKED, Table
 
-THINGS = 3  # that a loop hears
-MAY_RETURN_AFTER = 2  # of them: a task that it began hears the last one
+THINGS = 3  # how many events a loop receives
+MAY_RETURN_AFTER = 2  # events; a task that the loop started receives the last one
 RESULT, REFUSAL = "a result", "a refusal"
 
 
 class World(NamedTuple):
-    """What is true of the run, whatever its state says.
+    """The facts about a run, against which its state in the table is checked.
 
-    recorded: things in its journal; heard: how many of them this run has heard. ready: some task of
-    it can go on; looking: the event loop is asked whether any can. caught_up: it stands where the
-    saved run stood. arrived: something new waits for it. still: the gate lets nothing move. saved:
-    things in the snapshot's journal. answer: what the caller of the run got.
+    Attributes:
+        recorded: The number of events in its journal.
+        heard: How many of them this run has received.
+        ready: One of its tasks can run.
+        looking: A check of the event loop for ready tasks is pending.
+        caught_up: It has reached the point at which the saved run was.
+        arrived: A new event is waiting for it.
+        still: The gate is closed.
+        saved: The number of events in the snapshot's journal.
+        answer: What the run's caller received.
     """
 
     state: str
@@ -43,7 +51,7 @@ Move = tuple[str, World]
 
 
 class Run(Firing):
-    """The worlds of one run; a fault is a crash or a refusal."""
+    """Models one run. A fault is a crash or a refusal."""
 
     name, participants = "one run", 1
 
@@ -61,7 +69,7 @@ class Run(Firing):
         return bool(world.answer)
 
     def problem(self, world: World) -> str:
-        """What the state says has to be true."""
+        """Return how the run's state in the table contradicts the facts, or ""."""
         if world.broken:
             return world.broken
         if (world.state in self.table.terminal) != bool(world.answer):
@@ -94,7 +102,7 @@ class Run(Firing):
                 yield "its process dies; it is restored", self._begin(world.saved, faulty.faults)
 
     def _begin(self, recorded: int, faults: int) -> World:
-        """With as much in its journal."""
+        """Return a new run with `recorded` events in its journal."""
         world = World(self.table.initial, faults, recorded, saved=recorded or None)
         return world if recorded else self._caught_up(world)
 
@@ -123,7 +131,7 @@ class Run(Firing):
         told = world._replace(recorded=recorded, heard=heard, arrived=world.arrived and not new)
         return self._stir(told)._replace(ready=True)
 
-    # -- around it -----------------------------------------------------------------------------
+    # -- outside events ------------------------------------------------------------------------
 
     def _surroundings(self, world: World) -> Iterator[Move]:
         if world.heard < world.recorded:
@@ -143,7 +151,7 @@ class Run(Firing):
     # -- RUN -----------------------------------------------------------------------------------
 
     def _stir(self, world: World) -> World:
-        """The event loop is asked whenever this leads to another state."""
+        """Fire `stir`. If the state changes, schedule a check of the event loop for ready tasks."""
         stirred = self._fire(world, run.STIR)
         return stirred._replace(looking=world.looking or stirred.state != world.state)
 

@@ -1,5 +1,7 @@
-"""One Gym server in the explorer's world: its HOLD phase, the fence it remembers, the messages
-under way to it, and the gate that answers them (participants/gym/servers/hold/gate.py)."""
+"""A model of one Gym server: its HOLD phase, its newest fence and the messages in flight to it.
+
+`Gate` handles those messages as participants/gym/servers/hold/gate.py does.
+"""
 
 from __future__ import annotations
 
@@ -11,11 +13,11 @@ from quiesce.fsm.checking.model.programs import RELEASES
 from quiesce.fsm.tables import hold
 from quiesce.fsm.tables.table import Row, Table
 
-UNKNOWN, OURS, NEWER = 0, 1, 2  # fences, in their order
+UNKNOWN, OURS, NEWER = 0, 1, 2  # fences, oldest first
 DOWN = "down"  # its process is gone; not a phase of HOLD
-WRITING, TAKE = "writing", "take"  # a commit under way; the fence of a newer controller
+WRITING, TAKE = "writing", "take"  # a commit in progress; the fence of a newer controller
 ASKED, YES, NO, LOST = "asked", "yes", "no", "lost"
-# Messages that hold.py knows by their routes.
+# The model's messages that hold.py lists under another name, that of their route.
 _ROUTES = {"stage": "restore", TAKE: "fence"}
 
 
@@ -24,7 +26,7 @@ class Broken(Exception):
 
 
 class Guard(enum.Enum):
-    """What the engine and the gate check besides the tables; a test leaves each of them out."""
+    """The checks that the engine and the gate add to the tables. A test disables each in turn."""
 
     EPOCH = "the answer of an earlier step is dropped"
     OLDER_FENCE = "a message with an older fence is refused (H1)"
@@ -38,8 +40,17 @@ class Guard(enum.Enum):
 
 
 class Server(NamedTuple):
-    """callee: its rank. ended: how the hold of `fence` ended. reply: of what it was asked last.
-    still: quiet, and nothing moved since. part: whole in the folder. active: by this restore."""
+    """The state of one server.
+
+    Attributes:
+        callee: Whether it is a callee rather than a caller.
+        ended: How the hold of `fence` ended, if it has.
+        box: The messages in flight to it.
+        reply: The state of its response to the latest message.
+        still: It has drained, and nothing has changed since.
+        part: Its part in the draft is complete.
+        active: This restore has activated it.
+    """
 
     callee: bool
     phase: str = hold.OPEN
@@ -66,7 +77,7 @@ class Server(NamedTuple):
 
 
 class Gate(Firing):
-    """Answers messages as the gate of a server does, by the rules of the same table."""
+    """Handles messages as a real server's gate does, using the same table."""
 
     def __init__(self, table: Table, guards: frozenset[Guard], fired: set[tuple[str, Row]]) -> None:
         super().__init__(table, fired)
@@ -74,14 +85,14 @@ class Gate(Firing):
         self.finished = {hold.COMMITTED, hold.STAGED}  # the phases that a hold check accepts
 
     def handle(self, server: Server, message: str) -> tuple[Server, bool | None]:
-        """What the server is afterwards, and its answer; None: the answer comes later."""
+        """Return the server's new state and whether it accepts, or None if it responds later."""
         if server.phase == DOWN:
             return server, False
         if message == WRITING:
             return self._written(server)
         admitted = self._admit(server, message)
         if admitted is None:
-            # To a release this says that the hold is over, which is all that it is for (H1).
+            # For a release, a stale fence counts as success, because the hold has ended (H1).
             return server, message in ("resume", "rollback")
         if message == "drain":
             return self._drain(admitted)
@@ -92,7 +103,7 @@ class Gate(Firing):
     def lapse(self, server: Server) -> Server:
         return self._fire(server, hold.LAPSE)._replace(ended=hold.LAPSE)
 
-    # -- H1 ------------------------------------------------------------------------------------
+    # -- fencing (H1) --------------------------------------------------------------------------
 
     def _admit(self, server: Server, message: str) -> Server | None:
         fence = NEWER if message == TAKE else OURS
@@ -106,10 +117,10 @@ class Gate(Firing):
             return None
         return server
 
-    # -- the work ------------------------------------------------------------------------------
+    # -- message handlers ----------------------------------------------------------------------
 
     def _perform(self, server: Server, message: str) -> tuple[Server, bool | None]:
-        """What happens once: the answer to a repeat is recorded."""
+        """Handle a message that takes effect once. A repeat gets the recorded response."""
         event = self._messages[_ROUTES.get(message, message)].event
         if message == TAKE and (server.phase, event) not in self._rows:
             raise Broken(f"H1: a newer fence is refused by a server that is {server.phase}")

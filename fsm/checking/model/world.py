@@ -1,4 +1,4 @@
-"""One moment of a save or a restore, as a value."""
+"""The model's state at one moment of a save, a pause or a restore."""
 
 from __future__ import annotations
 
@@ -6,19 +6,28 @@ from typing import NamedTuple
 
 from quiesce.fsm.checking.model.server import Server
 
-OVER = "over"  # the attempt has ended, or its controller has crashed; not a state of a table
-OFF, ON, NOTICED = "off", "on", "noticed"  # the renewal; noticed: `hold_lost` is in the inbox
-UNPUBLISHED, SEALED, PUBLISHED, TRASH = "tmp", "sealed", "published", "trash"  # the folder
-NO_FOLDER = "none"  # of a pause
+OVER = "over"  # the operation has ended or its controller has crashed; not a table state
+# the renewal's states; NOTICED means `hold_lost` is queued
+OFF, ON, NOTICED = "off", "on", "noticed"
+UNPUBLISHED, SEALED, PUBLISHED, TRASH = "tmp", "sealed", "published", "trash"  # the folder's states
+NO_FOLDER = "none"  # a pause has no folder
 
 
 class World(NamedTuple):
-    """faults: how many may still happen. done: how many actions of the running step are done; once
-    all are, its answer is in the inbox. facts: actions done in the attempt, and what the rules ask
-    about. renaming: a rename was left behind (S2). incomplete: a release or a clean-up did not
-    reach everything. newer: another controller has taken over. hurt: a fault has touched a server
-    or a message. stale: the answer of an earlier step. broken: the rule that the last move broke.
-    first: the process that gave its token away (R8), on or over. token: where that token is.
+    """The state of the controller, its servers and the draft's folder.
+
+    Attributes:
+        faults: How many faults may still happen.
+        done: How many actions of the running step are done. After the last, its result is queued.
+        facts: The actions done in this operation, and other markers that the rules test.
+        renaming: A rename was left running (S2).
+        incomplete: A release or a clean-up did not reach everything.
+        newer: Another controller has taken over.
+        hurt: A fault has affected a server or a message.
+        stale: An earlier step's result that is still to arrive.
+        broken: The rule that the last move broke.
+        first: In a split restore, whether the process that issued the token is `ON` or `OVER` (R8).
+        token: Where that token is.
     """
 
     state: str
@@ -48,12 +57,12 @@ def with_server(world: World, number: int, server: Server) -> World:
 
 
 def hit(world: World, *, hurt: bool = True) -> World:
-    """A fault happens; `hurt` if it touches a server or a message."""
+    """Use up one fault. `hurt` says whether it affects a server or a message."""
     return world._replace(faults=world.faults - 1, hurt=world.hurt or hurt)
 
 
 def over(world: World) -> World:
-    """Nobody drives any more. Only servers go on, and what is under way to them."""
+    """Return the world without its controller, in which only servers and their messages remain."""
     servers = tuple(
         Server(server.callee, server.phase, server.fence, server.ended, server.box, told=True)
         for server in world.servers
