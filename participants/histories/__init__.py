@@ -1,1 +1,1 @@
-"""What rollouts asked and heard, outside of any server: to read, to keep and to fork."""
+"""Rollout histories outside the servers: reading, archiving and forking them."""

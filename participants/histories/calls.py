@@ -1,4 +1,4 @@
-"""The entries of a journal for people: what was asked, what came of it, and when."""
+"""Converts journal entries to readable calls, with their requests, results and timing."""
 
 from __future__ import annotations
 
@@ -16,15 +16,21 @@ from quiesce.participants.replay.journal import REPLY, STEP, Entry, Failure, Rec
 
 Kind = Literal["tool", "step", "command", "model"]
 State = Literal["answered", "failed", "abandoned", "open"]
-_FRAME = re.compile(rb"(\w) (\d{1,9})\n")  # of a command's record (sandbox/inside/shell.py)
+# a frame header in command output (sandbox/inside/shell.py)
+_FRAME = re.compile(rb"(\w) (\d{1,9})\n")
 
 
 class Call(TypedDict):
-    """A call that is not a turn. Of the kind "model" are those that failed, are open, or generated
-    nothing; they have `messages` in place of a `request`, unless they were made again.
+    """A recorded call that is not a turn.
 
-    number: among all calls of the rollout, from 1. status: HTTP's, or a command's exit status.
-    request: None if it was not recorded. result: the reply, or the exception.
+    Calls of the kind "model" are those that failed, are open, or generated nothing. They have
+    `messages` instead of a `request`, unless the same call was made again later.
+
+    Attributes:
+        number: Its position among all calls of the rollout, from 1.
+        status: The HTTP status, or a command's exit status.
+        request: The request body, or None if it was not recorded.
+        result: The response, or the exception.
     """
 
     number: int
@@ -42,10 +48,11 @@ class Call(TypedDict):
 
 
 class Times:
-    """Seconds on the rollout's own clock, which stands still while it is paused or saved.
+    """Computes when calls were made and how long they took, in seconds on the rollout's clock.
 
-    A journal has the times at which the loop heard something. A call counts as made at the last of
-    them before it, so its duration includes what the loop computed in between. Programs have none.
+    That clock stops while the rollout is paused or saved. A journal records only when the loop
+    received an event. A call is dated to the last event before it, so its duration includes what
+    the loop computed in between. Programs have no times.
     """
 
     def __init__(self, journal: Record) -> None:
@@ -92,7 +99,7 @@ def _kind(entry: Entry) -> Kind:
 
 
 def _result(reply: Reply) -> str:
-    """A stream of one event, as MCP servers answer, is that event."""
+    """Return the response as text. A stream of one event, as MCP servers send, is unwrapped."""
     if sse.looks_like_a_stream(reply.body):
         events = [event for event in sse.cut(reply.body) if mappings([sse.data_of(event)])]
         if len(events) == 1:
@@ -101,7 +108,7 @@ def _result(reply: Reply) -> str:
 
 
 def _printed(frames: bytes) -> tuple[int | None, str]:
-    """A command's exit status, if it came to one, and its output."""
+    """Return a command's exit status, if it exited, and its output."""
     status, output, at = None, bytearray(), 0
     while head := _FRAME.match(frames, at):
         at = head.end() + int(head[2])

@@ -1,4 +1,4 @@
-"""A history as people think of it: turn by turn, with what is new in each. All of it is JSON."""
+"""Presents a history as JSON data, turn by turn, showing only what is new in each turn."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from quiesce.participants.histories.news import Conversations, News, Prompt
 from quiesce.participants.histories.replies import Tokens
 from quiesce.participants.replay.journal import Entry, Record
 
-SHORTEST_REPEAT = 80  # characters; less is read faster than a reference to it
+SHORTEST_REPEAT = 80  # characters; shorter text is quicker to read than a reference to it
 NO_JOURNAL = "This history has no calls: none were made or kept, or the rollout is a local one."
 NO_REQUESTS = (
     "Only replies are on record: an older release saved this rollout, or its agent server has "
@@ -29,14 +29,19 @@ NO_REQUESTS = (
 
 
 class Turn(TypedDict):
-    """One reply of the model, and the calls that the loop made from then until the next.
+    """One model response, and the calls that the loop made before the next one.
 
-    turn: from 1. messages: what is new in the request; None if that was not recorded. continues:
-    the turn whose request it builds on; None for a new conversation. dropped: how many messages of
-    that request, or lines of a prompt that is one text, are gone or changed. tools: their names;
-    None if they are those of that turn. reply: a message for each choice. stop: why the model
-    stopped, in the API's word. given: the reply was given to a fork, not generated. shared: it is a
-    turn of a fork's parent.
+    Attributes:
+        turn: The turn's number, from 1.
+        messages: What is new in the request, or None if the request was not recorded.
+        continues: The turn whose request this one builds on, or None for a new conversation.
+        dropped: How many messages of that request, or lines of a text prompt, are gone or changed.
+        tools: The names of the tools, or None if they are the same as in the turn that it
+            continues.
+        reply: One message for each choice.
+        stop: Why the model stopped, in the API's own terms.
+        given: Whether the response was supplied to a fork instead of generated.
+        shared: Whether the turn is inherited from a fork's parent.
     """
 
     turn: int
@@ -56,15 +61,22 @@ class Turn(TypedDict):
 
 
 class Branch(TypedDict):
-    """The rollout left `parent` after so many turns."""
+    """A fork point, at which the rollout branched from `parent` after `turns` turns."""
 
     parent: str
     turns: int
 
 
 class Conversation(TypedDict):
-    """As `History`, and: began: in UTC. took_s: until the last thing that it heard. notes: what is
-    missing, and why. forks: the oldest first. setup: the calls before the first turn."""
+    """A readable history. Keys that `History` also has mean the same here.
+
+    Attributes:
+        began: When the rollout began, in UTC.
+        took_s: The time until the last event that the loop received.
+        notes: What is missing, and why.
+        forks: Its fork points, oldest first.
+        setup: The calls before the first turn.
+    """
 
     rollout_id: str
     run: int
@@ -82,7 +94,7 @@ class Conversation(TypedDict):
 
 
 def tokens(history: History) -> Tokens:
-    """Of all its turns, without reading their requests."""
+    """Return the total token counts of all turns, without reading their requests."""
     return replies.total(map(_tokens, turns_of(history.journal)))
 
 
@@ -123,6 +135,8 @@ def _began(journal: Record) -> str | None:
 
 
 class _Reader:
+    """Sorts a journal's entries into setup calls and turns, and notes what cannot be read."""
+
     def __init__(self, journal: Record) -> None:
         self._journal, self.times = journal, Times(journal)
         self.notes, self.setup, self.turns = list[str](), list[Call](), list[Turn]()
@@ -143,7 +157,7 @@ class _Reader:
                 calls.append(self._call(entry, body))
 
     def _bodies(self) -> Iterator[Any]:
-        """Of each entry: a loop's text, a program's request, or None."""
+        """Yield each entry's request: text for a loop, a dict for a program, or None."""
         journal, count = self._journal, 0
         of_program = any(entry.asked for entry in journal.entries)
         try:
@@ -191,7 +205,7 @@ class _Reader:
 
 
 def _asked(journal: Record) -> Iterator[dict[str, Any] | None]:
-    """The requests of a program, as far as it records them. Raises ValueError."""
+    """Yield a program's requests, as far as they were recorded. Raises ValueError if damaged."""
     talk = Talk(journal)
     for entry in journal.entries:
         if entry.call is None:
@@ -216,7 +230,7 @@ def _path(entry: Entry) -> str:
 
 
 def _repeat(text: str, calls: Sequence[Call]) -> Repeat | None:
-    """The longest part of a message that is the result of a call, or a text in that result."""
+    """Find the longest part of a message that repeats a call's result, or a string within it."""
     if len(text) < SHORTEST_REPEAT:
         return None
     found, said = list[Repeat](), value_of(text)

@@ -1,4 +1,4 @@
-"""From one history to the pasts of its forks (specs/branch.md). No I/O."""
+"""Builds the journals that forks start with from a parent's history (specs/branch.md). No I/O."""
 
 from __future__ import annotations
 
@@ -32,12 +32,16 @@ from quiesce.participants.replay.rewinding import cut
 
 @frozen(kw_only=True)
 class ForkPoint:
-    """What the forks of one rollout at one turn begin with; JSON, so that a snapshot can hold it.
+    """The starting state for the forks of one rollout at one turn.
 
-    journal: the parent's, up to the model call that comes next. asked: that call is its last entry.
-    replies: for each fork, the content type and body that it gets for that call, or None. rows:
-    keys of the parent's token-capture rows. sessions: of the parent, by service; None where none is
-    at hand.
+    It is JSON data, so that a snapshot can hold it.
+
+    Attributes:
+        journal: The parent's journal, up to the next model call.
+        asked: Whether that call is the journal's last entry.
+        replies: For each fork, the content type and body that it receives for that call, or None.
+        rows: The keys of the parent's token-capture rows.
+        sessions: The parent's sessions by service, with None for those that are not available.
     """
 
     parent: str
@@ -52,9 +56,16 @@ class ForkPoint:
 
     @classmethod
     def of(cls, parent: History, turn: int | None, actions: Sequence[Action | None]) -> ForkPoint:
-        """turn: how many of the parent's turns the forks share; None: all that are finished.
-        actions: one for each fork. Raises ValueError for a turn or an action that does not fit,
-        and Refused(not_forkable)."""
+        """Build the fork point from the parent's history.
+
+        Args:
+            turn: How many of the parent's turns the forks share, or None for all finished turns.
+            actions: One action for each fork.
+
+        Raises:
+            ValueError: The turn or an action is invalid.
+            Refused: The parent cannot be forked. The code is `not_forkable`.
+        """
         name, turns, task = parent.rollout_id, turns_of(parent.journal), _task_of(parent)
         turn = len(turns) if turn is None else turn
         if isinstance(turn, bool) or turn not in range(len(turns) + 1):
@@ -76,7 +87,7 @@ class ForkPoint:
         )
 
     def past(self, rollout_id: str, index: int) -> dict[str, Any]:
-        """`RunRequest.past` of fork number `index`."""
+        """Return the `RunRequest.past` for fork number `index`."""
         record, given = journal_of(self.journal), self.replies[index]
         if given is None:
             record = _before_drawing(record, len(record.entries) - self.asked)
@@ -84,7 +95,7 @@ class ForkPoint:
         if given is not None:
             reply = Reply(200, (("content-type", given[0]), GIVEN), given[1].encode())
             entries[-1] = evolve(entries[-1], outcome=reply, no_turn=True)
-        # B5: as early as it changes no call that the fork shares.
+        # Switch to the fork's own seed at the first event where that changes no shared call (B5).
         heard, issued = len(record.events), record.events[-1].issued if record.events else 0
         seed = hashlib.sha256(f"{self.seed} {index}".encode()).hexdigest()
         fork = Fork(self.parent, self.turns, heard + (issued < len(entries)), seed)
@@ -97,17 +108,19 @@ class ForkPoint:
         return {"journal": record_of(record), "sessions": self.sessions}
 
     def keys(self, rollout_id: str) -> tuple[str, ...]:
-        """Of `rows`, as this fork has them."""
+        """Return the keys under which this fork stores its copies of `rows`."""
         return tuple(_shared_key(key, rollout_id) for key in self.rows)
 
     def copies(self, rollout_id: str, rows: Mapping[str, Row]) -> dict[str, Row]:
-        """Of those of the parent's rows that are there. Each rollout owns the rows that bear its
-        name, and they leave with it (B6)."""
+        """Return the parent's shared rows that are present in `rows`, under this fork's keys.
+
+        Each rollout owns the rows that bear its name, and they are deleted with it (B6).
+        """
         return {_shared_key(key, rollout_id): rows[key] for key in self.rows if key in rows}
 
 
 def actions_for(n: int | None, actions: Sequence[Action | None] | None) -> list[Action | None]:
-    """One for each fork, of what a caller gave. Raises ValueError."""
+    """Return one action for each fork from the caller's arguments, or raise ValueError."""
     if isinstance(actions, str | Mapping | ToolCall):
         raise ValueError("actions is a list with one action for each fork: write [action]")
     listed = list[Action | None]([None] * (1 if n is None else n) if actions is None else actions)
@@ -117,6 +130,7 @@ def actions_for(n: int | None, actions: Sequence[Action | None] | None) -> list[
 
 
 def _task_of(parent: History) -> dict[str, Any]:
+    """Return the parent's task, or raise `Refused` if the parent cannot be forked."""
     entries, task = parent.journal.entries, parent.task
     if entries and not parent.journal.beginning.seed:
         why = "it is a program, whose sandbox cannot be copied"
@@ -130,8 +144,7 @@ def _task_of(parent: History) -> dict[str, Any]:
 
 
 def _under_way(journal: Record, turns: Sequence[Entry]) -> Entry | None:
-    """The model call after its last turn: the one that the loop waits for, or else one that
-    failed."""
+    """Return the model call after the last turn: one that is in flight, or else one that failed."""
     later = [e for e in journal.entries[turns[-1].number if turns else 0 :] if e.call]
     waited_for = (e for e in later if e.outcome is None and not e.abandoned)
     failed = (e for e in later if e.method == "POST" and not (e.outcome and e.outcome.good))
@@ -139,8 +152,11 @@ def _under_way(journal: Record, turns: Sequence[Entry]) -> Entry | None:
 
 
 def _before_drawing(journal: Record, issued: int) -> Record:
-    """Without the calls after so many, nor the sleeps and thread jobs that came before those: the
-    loop may have drawn the seed of its next call by then."""
+    """Truncate the journal to `issued` calls, before the loop could draw the next call's seed.
+
+    If the last of those calls has its response, or there are none, the trailing sleeps and thread
+    jobs are dropped too, because the loop may have drawn that seed by then.
+    """
     keys = [event.key for event in journal.events]
     heard = len(keys)
     if not issued or (REPLY, issued) in keys:
@@ -150,7 +166,7 @@ def _before_drawing(journal: Record, issued: int) -> Record:
 
 
 def _up_to(journal: Record, coming: Entry | None) -> Record:
-    """When the loop had just made this call."""
+    """Return the journal as it was just after the loop made the call `coming`, or all of it."""
     if coming is None:
         return cut(journal, len(journal.entries), len(journal.events))
     heard = sum(event.issued < coming.number for event in journal.events)
@@ -162,12 +178,12 @@ def _up_to(journal: Record, coming: Entry | None) -> Record:
 def _replies(
     name: str, turn: int, journal: Record | None, actions: Sequence[Action | None]
 ) -> list[tuple[str, str] | None]:
-    """journal: ends with the call that they answer."""
+    """Return a response for each action, to the call with which `journal` ends."""
     if all(action is None for action in actions):
         return [None] * len(actions)
     if journal is None:
         raise ValueError(f"{name} has not asked for turn {turn + 1}: no action can answer it")
-    # Here: it needs httpx, which `import quiesce` does not load.
+    # This is imported here because it needs httpx, which `import quiesce` does not load.
     from quiesce.participants.gym.servers.policy.formats.scripted import response_to
 
     *_, (entry, body) = requests_of(journal)
@@ -185,10 +201,10 @@ def _replies(
 
 def _inherited(entry: Entry, rollout_id: str) -> Entry:
     row = entry.row and _shared_key(entry.row, rollout_id)
-    # A session that was only read from is none: a snapshot must not look for it.
+    # A session that was only read (revision 0) does not exist, so a snapshot must not look for it.
     return evolve(entry, attempt_index=0, row=row, revision=entry.revision or None)
 
 
 def _shared_key(key: str, rollout_id: str) -> str:
-    """`child/shared-3` for `parent-a1/call-3`."""
+    """Return the fork's key for a parent's row, such as `child/shared-3` for `parent-a1/call-3`."""
     return f"{rollout_id}/{SHARED}{key.rpartition('-')[2]}"

@@ -1,4 +1,4 @@
-"""A history, and what the place where it was found says about it."""
+"""A history together with the metadata from the snapshot or archive in which it was found."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ State = Literal[
 
 
 class Head(NamedTuple):
-    """Which run it is. incarnation: of the controller that knew it."""
+    """Identifies a run. `incarnation` is that of the controller that tracked it."""
 
     rollout_id: str
     incarnation: int
@@ -28,9 +28,16 @@ class Head(NamedTuple):
 
 @frozen(kw_only=True)
 class Found:
-    """source: the id of a snapshot, or the path of a kept file. incarnation: of the controller that
-    wrote it there. reason: why it starts over, or was dropped. turns, tokens (generated), parent:
-    where something else than its journal says them."""
+    """A history that was read from a snapshot or an archive file.
+
+    Attributes:
+        source: The snapshot's id, or the archive file's path.
+        incarnation: The incarnation of the controller that wrote it there.
+        reason: Why the rollout starts over or was dropped.
+        turns: The number of turns, if a source other than the journal gives it.
+        tokens: The number of generated tokens, likewise.
+        parent: The rollout that it was forked from, likewise.
+    """
 
     history: History
     state: State
@@ -48,12 +55,12 @@ class Found:
 
     @property
     def reward(self) -> float | None:
-        """None unless its result has a finite number by that name."""
+        """The result's `reward`, or None if that is missing or not a finite number."""
         return finite(mapping(self.history.result).get("reward"))
 
 
 def generated(*rows: Mapping[str, Any]) -> int | None:
-    """How many tokens the model generated, by capture or training rows; None if they have none."""
+    """Count the generated tokens in capture or training rows. Return None if there are none."""
     columns = [row.get("token_ids") for row in rows]
     return (
         sum(len(ids) for ids in columns if isinstance(ids, Sequence) and type(ids) is not str)
@@ -62,6 +69,6 @@ def generated(*rows: Mapping[str, Any]) -> int | None:
 
 
 def names_of(head: Head) -> tuple[str, str, str]:
-    """What a run may be called, the shortest first: `p7_g2`, `p7_g2@1`, `p7_g2@3.1`."""
+    """Return the names for a run, shortest first, such as `p7_g2`, `p7_g2@1` and `p7_g2@3.1`."""
     rollout, incarnation, run = head
     return rollout, f"{rollout}@{run}", f"{rollout}@{incarnation}.{run}"

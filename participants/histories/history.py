@@ -1,4 +1,4 @@
-"""One rollout's history as a value, wherever it was found."""
+"""The history of one rollout as an immutable value, independent of where it was stored."""
 
 from __future__ import annotations
 
@@ -87,8 +87,11 @@ def turns_of(journal: Record) -> list[Entry]:
 
 
 def requests_of(journal: Record) -> Iterator[tuple[Entry, str | None]]:
-    """Each call of a loop with its body; None for one that was not recorded, such as a step. Raises
-    ValueError."""
+    """Yield each call of a loop with its request body, or None if none was recorded, as for a step.
+
+    Raises:
+        ValueError: A recorded body cannot be reconstructed.
+    """
     bodies = Patcher()
     for entry in journal.entries:
         patch = without_excerpts(entry.request)

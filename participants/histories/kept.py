@@ -1,7 +1,7 @@
-"""Keeps finished rollouts in JSONL files, so that a training run leaves its trajectories behind.
+"""Archives finished rollouts in JSONL files, so that a training run's trajectories survive it.
 
-They are for people and notebooks, and no restore reads them. So nothing is fsynced, and a disk that
-fails or hangs costs lines of these files, never a rollout.
+The files are for people and notebooks, and no restore reads them. So nothing is fsynced, and a disk
+that fails or hangs loses only lines of these files, never a rollout.
 """
 
 from __future__ import annotations
@@ -26,18 +26,23 @@ from quiesce.storage.disk.paths import given_path
 
 log = logger("quiesce.rollouts")
 
-FOLDER = "rollouts"  # below a root: where the commands look
-# Incarnation, when the writer began, the writer, its segment. Names sort by age.
+FOLDER = "rollouts"  # the folder below a root in which the commands look for archives
+# A name has the incarnation, the writer's start time and id, and a segment number, so it sorts by
+# age.
 SEGMENT = re.compile(r"rollouts_\d+_\d{8}T\d{6}Z_[0-9a-f]+_\d+\.jsonl")
 SEGMENT_BYTES = 64 << 20
 LIMIT_S = 10.0
 
 
 class KeptRollouts:
-    """Appends to files of its own in `folder`, so several processes may share one.
+    """Appends finished rollouts to its own files in `folder`, which processes may share.
 
-    segment_bytes: a file of this size is followed by a new one. limit_s: the longest that `keep`
-    waits for the disk. Raises ValueError for a folder that is an obvious mistake.
+    Args:
+        segment_bytes: The file size at which a new file is started.
+        limit_s: The longest time that `keep` waits for the disk.
+
+    Raises:
+        ValueError: The folder's path is an obvious mistake.
     """
 
     def __init__(
@@ -50,8 +55,10 @@ class KeptRollouts:
         self._trouble = Trouble(log)
 
     async def keep(self, history: History, incarnation: int) -> None:
-        """Its line is in the file when this returns, or else the log has a warning. While a write
-        hangs, further calls return at once. Sessions are left out."""
+        """Append the history without its sessions, or log a warning if that fails.
+
+        While a write hangs, further calls return at once.
+        """
         try:
             await self._write(partial(self._segments.append, history, incarnation))
         except (OSError, TypeError, ValueError, RecursionError) as error:
@@ -78,7 +85,7 @@ class KeptRollouts:
             raise too_slow from None
 
     def _begin(self, append: Callable[[], None]) -> asyncio.Future[None]:
-        """The turn ends with the thread, even if nobody waits for it any more."""
+        """Start the write in a thread. The lock is held until it ends, even after a timeout."""
         loop = asyncio.get_running_loop()
         try:
             writing = loop.run_in_executor(DAEMONS, append)
@@ -90,36 +97,42 @@ class KeptRollouts:
 
     def _end_turn(self, writing: asyncio.Future[None] | None = None) -> None:
         if writing is not None and not writing.cancelled():
-            writing.exception()  # or asyncio logs that of an overdue write
+            writing.exception()  # otherwise asyncio logs the error of an overdue write
         self._overdue = False
         self._turn.release()
 
 
 class _Segments:
-    """Blocks. The file is opened for each line: it may be deleted at any time, and on a shared file
-    system other hosts see a line once it is closed."""
+    """Appends lines to a series of files, with blocking I/O.
+
+    The file is reopened for each line. It may be deleted at any time, and on a shared file system
+    other hosts see a line only once the file is closed.
+    """
 
     def __init__(self, folder: Path, segment_bytes: int) -> None:
         self._folder, self._segment_bytes = folder, segment_bytes
         self._writer = f"{time.strftime('%Y%m%dT%H%M%SZ', time.gmtime())}_{secrets.token_hex(4)}"
         self._incarnation, self._number = -1, 0
-        self._whole_bytes = 0  # of the present file, up to the end of its last whole line
+        self._whole_bytes = 0  # the current file's size up to the end of its last complete line
 
     def append(self, history: History, incarnation: int) -> None:
         line = line_of(history, incarnation)
         if incarnation != self._incarnation or self._whole_bytes >= self._segment_bytes:
             self._incarnation, self._number, self._whole_bytes = incarnation, self._number + 1, 0
         name = f"rollouts_{incarnation:06d}_{self._writer}_{self._number:06d}.jsonl"
-        with open(self._open(name), "ab", buffering=0) as file:  # NFS fails a write at its close
+        with open(self._open(name), "ab", buffering=0) as file:  # NFS reports errors at close
             size_bytes = os.fstat(file.fileno()).st_size
-            if size_bytes > self._whole_bytes:  # a failed write has left a part of its line
+            if size_bytes > self._whole_bytes:  # a failed write has left a partial line
                 file.truncate(self._whole_bytes)
             durable.write_all(file.fileno(), line, name)
         self._whole_bytes = min(size_bytes, self._whole_bytes) + len(line)
 
     def _open(self, name: str) -> int:
-        """What is made here is for whom the folder above is, as in a store (F7). That one is not
-        made: it may be a volume that is not mounted."""
+        """Open the file for appending, creating it and the archive folder if necessary.
+
+        As in a store, they get their permissions from the parent folder (F7). The parent is never
+        created, because it may be a volume that is not mounted.
+        """
         if not durable.exists(self._folder):
             with contextlib.suppress(FileExistsError):
                 durable.make_directory(self._folder, durable.mode_in(self._folder.parent))

@@ -1,7 +1,7 @@
-"""A finished run as one line of JSON (docs/reference/history-formats.md has the format).
+"""Encodes a finished run as one line of JSON, as docs/reference/history-formats.md describes.
 
-The token ids of each call's prompt repeat those of the call before, in its capture row and often in
-its reply. They are kept once, or a line would grow with the square of the turns.
+Each call's prompt repeats the token ids of the previous call, in its capture row and often in its
+response. They are stored once, because a line would otherwise grow quadratically with the turns.
 """
 
 from __future__ import annotations
@@ -30,11 +30,12 @@ from quiesce.storage.format import jsontext
 VERSION = 2
 READABLE_VERSIONS = 1, VERSION
 _IN_REPLY = re.compile(rf'("{PROMPT}": ?\[)([0-9, ]*)\]')
-# How `line_of` begins a line: looking for a rollout needs no more of it.
+# This matches how `line_of` begins a line, which is all that a search for a rollout has to parse.
 _HEAD = re.compile(
     rb'\{"version":[12],"rollout_id":"([\w.-]+)","incarnation":(\d{1,18}),"run":(\d{1,18}),'
 )
-Depth = Literal["figures", "journal", "rows"]  # how much of a line is read; each has those before
+# How much of a line to parse. Each depth includes the previous ones.
+Depth = Literal["figures", "journal", "rows"]
 
 
 class _Row(msgspec.Struct):
@@ -74,7 +75,7 @@ _KINDS: Mapping[Depth, type[_Figures]] = {
 
 
 def line_of(history: History, incarnation: int) -> bytes:
-    """Raises TypeError or ValueError for a value that JSON has no form for."""
+    """Encode the history as a line. Raises TypeError or ValueError if JSON cannot hold a value."""
     journal = None if history.journal == NO_JOURNAL else record_of(history.journal)
     captured = generated(*history.rows.values())
     record = {
@@ -94,7 +95,7 @@ def line_of(history: History, incarnation: int) -> bytes:
 
 
 def head_of(line: bytes) -> Head:
-    """Raises ValueError."""
+    """Return which run a line holds. Raises ValueError if the line is invalid."""
     if found := _HEAD.match(line):
         return Head(found[1].decode(), int(found[2]), int(found[3]))
     kept = _decoded(line, _Figures)
@@ -102,7 +103,7 @@ def head_of(line: bytes) -> Head:
 
 
 def found_in(line: bytes, source: str, depth: Depth) -> Found:
-    """source: its file. Raises ValueError."""
+    """Parse a line of the file `source` to the given depth. Raises ValueError if it is invalid."""
     kept = _decoded(line, _KINDS[depth])
     journal = _journal(kept) if isinstance(kept, _WithJournal) else NO_JOURNAL
     history = History(
@@ -119,7 +120,7 @@ def found_in(line: bytes, source: str, depth: Depth) -> Found:
 
 def _decoded(line: bytes, kind: type[_Figures]) -> _Figures:
     if _HEAD.match(line):
-        with contextlib.suppress(ValueError):  # -Infinity, or half a surrogate pair
+        with contextlib.suppress(ValueError):  # msgspec rejects -Infinity and lone surrogates
             return msgspec.json.decode(line, type=kind)  # it skips what `kind` does not have
     record = jsontext.loads(line)
     if not isinstance(record, dict) or "version" not in record:
@@ -130,14 +131,14 @@ def _decoded(line: bytes, kind: type[_Figures]) -> _Figures:
 
 
 def _replies(journal: dict[str, Any]) -> Iterator[dict[str, Any]]:
-    """Of its model calls, those that have a prompt's ids."""
+    """Yield the responses of the journal's model calls that contain a prompt's token ids."""
     for entry in journal["entries"]:
         if entry.get("call") and PROMPT in (entry.get("outcome") or {}).get("body", ""):
             yield entry["outcome"]
 
 
 def _take_prompts(journal: dict[str, Any]) -> list[Patch]:
-    """Leaves empty lists in their places."""
+    """Replace the prompt ids in the journal's responses with empty lists, and return patches."""
     prompts, patches = Patcher(), list[Patch]()
 
     def taken(found: re.Match[str]) -> str:
@@ -150,6 +151,7 @@ def _take_prompts(journal: dict[str, Any]) -> list[Patch]:
 
 
 def _journal(kept: _WithJournal) -> Record:
+    """Rebuild the journal, putting back the prompt ids that `_take_prompts` removed."""
     if kept.journal is None:
         return NO_JOURNAL
     prompts = map(Patcher().text, count(1), kept.reply_prompts)

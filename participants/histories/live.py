@@ -1,4 +1,4 @@
-"""The history of a rollout that the servers still have."""
+"""Fetches the history of a rollout that is still on the servers."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ TIMEOUT_S = 60.0
 
 
 class Forks(Protocol):
-    """What forking asks of the NemoGym actor. Raises Refused and Unavailable."""
+    """The methods of the NemoGym actor that forking uses. They raise `Refused` or `Unavailable`."""
 
     async def lookup(self, rollout_id: str, timeout_s: float) -> Copy: ...
     async def sessions(self, rollout_id: str, timeout_s: float) -> dict[str, Any]: ...
@@ -27,9 +27,14 @@ class Forks(Protocol):
 
 
 async def history_of(gym: Forks, plane: DataPlane, rollout_id: str) -> History:
-    """It goes on meanwhile. Sessions come first: one that is behind the journal can be brought up
-    to it, and one that is ahead is of no use. Its rows are packed. Raises
-    Refused(unknown_rollout)."""
+    """Fetch a rollout's history, with packed rows, while the rollout keeps running.
+
+    The sessions are fetched first, because a session that is behind the journal can catch up, while
+    one that is ahead is useless.
+
+    Raises:
+        Refused: No server has this rollout. The code is `unknown_rollout`.
+    """
     sessions = await gym.sessions(rollout_id, TIMEOUT_S)
     copy = await gym.lookup(rollout_id, TIMEOUT_S)
     if copy.reply is not None:
@@ -42,12 +47,12 @@ async def history_of(gym: Forks, plane: DataPlane, rollout_id: str) -> History:
 
 
 def with_plain_rows(history: History) -> History:
-    """Return the history as users get it."""
+    """Return the history with its rows unpacked, as users receive it."""
     return evolve(history, rows={key: unpack_row(row) for key, row in history.rows.items()})
 
 
 async def rows_at_hand(plane: DataPlane, keys: Iterable[str]) -> dict[str, Row]:
-    """Return the packed rows that are left. A rollout that finishes takes its rows with it."""
+    """Return the packed rows that still exist. A rollout's rows are deleted when it finishes."""
     rows: dict[str, Row] = {}
     for some in batches(list(keys)):
         with contextlib.suppress(KeyError):

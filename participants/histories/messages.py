@@ -1,4 +1,4 @@
-"""Messages in one form, whichever API they were written in. What is not understood is its JSON."""
+"""Converts the messages of all model APIs to one form. Unrecognized content is shown as JSON."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ _BASE64 = "[A-Za-z0-9+/]"
 _DATA_URL = re.compile(rf"data:([\w.+-]{{1,40}}/[\w.+-]{{1,80}});base64,({_BASE64}{{64,}}=*)")
 _LONG_RUN = re.compile(rf"(?<!{_BASE64}){_BASE64}{{1000,}}=*")
 _MEDIA = ("image", "audio", "video", "file", "document")
-_RESULTS = ("tool_result", "_call_output")  # how their types end, in messages and in responses
+_RESULTS = ("tool_result", "_call_output")  # type suffixes in the Messages and Responses APIs
 
 
 class ToolCall(TypedDict):
-    """arguments: as the model wrote them, usually JSON."""
+    """A tool call. `arguments` is the text that the model wrote, usually JSON."""
 
     id: str | None
     name: str
@@ -25,7 +25,7 @@ class ToolCall(TypedDict):
 
 
 class Repeat(TypedDict):
-    """`text[start:end]` of a message is in the result of the call with this number."""
+    """Marks `text[start:end]` of a message as a copy from the result of call number `call`."""
 
     call: int
     start: int
@@ -33,8 +33,12 @@ class Repeat(TypedDict):
 
 
 class Message(TypedDict):
-    """role: the API's, "tool" for every tool result, "prompt" for a prompt that is one text.
-    answers: the id of the tool call whose result it is."""
+    """A message in a form that is the same for all APIs.
+
+    Attributes:
+        role: The API's role, except "tool" for every tool result and "prompt" for a text prompt.
+        answers: For a tool result, the id of its tool call.
+    """
 
     role: str
     text: str
@@ -58,7 +62,10 @@ def message(
 
 
 def messages_of(item: Any) -> list[Message]:
-    """Of one item of a request or a reply. Anthropic's have tool results among a user's words."""
+    """Convert one item of a request or a response to messages.
+
+    There can be several, because Anthropic's API puts tool results inside a user message.
+    """
     if not isinstance(item, dict):
         return [message("user", text_of(item))]
     if "role" not in item:
@@ -83,7 +90,7 @@ def joined(role: str, parts: list[Message], answers: Any = None) -> Message:
 
 
 def _of_part(part: Any, role: str) -> Message:
-    """Of a block of content, or of an item that has no role."""
+    """Convert a content block, or an item without a role, to a message."""
     found = mapping(part)
     kind = str(found.get("type"))
     if kind.endswith(_RESULTS):
@@ -113,7 +120,7 @@ def _id(value: Any) -> str | None:
 
 
 def text_of(content: Any) -> str:
-    """The words in a text, a block of content or a list of them."""
+    """Return the text of a string, a content block, or a list of them."""
     if isinstance(content, str):
         return without_base64(content)
     if isinstance(content, list):
@@ -127,7 +134,7 @@ def text_of(content: Any) -> str:
 
 
 def _medium(name: str, part: Mapping[str, Any]) -> str:
-    """Its kind, and what the part says of where or what it is."""
+    """Return a placeholder for a media block, with its kind and any file name, type or URL."""
     places = (part, *map(mapping, part.values()))
     keys = ("filename", "media_type", "format", "file_id", "url", "image_url")
     facts = (place.get(key) for key in keys for place in places)
@@ -146,11 +153,14 @@ def without_base64(text: str) -> str:
 
 
 def _named(run: re.Match[str]) -> str:
-    """A long number, a gene or a model that stutters has fewer different letters."""
+    """Replace a long run of base64 with a placeholder.
+
+    A run with few distinct characters, such as a number, a gene or a model's repetition, is kept.
+    """
     return f"[{len(run[0]):,} characters of base64]" if len(set(run[0])) > 48 else run[0]
 
 
 def value_of(text: str) -> Any:
-    """What a text says as JSON, or else the text: to compare it whatever its spacing."""
+    """Parse the text as JSON if possible, or return it, so that comparisons ignore JSON spacing."""
     value = json_of(text.encode(errors="surrogatepass"))
     return text if value is None else value

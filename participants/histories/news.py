@@ -1,4 +1,4 @@
-"""What is new in a model request, given the requests and replies before it."""
+"""Finds what is new in a model request, compared with the earlier requests and responses."""
 
 from __future__ import annotations
 
@@ -22,14 +22,17 @@ from quiesce.participants.histories.messages import (
 )
 from quiesce.participants.histories.replies import ASSISTANT, ids_text
 
-CONVERSATIONS = 64  # that a loop can interleave; one beyond them is shown again from its start
+CONVERSATIONS = 64  # the most that are tracked; an evicted one is shown again from its start
 MOST_COMPARED = 1_000_000  # pairs of messages, which takes about a tenth of a second
 
 
 @frozen
 class Prompt:
-    """What a request shows to the model: items, or else one text. after: the id of the reply whose
-    conversation the model server puts before them."""
+    """The prompt of a request, as either a list of items or a single text.
+
+    Attributes:
+        after: The id of an earlier response, whose conversation the model server prepends.
+    """
 
     items: Sequence[Any] = ()
     text: str = ""
@@ -37,7 +40,7 @@ class Prompt:
 
     @classmethod
     def of(cls, path: str, body: Mapping[str, Any]) -> Prompt | None:
-        """None for a body without one."""
+        """Extract the prompt from a request body, or return None if it has none."""
         names = (format_of(path, body).prompt, "messages", "prompt", "input_ids")
         name = next((name for name in names if body.get(name) is not None), None)
         if name is None:
@@ -54,7 +57,7 @@ class Prompt:
 
 @frozen
 class _Turn:
-    """keys: one for each item, the same for items that say the same."""
+    """A conversation's latest turn. `keys` has a number for each item, equal for equal content."""
 
     number: int
     prompt: Prompt
@@ -65,8 +68,13 @@ class _Turn:
 
 @frozen
 class News:
-    """continues: the turn whose request this one builds on. dropped: how many messages of that one,
-    or lines of its text, it does not have. answered: it has that turn's reply."""
+    """The new messages of a request, and how the request relates to an earlier turn.
+
+    Attributes:
+        continues: The turn whose request this one builds on.
+        dropped: How many messages of that request, or lines of its text, are missing from this one.
+        answered: Whether this request includes that turn's response.
+    """
 
     messages: list[Message]
     continues: int | None = None
@@ -76,7 +84,7 @@ class News:
 
 
 class Conversations:
-    """The last turn of each conversation in a rollout, which has several if it has sub-agents."""
+    """Tracks the last turn of each conversation in a rollout. Sub-agents add conversations."""
 
     def __init__(self) -> None:
         self._turns: list[_Turn] = []  # the newest first, so that it wins a tie
@@ -88,7 +96,7 @@ class Conversations:
     def add(
         self, number: int, prompt: Prompt, news: News, reply: Sequence[Message], reply_id: Any
     ) -> None:
-        """A turn takes the place of the one whose reply it answers."""
+        """Record a turn. It replaces the turn whose response it includes."""
         others = [
             turn for turn in self._turns if not news.answered or turn.number != news.continues
         ]
@@ -102,7 +110,7 @@ class Conversations:
             if turn.reply_id == prompt.after:
                 same = turn.keys[:1] == keys[:1] and _first(prompt.items[0])["role"] == "system"
                 return News(_messages(prompt.items[same:]), turn.number, 0, True, keys)
-        # Without the last item: an observation that comes again does not lead back to its turn.
+        # Ignore the last item, so that a repeated observation does not match its earlier turn.
         items, counts = prompt.items, Counter(keys[:-1])
         places = reversed(range(len(items)))
         last = next((at for at in places if _first(items[at])["role"] == ASSISTANT), -1)
@@ -115,14 +123,17 @@ class Conversations:
         if base is None or not likeness(base)[0]:
             return News(_messages(items), keys=keys)
         kept, answered = _kept(base.keys, keys), likeness(base)[1]
-        # What the model has to answer is news, even if an older message says the same.
+        # What the model has to answer is always new, even if an older message is identical.
         old = kept - {*range(last + 1 if answered else len(items) - 1, len(items))}
         new = _messages(item for at, item in enumerate(items) if at not in old)
         unheard = [one for one in new if not _is_echo(one, base.reply)]
         return News(unheard, base.number, len(base.keys) - len(kept), answered, keys)
 
     def _keys_of(self, items: Sequence[Any]) -> list[int]:
-        """Most are those of an earlier turn: reading each item again would take long."""
+        """Return a key for each item, reusing those of a prefix shared with an earlier turn.
+
+        Converting every item again would be slow.
+        """
         starts = [turn.keys[: _common(turn.prompt.items, items)] for turn in self._turns]
         known = max(starts, key=len, default=())
         said = (json.dumps(messages_of(item)) for item in items[len(known) :])
@@ -130,7 +141,7 @@ class Conversations:
 
     def _in_text(self, text: str) -> News:
         def shared(turn: _Turn) -> tuple[int, int]:
-            """Characters of its prompt, and of its reply after that."""
+            """Return how many characters match the turn's prompt, and then its response."""
             old = turn.prompt.text
             if not old or not text.startswith(old):
                 lines = old.splitlines(keepends=True)
@@ -156,12 +167,12 @@ def _first(item: Any) -> Message:
 
 
 def _common(old: Sequence[Any], new: Sequence[Any]) -> int:
-    """How many are the same at their starts."""
+    """Return the length of the common prefix."""
     return sum(takewhile(bool, (one == other for one, other in zip(old, new, strict=False))))
 
 
 def _kept(old: Sequence[int], new: Sequence[int]) -> set[int]:
-    """The places in `new` of what was in `old`."""
+    """Return the indexes in `new` of the items that were carried over from `old`."""
     start = _common(old, new)
     old, new = old[start:], new[start:]
     matcher = SequenceMatcher(None, old, new, autojunk=len(old) * len(new) > MOST_COMPARED)
@@ -170,8 +181,10 @@ def _kept(old: Sequence[int], new: Sequence[int]) -> set[int]:
 
 
 def _is_echo(one: Message, reply: Sequence[Message]) -> bool:
-    """Is it the reply, or a part of it as loops send it back: without the reasoning, or item by
-    item?"""
+    """Return whether the message is the model's response, sent back by the loop.
+
+    Partial copies count too, because loops may strip the reasoning or send it item by item.
+    """
     return one["role"] == ASSISTANT and any(
         one["text"].strip() in ("", *_parts(said["text"]))
         and all(call in _calls(said) for call in _calls(one))

@@ -1,7 +1,7 @@
-"""What a model said in a reply, and how many tokens that took.
+"""Extracts the messages and token counts from a model's response.
 
-A reply is known by its shape: several APIs share a path, and not every journal has the requests
-that would tell them apart.
+The API is recognized by the response's shape, because several APIs share a path and not every
+journal has the requests that would tell them apart.
 """
 
 from __future__ import annotations
@@ -34,10 +34,11 @@ ASSISTANT = "assistant"
 USAGE, USAGE_BYTES = b'"usage":', 2000
 _PROMPT = (
     *("prompt_tokens", "input_tokens"),
-    *("cache_read_input_tokens", "cache_creation_input_tokens"),  # Anthropic counts them apart
+    # Anthropic counts these separately
+    *("cache_read_input_tokens", "cache_creation_input_tokens"),
 )
 _GENERATED = ("completion_tokens", "output_tokens", "generated_tokens")
-# What a reply has, by which its API is known.
+# The key that identifies each API's response, and the function that reads its outputs.
 _OUTPUTS = {
     "choices": chat.outputs,
     "output": responses.outputs,
@@ -47,7 +48,7 @@ _OUTPUTS = {
 
 
 class Tokens(TypedDict):
-    """None: the replies do not say."""
+    """Token counts. A count is None if the responses do not report it."""
 
     prompt: int | None
     generated: int | None
@@ -61,17 +62,20 @@ def body_text(body: bytes) -> str:
 
 
 def whole(body: bytes) -> Any:
-    """A reply's JSON; of a stream, the reply that would have come at once. None: it is neither."""
+    """Parse a JSON response, or merge a stream into its non-streaming form. Otherwise None."""
     if (value := json_of(body)) is not None:
         return value
     events = mappings([sse.data_of(event) for event in sse.cut(body)])
-    with contextlib.suppress(TypeError, KeyError):  # the folds trust the types of some fields
+    with contextlib.suppress(TypeError, KeyError):  # the `fold` functions assume some field types
         return _folded(events)
     return None
 
 
 def _folded(events: list[dict[str, Any]]) -> Any:
-    """The folds of the formats keep what training needs; tool calls and reasoning are added."""
+    """Merge stream events into one response.
+
+    Each format's `fold` keeps only what training needs, so this adds the tool calls and reasoning.
+    """
     kinds = {str(event.get("type")).partition(".")[0] for event in events}
     names = {name for event in events for name in event}
     if "choices" in names:
@@ -114,11 +118,11 @@ def _block(events: Sequence[Any]) -> dict[str, Any]:
     return block
 
 
-# -- words -------------------------------------------------------------------------------------
+# -- messages ----------------------------------------------------------------------------------
 
 
 def said_in(reply: Any, body: bytes) -> list[Message]:
-    """One message for each choice. reply: `whole(body)`."""
+    """Return one message for each choice. `reply` is `whole(body)`."""
     top = mapping(reply)
     if choices := mappings(top.get("choices")):
         return list(map(_of_choice, choices))
@@ -141,7 +145,7 @@ def _of_choice(choice: Mapping[str, Any]) -> Message:
 
 
 def ids_text(ids: Any) -> str:
-    """For APIs that speak in token ids: there is no tokenizer here."""
+    """Return token ids as space-separated numbers, since no tokenizer is available here."""
     return "".join(f"{number} " for number in ids) if isinstance(ids, list) else ""
 
 
@@ -150,7 +154,7 @@ def _answers(reply: Any) -> list[dict[str, Any]]:
 
 
 def stop_of(reply: Any) -> str | None:
-    """Why the model stopped, in the API's word."""
+    """Return why the model stopped, in the API's own terms."""
     top = next(iter(_answers(reply)), {})
     places = (*mappings(top.get("choices"))[:1], top.get("meta_info"), top.get("details"))
     cut_short = mapping(top.get("incomplete_details")).get("reason")
@@ -163,10 +167,12 @@ def stop_of(reply: Any) -> str | None:
 
 
 def tokens_in(body: bytes) -> Tokens:
-    """By the reply's usage, or else by its token ids. The usage is near the end, so most replies
-    are not parsed."""
+    """Return the token counts from the response's usage, or else from its token ids.
+
+    The usage is near the end of the body, so most responses need not be parsed in full.
+    """
     at = body.rfind(USAGE)
-    if at >= 0 and b"message_start" not in body[:64]:  # whose stream tells it in two parts
+    if at >= 0 and b"message_start" not in body[:64]:  # Anthropic streams split the usage in two
         rest = body[at + len(USAGE) : at + USAGE_BYTES].decode(errors="replace").lstrip()
         with contextlib.suppress(ValueError, RecursionError):
             counted = _counted(json.JSONDecoder().raw_decode(rest)[0])
@@ -197,7 +203,7 @@ def _counted(usage: Any) -> Tokens:
 
 
 def total(counts: Iterable[Tokens]) -> Tokens:
-    """Unknown if any of them is: a part would pass for the whole."""
+    """Add up token counts. A total is None if any term is, as a partial sum would mislead."""
     each = list(counts)
     return Tokens(
         prompt=_sum(one["prompt"] for one in each), generated=_sum(one["generated"] for one in each)

@@ -1,4 +1,4 @@
-"""Runs and forks rollouts that are in no controller's books: for search, blame and debugging."""
+"""Runs and forks rollouts that no controller tracks, for search, blame and debugging."""
 
 from __future__ import annotations
 
@@ -139,12 +139,15 @@ class Runner:
         return home(rollout_id, replicas)
 
     async def _clear_away(self, rollout_id: str, reply: RunReply | None) -> None:
-        """A server that misses this keeps a session longer, and nothing else."""
+        """Retire the rollout on the servers, and delete its capture rows.
+
+        A server that misses the message only retains a session for longer.
+        """
         with contextlib.suppress(Refused):
             await self._gym.retire([rollout_id], TIMEOUT_S, self.incarnation)
         if reply is None or reply.journal is None:
             keys = [k for k in await self._plane.keys(CAPTURE) if k.startswith(f"{rollout_id}/")]
-        else:  # also of calls that its loop gave up
+        else:  # this includes calls that the loop abandoned
             calls = filter(None, (entry.get("call") for entry in reply.journal["entries"]))
             keys = [f"{rollout_id}/{call}" for call in calls]
         await self._plane.clear(CAPTURE, keys)
