@@ -1,4 +1,4 @@
-"""One unpublished snapshot: what was entered into it, and whether it may still be sealed."""
+"""Tracks the files of an unpublished snapshot, and whether it may still be sealed."""
 
 from __future__ import annotations
 
@@ -18,9 +18,12 @@ from quiesce.storage.format.manifest import SCHEMA_VERSION, Manifest, body_of, c
 
 
 class BaseDraft(ABC):
-    """The files of a draft, and the reason why it must not be sealed, if there is one.
+    """An unpublished snapshot.
 
-    digest: of its manifest's bytes, once sealed. publishing: finds out what became of the rename.
+    Attributes:
+        failed: Why it must not be sealed, or None.
+        digest: The SHA-256 of its manifest, once it is sealed.
+        publishing: The task that publishes it and determines the outcome.
     """
 
     def __init__(self, fence: Fence) -> None:
@@ -40,11 +43,11 @@ class BaseDraft(ABC):
 
     @abstractmethod
     def found(self) -> dict[str, int]:
-        """The files that are really there: {path: size in bytes}."""
+        """Return the size in bytes of each file that actually exists, by path."""
 
     @abstractmethod
     def write_manifest(self, data: bytes) -> None:
-        """The last file; then everything is durable."""
+        """Write the manifest last, then fsync the whole draft."""
 
     @property
     def id(self) -> str:
@@ -59,14 +62,20 @@ class BaseDraft(ABC):
         return sum(entry.size_bytes for entry in self._files.values())
 
     def note(self, files: tuple[FileEntry, ...]) -> None:
-        """Enter files with their writers' digests. The same entry again is fine; another one for
-        the same path is a ValueError: two writers would share a file."""
+        """Register files with the digests that their writers computed.
+
+        Repeating an entry is harmless. A different entry for the same path raises ValueError,
+        because two writers would share a file.
+        """
         for entry in files:
             if self._files.setdefault(entry.path, entry) != entry:
                 raise ValueError(f"{self.id}: two different files are entered as {entry.path!r}")
 
     def begin_part(self, folder: str) -> None:
-        """Raises OSError once it is being sealed: a restore refuses what is written after that."""
+        """Mark a part as open. Raises OSError once sealing has begun.
+
+        The manifest would not list files that are written later.
+        """
         if self._closed:
             raise FileExistsError(errno.EEXIST, names.SEALED, f"{self.id}/{folder}")
         self._writing.append(folder)
@@ -75,7 +84,7 @@ class BaseDraft(ABC):
         self._writing.remove(folder)
 
     def close(self) -> None:
-        """Before the seal. Raises OSError while somebody writes a part."""
+        """Refuse new parts before sealing. Raises OSError if a part is still being written."""
         self._closed = True
         if self._writing:
             who = ", ".join(sorted(self._writing))
@@ -83,16 +92,16 @@ class BaseDraft(ABC):
             raise OSError(errno.EBUSY, why, f"{self.id}/{who}")
 
     def fail(self, why: str) -> None:
-        """Never seal this one. A failed fsync cannot be repeated, so nothing ever heals it (F1)."""
+        """Prevent sealing permanently, because a failed fsync cannot be retried safely (F1)."""
         self.failed = self.failed or why
 
     def check_whole(self) -> None:
-        """Raises OSError if something went wrong in it before."""
+        """Raise OSError if the draft was marked as failed."""
         if self.failed is not None:
             raise OSError(errno.EIO, f"this snapshot cannot be sealed: {self.failed}", self.id)
 
     def check_found(self) -> None:
-        """Files found and files entered must be the same: a restore would refuse others."""
+        """Raise OSError unless the existing files match the registered ones in path and size."""
         found, entered = self.found(), {entry.path: entry.size_bytes for entry in self.files}
         for path in sorted(found.keys() | entered.keys()):
             if found.get(path) != entered.get(path):
@@ -102,7 +111,7 @@ class BaseDraft(ABC):
                 raise OSError(errno.EIO, f"{why}, so the snapshot cannot be sealed", path)
 
     def manifest(self, body: Mapping[str, Any], parent: str | None) -> Manifest:
-        """Raises `BadInput` for a body with other keys than `Store.seal` names."""
+        """Build the manifest. Raises `BadInput` unless `body` has the keys of `Store.seal`."""
         given = body_of(body)
         return Manifest(
             schema_version=SCHEMA_VERSION,

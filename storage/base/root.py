@@ -1,4 +1,4 @@
-"""What holds of every snapshot root: one writer, one history (F6)."""
+"""Rules for every kind of snapshot root, which has one writer and one history (F6)."""
 
 from __future__ import annotations
 
@@ -19,54 +19,59 @@ log = logger("quiesce.storage")
 
 
 class Place(Protocol):
-    """What depends on where the snapshots are."""
+    """The operations that each storage backend implements for `BaseRoot`."""
 
     @property
     def taken(self) -> bool: ...
     def _take_lock(self) -> None:
-        """Raises BlockingIOError naming the holder."""
+        """Take the writer's lock, or raise BlockingIOError naming its holder."""
 
     def release(self) -> None:
-        """Safe to repeat."""
+        """Release the lock. Safe to repeat."""
 
     def _prepare(self) -> None:
-        """What has to be there before the incarnation is raised; `uuid`."""
+        """Create what must exist before an incarnation begins, and set `uuid`."""
 
     def _begin_incarnation(self) -> None:
-        """Raise the incarnation, and sweep what nobody published."""
+        """Increment the incarnation, and delete unpublished folders."""
 
     def raise_incarnation(self) -> None: ...
     def newest_incarnation(self) -> int: ...
     def snapshots(self) -> list[str]: ...
     def records(self) -> list[Record]: ...
     def record(self, sequence: int, restored: str | None, *, on_purpose: bool = False) -> None:
-        """Say durably what the history of this incarnation is, from `sequence` on."""
+        """Durably record that, from `sequence` on, this incarnation continues from `restored`."""
 
     def manifest(self, snapshot: str) -> Manifest:
-        """Raises `SnapshotRejected`."""
+        """Read a snapshot's manifest, or raise `SnapshotRejected`."""
 
     def _wrote(self, snapshot: str) -> bool:
-        """Was it written in this root? Whether it is signed does not matter."""
+        """Return whether the snapshot claims to be from this root, ignoring its signature."""
 
     def check(self, manifest: Manifest) -> None:
-        """Are all files of this snapshot here and right? Raises `SnapshotRejected`, OSError."""
+        """Verify all of the snapshot's files. Raises `SnapshotRejected` or OSError."""
 
     def saved(self, manifest: Manifest) -> SavedSnapshot: ...
     def put_aside(self, rejected: Sequence[SnapshotRejected]) -> None:
-        """Keep these out of the way of later restores, and say so."""
+        """Log the rejected snapshots, and exclude them from later restores."""
 
     def claim(self, name: str, *, durably: bool = False) -> bool:
-        """Delete a folder, so that nobody can publish it. False: somebody else has it already (S2).
+        """Delete a folder, so that it can no longer be published (S2).
 
-        durably: no crash leaves half a folder under its old name.
+        Returns False if it was already moved or deleted. With `durably`, a crash cannot leave a
+        partly deleted folder under its old name.
         """
 
 
 class BaseRoot(Place):
-    """One root, taken by at most one writer at a time.
+    """A snapshot root, held by at most one writer at a time.
 
-    path: for messages, too. key: of its manifests. uuid: who this root is. doubtful: published by
-    this process, and perhaps not durable: no later fsync can say that they are (F1.4).
+    Attributes:
+        path: The root's location, also used in messages.
+        key: The key that signs its manifests.
+        uuid: The root's identity.
+        doubtful: Snapshots that this process published but could not make durable. A later fsync
+            cannot prove that they are (F1.4).
     """
 
     def __init__(self, path: Path, key: bytes | None = None) -> None:
@@ -74,18 +79,21 @@ class BaseRoot(Place):
         self.uuid, self.incarnation = "", 0
         self.doubtful: set[str] = set()
 
-    # -- who writes ----------------------------------------------------------------------------
+    # -- ownership -----------------------------------------------------------------------------
 
     def take(self) -> list[str]:
-        """Take the root, raise the incarnation, sweep; returns `eligible()`, or what is
-        `unrecorded()`. Raises BlockingIOError naming the holder, OSError naming step and path."""
+        """Lock the root, begin a new incarnation, and delete unpublished folders.
+
+        Returns `eligible()`, or `unrecorded()` if that is empty. Raises BlockingIOError naming the
+        lock's holder, or OSError naming the failed step and path.
+        """
         return self._own(self._begin_incarnation)
 
     def take_over(self, fence: Fence) -> list[str]:
-        """Take the root and go on in the incarnation of `fence`, after its sequence.
+        """Lock the root and continue the incarnation of `fence`.
 
-        Raises as `take`; ValueError when another controller began, or something was recorded or
-        published since.
+        Returns and raises like `take`. Also raises ValueError if another controller has started, or
+        anything was recorded or published, since `fence` was issued.
         """
         return self._own(lambda: self._go_on_in(fence))
 
@@ -98,7 +106,7 @@ class BaseRoot(Place):
 
     @contextlib.contextmanager
     def or_released(self) -> Iterator[None]:
-        """After a start that failed the next try must not find the root taken by us."""
+        """Release the root if the block raises, so that a retry does not find it locked."""
         try:
             yield
         except BaseException:
@@ -112,19 +120,23 @@ class BaseRoot(Place):
         self.incarnation = fence.incarnation
 
     def check_newest(self) -> None:
-        """Raises BlockingIOError when another controller has begun since: the lock may not reach
-        its host (F6)."""
+        """Raise BlockingIOError if a newer controller has started on this root.
+
+        The lock alone is not enough, because it may not be visible on another host (F6).
+        """
         newest = self.newest_incarnation()
         if newest > self.incarnation:
             raise BlockingIOError(
                 errno.EAGAIN, f"controller {newest} has taken this root over", str(self.path)
             )
 
-    # -- which snapshots count -----------------------------------------------------------------
+    # -- lineage -------------------------------------------------------------------------------
 
     def eligible(self) -> list[str]:
-        """Ids on the chain of what was restored, newest first (F6). Raises OSError for records that
-        contradict each other."""
+        """Return the ids on the current line, newest first (F6).
+
+        Raises OSError if the lineage records contradict each other.
+        """
         try:
             return eligible(self.snapshots(), self.records())
         except ValueError as error:
@@ -132,20 +144,23 @@ class BaseRoot(Place):
             raise OSError(errno.EINVAL, why, str(self.path / "lineage")) from error
 
     def left(self) -> list[Left]:
-        """Those that are not, newest first."""
+        """Return the snapshots that are not on the current line, newest first."""
         return left_behind(self.snapshots(), self.records())
 
     def unrecorded(self) -> list[str]:
-        """Ids, newest first, of a root without any record of what was gone on from: `lineage` was
-        lost, or they were copied here. Nobody knows then which of them are in force."""
+        """Return all ids, newest first, if the root has no lineage records, and otherwise none.
+
+        This happens if `lineage` was lost or the snapshots were copied here. The current line is
+        then unknown.
+        """
         return [] if self.records() else sorted(self.snapshots(), key=names.order_of, reverse=True)
 
     def check_lineage(self, eligible: Sequence[str]) -> None:
-        """eligible: newest first.
+        """Raise `SnapshotRejected` if a snapshot newer than `eligible` has no lineage record.
 
-        Raises SnapshotRejected for a newer one of this root of which no record says what its
-        controller went on from. Each says so before its first snapshot (F6.3): the record was lost,
-        and without it the current line ends before that snapshot, or is empty.
+        Only snapshots written in this root count. Every controller writes a record before its first
+        snapshot, so the record was lost, and a restore would use an older snapshot or none (F6.3).
+        `eligible` is ordered newest first.
         """
         left = self.left()
         if left:

@@ -1,9 +1,9 @@
-"""What a store decides: ids, what may be saved, what is restored and what is deleted.
+"""The logic of a store, which issues ids and decides what to save, restore and delete.
 
     begin --> seal --> publish
       either  --> discard
 
-Where the snapshots are, its `BaseRoot` and its drafts know.
+Each backend supplies a `BaseRoot` and a draft class that do the actual I/O.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ LOOK_S = 1.0
 
 
 class BaseStore(Store, Generic[D]):
-    """What touches the root runs in `_run`."""
+    """The base class of all stores. Every operation that touches the root goes through `_run`."""
 
     _drafts: type[D]
 
@@ -47,26 +47,27 @@ class BaseStore(Store, Generic[D]):
         self._keep_latest, self._sequence = keep_latest, 0
         self._parent: str | None = None
         self._last_publish: str | None = None  # id of the newest draft whose rename was begun
-        self._goes_on = False  # has it been recorded what this incarnation goes on from?
-        self._before: Before | None = None  # how it was when the restore under way began
-        self._durable: str | None = None  # newest snapshot known to be whole and durable
+        self._goes_on = False  # whether this incarnation has recorded what it continues from
+        self._before: Before | None = None  # the state before the restore in progress
+        self._durable: str | None = None  # newest snapshot known to be intact and durable
         self._at_open: list[str] = []
         self._publishing: set[asyncio.Task[Publication]] = set()
 
     @abstractmethod
     async def _run(self, function: Callable[..., T], *arguments: Any) -> T:
-        """One at a time, to its end even if the caller is cancelled."""
+        """Run `function` exclusively, and to completion even if the caller is cancelled."""
 
     @abstractmethod
     def _new_draft(self, fence: Fence) -> D:
-        """Make the unpublished folder. Raises OSError."""
+        """Create the unpublished folder. Raises OSError."""
 
     @abstractmethod
     async def _rename(self, draft: D) -> Publication:
-        """Looks until the outcome is known."""
+        """Publish the draft, and poll until the outcome is known."""
 
     @property
     def incarnation(self) -> int:
+        """The number that increases each time a trainer starts or restores on this root."""
         return self._root.incarnation
 
     @property
@@ -77,12 +78,32 @@ class BaseStore(Store, Generic[D]):
     # -- open ----------------------------------------------------------------------------------
 
     async def open(self) -> None:
+        """Lock the root, begin a new incarnation, and delete unpublished snapshots.
+
+        Raises:
+            BlockingIOError: Another writer holds the root.
+            OSError: The root cannot be used.
+        """
         await self._run(self._open)
 
     def _open(self) -> None:
         self._begin_after(0, self._root.take())
 
     async def take_over(self, fence: Fence, snapshot: str | None) -> SavedSnapshot | None:
+        """Open the store to finish a restore that another process began. Use it instead of `open`.
+
+        Args:
+            fence: The fence of that restore. The store continues in its incarnation.
+            snapshot: The id of the snapshot being restored, or None for a start from nothing.
+
+        Returns:
+            The snapshot, which the other process has verified, or None if `snapshot` is None.
+
+        Raises:
+            BlockingIOError: Another writer holds the root.
+            ValueError: The restore belongs to another root or is already over, or another
+                controller has started since.
+        """
         return await self._run(self._take_over, fence, snapshot)
 
     def _take_over(self, fence: Fence, snapshot: str | None) -> SavedSnapshot | None:
@@ -93,16 +114,19 @@ class BaseStore(Store, Generic[D]):
             return self._root.saved(self._root.manifest(names.id_of(snapshot, self._root.path)))
 
     def _begin_after(self, sequence: int, at_open: list[str]) -> None:
-        # The root was fsynced after these names were there: they are durable.
+        # The root was fsynced after these snapshots appeared, so they are durable.
         self._at_open = at_open
         self._sequence, self._parent = sequence, None
         self._goes_on, self._durable = False, None
 
     async def fence(self) -> Fence:
-        """Past ids that somebody else's folders have (F6.8). A disk that does not answer is
-        `begin`'s to report: nothing here waits for it, or fails with it."""
+        """Return the fence for a new operation, with the next sequence of this incarnation.
+
+        Ids that foreign folders already use are skipped (F6.8). If the disk fails or takes more
+        than a second, that check is omitted, and `begin` reports the problem.
+        """
         self._check_open()
-        with contextlib.suppress(OSError):  # TimeoutError too
+        with contextlib.suppress(OSError):  # includes TimeoutError
             async with asyncio.timeout(LOOK_S):
                 taken = await self._run(self._taken)
                 self._sequence = max(self._sequence, taken)
@@ -110,10 +134,11 @@ class BaseStore(Store, Generic[D]):
         return Fence(self._root.uuid, self.incarnation, self._sequence)
 
     def _taken(self) -> int:
+        """Return the highest upcoming sequence that a foreign folder already uses, or 0."""
         found = names.in_the_way(self._root.snapshots(), self.incarnation, self._sequence)
         if not found:
             return 0
-        # Said once: later ids are past these.
+        # This is logged only once, because later ids skip these.
         log.warning(
             "%s: %s %s %s", self._root.path, names.said_of(found), self._root.path, found[-1]
         )
@@ -122,8 +147,19 @@ class BaseStore(Store, Generic[D]):
     # -- save ----------------------------------------------------------------------------------
 
     async def begin(self, fence: Fence) -> Draft:
-        """Raises ValueError for a foreign fence, or if nobody said by `restored` what this
-        incarnation goes on from although there are snapshots: a cold start is never silent (R2)."""
+        """Create an unpublished snapshot.
+
+        Args:
+            fence: A fence of this incarnation, which determines the snapshot's id.
+
+        Returns:
+            The draft that participants write their parts into.
+
+        Raises:
+            ValueError: The fence is from another root or incarnation. Or the root has snapshots and
+                `restored` was not called, since starting from nothing must be explicit (R2).
+            OSError: The folder cannot be created.
+        """
         self._check_open()
         if (fence.root, fence.incarnation) != (self._root.uuid, self.incarnation):
             raise ValueError(
@@ -142,8 +178,16 @@ class BaseStore(Store, Generic[D]):
         return self._new_draft(fence)
 
     async def seal(self, draft: Draft, body: Mapping[str, Any]) -> None:
-        """Raises OSError, also if a file is there that nobody entered, and BadInput for a body with
-        other keys; the draft can only be discarded then."""
+        """Write the manifest and make the draft durable. If this fails, discard the draft.
+
+        Args:
+            draft: A draft from `begin`, with all of its parts closed.
+            body: The manifest's `topology`, `config`, `anchor`, `formats` and `facts`.
+
+        Raises:
+            OSError: A write failed, or the files on disk differ from the registered ones.
+            BadInput: `body` does not have exactly those keys.
+        """
         own = self._own(draft)
         own.check_whole()
         try:
@@ -160,7 +204,18 @@ class BaseStore(Store, Generic[D]):
         draft.digest = hashlib.sha256(data).hexdigest()
 
     async def publish(self, draft: Draft) -> Publication:
-        """It goes on if the caller is cancelled. Again for the same draft: the same answer."""
+        """Give a sealed draft its final name, and wait until the outcome is known.
+
+        Publishing continues if the caller is cancelled. Another call for the same draft returns the
+        same result.
+
+        Returns:
+            Whether the snapshot is published, and whether it is durable.
+
+        Raises:
+            ValueError: The draft is not sealed.
+            OSError: Writing or sealing the draft had failed.
+        """
         own = self._own(draft)
         own.check_whole()
         if own.digest is None:
@@ -175,7 +230,8 @@ class BaseStore(Store, Generic[D]):
         self._last_publish = draft.id
         publication = await self._rename(draft)
         if draft.fence.incarnation != self.incarnation:
-            return publication  # a restore has begun since: this is not what is gone on from
+            # A restore has begun since, so this snapshot is not the next one's parent.
+            return publication
         if publication.published:
             self._parent = draft.id
         if publication.durable:
@@ -183,6 +239,7 @@ class BaseStore(Store, Generic[D]):
         return publication
 
     async def discard(self, draft: Draft) -> None:
+        """Delete an unpublished snapshot. Safe to repeat."""
         await self._run(self._discard, self._own(draft))
 
     def _discard(self, draft: D) -> None:
@@ -198,6 +255,21 @@ class BaseStore(Store, Generic[D]):
         if_bad: str,
         wanted: Wanted = NEWEST,
     ) -> SavedSnapshot | None:
+        """Find the newest wanted snapshot, and verify all of its files.
+
+        Args:
+            topology: The job's topology, which must match the snapshot's.
+            formats: The format version that each participant reads.
+            if_bad: "raise" to fail if the newest is rejected, or "older" to try earlier ones.
+            wanted: A specific snapshot or anchor. By default, any snapshot on the current line.
+
+        Returns:
+            The verified snapshot, or None if the current line is empty.
+
+        Raises:
+            SnapshotRejected: The wanted snapshot does not exist, or no candidate passes
+                verification.
+        """
         self._check_open()
         self._before = None  # a new restore: its rollback must not withdraw the previous one
         if wanted.snapshot is not None:
@@ -229,6 +301,15 @@ class BaseStore(Store, Generic[D]):
         return saved
 
     async def begin_restore(self, chosen: SavedSnapshot | None) -> Fence:
+        """Begin a restore, in a new incarnation if the current one has been used.
+
+        Args:
+            chosen: The snapshot that the user explicitly goes back to, or None for a plain restore.
+                The choice is recorded durably before this returns.
+
+        Returns:
+            The fence of the restore.
+        """
         self._check_open()
         self._before = None
         await self._run(self._begin_restore, chosen.id if chosen else None)
@@ -237,7 +318,7 @@ class BaseStore(Store, Generic[D]):
     def _begin_restore(self, chosen: str | None) -> None:
         newest, parent = next(iter(self._root.eligible()), None), self._parent
         if newest is not None and newest == self._last_publish:
-            parent = newest  # S2: its rename has happened, whether or not it has answered
+            parent = newest  # Its rename happened, even if `publish` has not returned yet (S2).
         self._before = Before(self._goes_on, parent, newest, chosen is not None)
         if self._sequence:
             known_durable = self._durable
@@ -249,25 +330,31 @@ class BaseStore(Store, Generic[D]):
             self._sequence += 1
             self._root.record(self._sequence, chosen, on_purpose=True)
             log.info("%s: going back on purpose to %s", self._root.path, chosen)
-            self._at_open = [chosen]  # what saves are refused for until the restore is over
+            self._at_open = [chosen]  # Saves are refused until this snapshot is restored.
 
     async def withdraw(self) -> None:
+        """Undo what was recorded since `begin_restore`, after the restore was rolled back."""
         self._check_open()
         before, self._before = self._before, None
         if before is not None:
             await self._run(self._withdraw, before)
 
     def _withdraw(self, before: Before) -> None:
-        # A cancellation may overtake the answer of `restored`: it counts no more either.
+        # `restored` may have taken effect although its caller was cancelled, so undo that too.
         recorded, self._goes_on = self._goes_on, before.goes_on
         self._sequence += 1
         if before.goes_on:
             self._restored(before.parent, self._sequence)
-        elif before.chosen or recorded:  # nobody has restored it here yet: saves stay refused
+        elif before.chosen or recorded:  # Nothing was restored before, so saves stay refused.
             self._root.record(self._sequence, before.newest)
             self._at_open = self._root.eligible()
 
     async def restored(self, snapshot: SavedSnapshot | None) -> None:
+        """Durably record which snapshot this incarnation continues from, and allow saves.
+
+        Args:
+            snapshot: The snapshot that was restored, or None to start from nothing.
+        """
         self._check_open()
         self._sequence += 1
         await self._run(self._restored, snapshot.id if snapshot else None, self._sequence)
@@ -292,10 +379,16 @@ class BaseStore(Store, Generic[D]):
     async def prune(
         self, kept_anchors: frozenset[int] | None = None, keep_latest: int | None = None
     ) -> None:
-        """Kept are the newest `keep_latest`, counted from the newest durable one back, and the
-        newest snapshot of each trainer step in `kept_anchors`. Of those left by going back on
-        purpose the newest `keep_latest` stay too (F4.4). Other snapshots that are not on the line
-        in force (F6) and folders with unknown names are left alone.
+        """Delete the snapshots that retention no longer needs.
+
+        Of the snapshots abandoned by explicitly going back, the newest `keep_latest` are retained
+        too (F4.4). Other snapshots off the current line, and folders with unknown names, are never
+        deleted (F6).
+
+        Args:
+            kept_anchors: Trainer steps whose newest snapshot is retained.
+            keep_latest: How many snapshots to retain, counting back from the newest durable one.
+                The default is the store's own setting.
         """
         self._check_open()
         keep = keep_latest or self._keep_latest
@@ -313,7 +406,10 @@ class BaseStore(Store, Generic[D]):
             self._root.claim(snapshot, durably=True)
 
     def _whole_at_open(self) -> str | None:
-        """Before this incarnation has published: the newest one, if all of it verifies."""
+        """Verify and return the newest snapshot found at open, unless it may not be durable.
+
+        Retention counts from this one until the incarnation has a durable snapshot of its own.
+        """
         if self._at_open and self._at_open[0] not in self._root.doubtful:
             self._root.check(self._root.manifest(self._at_open[0]))
             self._durable = self._at_open[0]
@@ -331,6 +427,7 @@ class BaseStore(Store, Generic[D]):
             raise ValueError(f"the store of {self._root.path} is not open: call open() first")
 
     def _own(self, draft: Draft) -> D:
+        """Return the draft as this store's draft type, or raise TypeError."""
         if isinstance(draft, self._drafts):
             return draft
         raise TypeError(f"{draft!r} is not a draft of a {type(self).__name__}")

@@ -1,5 +1,8 @@
-"""The obstore client for a URL. obstore reads environment variables; the profiles of AWS's own
-tools (~/.aws, with SSO, roles and credential processes) are read by botocore (F9.9)."""
+"""Creates the obstore client for a URL.
+
+obstore reads only environment variables, so botocore is used to read the AWS profiles in ~/.aws,
+including SSO, roles and credential processes (F9.9).
+"""
 
 from __future__ import annotations
 
@@ -23,15 +26,16 @@ if TYPE_CHECKING:
 
 log = logger("quiesce.storage")
 
-# botocore renews credentials ten minutes before they expire at the latest, and obstore asks again
-# five minutes before the time given here. Its Boto3CredentialProvider would keep them for 25.
+# botocore renews credentials at least ten minutes before they expire, and obstore requests new ones
+# five minutes before the expiry given here. obstore's Boto3CredentialProvider would cache them for
+# 25 minutes, which is too long.
 _CREDENTIALS_LAST = timedelta(minutes=6)
 _FILES = {"AWS_CONFIG_FILE": "~/.aws/config", "AWS_SHARED_CREDENTIALS_FILE": "~/.aws/credentials"}
 _ENDPOINT = ("AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT")
 
 
 def client_of(url: str) -> ObjectStore:
-    """Makes no request. Raises ValueError, and obstore's errors."""
+    """Create a client without sending a request. Raises ValueError or obstore's errors."""
     if "://" not in url:
         raise ValueError("give a URL such as s3://bucket/run7; a folder needs a FolderStore")
     if why := unexpanded(urlsplit(redacted_url(url)).netloc):
@@ -48,7 +52,10 @@ def client_of(url: str) -> ObjectStore:
 
 
 def without_bulk_delete(store: ObjectStore) -> ObjectStore:
-    """On S3 obstore deletes even one object by a bulk request, which not every look-alike has."""
+    """Return a client that never uses bulk deletes, which some S3-compatible stores lack.
+
+    By default, obstore deletes even a single S3 object with a bulk request.
+    """
     if not isinstance(store, S3Store):
         return store
     return S3Store(
@@ -70,7 +77,7 @@ def _has_profile() -> bool:
 
 
 def _profile_options(bucket: str) -> dict[str, Any]:
-    """What the profile says, as far as no environment variable says it."""
+    """Return the client options from the AWS profile that no environment variable overrides."""
     try:
         from botocore.exceptions import BotoCoreError
         from botocore.session import Session
@@ -110,7 +117,10 @@ def _profile_options(bucket: str) -> dict[str, Any]:
 
 
 def _warn_of_decorated_keys(profile: dict[str, Any]) -> None:
-    """Not an error: a service other than AWS may have such a secret."""
+    """Warn if a credential appears to include quotes or a trailing comment.
+
+    This is not an error, because a service other than AWS may issue such a secret.
+    """
     for name in ("aws_access_key_id", "aws_secret_access_key", "aws_session_token"):
         if re.search(r"""\A["']|\s[#;]""", str(profile.get(name, ""))):
             log.warning(

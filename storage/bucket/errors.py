@@ -1,6 +1,6 @@
-"""Errors of obstore as OSError: what the store said, and what to do about it.
+"""Converts obstore's errors to OSError, with the store's response and advice for the user.
 
-obstore has classes for a few statuses of a few requests. The rest is only in its messages.
+obstore has exception classes for only a few statuses, so the rest are parsed from its messages.
 """
 
 from __future__ import annotations
@@ -22,20 +22,20 @@ _CREDENTIALS = {
     AzureStore: "set AZURE_STORAGE_ACCOUNT_KEY, or AZURE_USE_AZURE_CLI=true after az login, or "
     "give an AzureStore with credential_provider=obstore.auth.azure.AzureCredentialProvider()",
 }
-# A client without credentials asks its machine for some, at one of these paths.
+# A client without credentials requests them from its machine, at one of these paths.
 _NO_CREDENTIALS = re.compile("/latest/api/token|/computeMetadata/|/oauth2/token|ExpiredToken")
 _WRONG_REGION = re.compile("configured region|AuthorizationHeaderMalformed|IllegalLocation")
 _NO_BUCKET = re.compile("NoSuchBucket|ContainerNotFound")
 
 
 def status_of(error: BaseException) -> int | None:
-    """None: the store did not answer with an error status."""
+    """Return the HTTP status in the error's message, or None if there is none."""
     match = re.search("status code: ([0-9]{3})", str(error))
     return int(match[1]) if match else None
 
 
 def is_unsupported(error: BaseException) -> bool:
-    """Does the store not know this kind of request?"""
+    """Return whether the error means that the store does not support this kind of request."""
     return (
         isinstance(error, NotImplementedError)
         or status_of(error) in (405, 501)
@@ -44,14 +44,20 @@ def is_unsupported(error: BaseException) -> bool:
 
 
 def summary(error: BaseException) -> str:
-    """One line. Of an error document only code and message: the rest may repeat a token."""
+    """Summarize the error in one line.
+
+    Only the code and message of an XML error are included, because the rest may echo a token.
+    """
     text = str(error).partition("\n\nDebug source")[0]
     first = re.split(r"\n|<\?xml|<Error", text, maxsplit=1)[0].rstrip(": \ufeff")
     return redacted(": ".join([first, *re.findall("<(?:Code|Message)>([^<\n]+)", text)]))
 
 
 def as_os_error(error: BaseException, store: ObjectStore, step: str, where: str) -> OSError:
-    """EREMOTEIO says nothing about a snapshot: it is the network's, and rejects none (F3.5)."""
+    """Convert an obstore error to an OSError with advice.
+
+    The default errno, EREMOTEIO, blames the network and so never rejects a snapshot (F3.5).
+    """
     code, why = errno.EREMOTEIO, summary(error)
     if _NO_BUCKET.search(why):
         why += "; check the name of the bucket, or create it"

@@ -1,7 +1,7 @@
-"""The requests to an object store: every one of this package is one of these.
+"""All requests that quiesce sends to an object store.
 
-They decide nothing. An answer may get lost, so an error of `create` or `delete` says nothing about
-what became of the object: its caller looks (F9.3).
+A response can be lost, so an error from `create` or `delete` does not tell what happened to the
+object. The caller has to check (F9.3).
 """
 
 from __future__ import annotations
@@ -30,21 +30,23 @@ if TYPE_CHECKING:
 
 PIECE_BYTES = 8 << 20
 CONFLICT_PAUSES_S = (0.05, 0.1, 0.2, 0.4, 0.8, 1.6, 3.2)
-_MOST_PIECES = 10_000  # of one object, on S3
-_WINDOW = 4  # pieces of one object at a time
+_MOST_PIECES = 10_000  # S3's limit per object
+_WINDOW = 4  # pieces of one object in flight at a time
 
 
 @frozen
 class Object:
-    """What a listing says of one. modified_s: since the epoch."""
+    """One entry of a listing. `modified_s` is in seconds since the epoch."""
 
     size_bytes: int
     modified_s: float
 
 
 class Bucket:
-    """A bucket, or what is in it below a prefix. place: a URL, or a store of `obstore.store`.
-    Raises ValueError."""
+    """A bucket, or a prefix in one.
+
+    `place` is a URL or a store from `obstore.store`. An unusable one raises ValueError.
+    """
 
     def __init__(self, place: str | ObjectStore) -> None:
         if isinstance(place, str | os.PathLike):
@@ -54,7 +56,7 @@ class Bucket:
         self.name = redacted_url(place) if isinstance(place, str) else repr(place)
         try:
             self._store = client_of(place) if isinstance(place, str) else place
-            # Now: a client reads environment variables, which may name another store later.
+            # Create this client now, because the environment may name another store later.
             self._no_bulk = without_bulk_delete(self._store)
         except (BaseError, ValueError) as error:
             why = f"{self.name} names no bucket that can be used: {summary(error)}"
@@ -65,7 +67,7 @@ class Bucket:
         return not isinstance(self._store, LocalStore | MemoryStore)
 
     def replace(self, name: str, data: bytes) -> None:
-        """Overwrite an object. Where the store has If-Match, a deleted one never comes back."""
+        """Overwrite an object. If the store supports If-Match, a deleted one is not recreated."""
         with self._step("replace", name):
             found = obstore.get(self._store, name).meta
             version: UpdateVersion = {"e_tag": found["e_tag"]}
@@ -74,7 +76,7 @@ class Bucket:
             try:
                 obstore.put(self._store, name, data, mode=version)
             except PreconditionError:
-                if self.read(name) != data:  # equal: the put was repeated after a lost answer
+                if self.read(name) != data:  # If equal, our put was retried after a lost response.
                     raise
             except (GenericError, NotImplementedError) as error:
                 if not is_unsupported(error):
@@ -82,30 +84,32 @@ class Bucket:
                 obstore.put(self._store, name, data)
 
     def children(self, folder: str) -> tuple[list[str], list[str]]:
-        """The names of the folders and of the objects directly in `folder`."""
+        """Return the names of the folders and of the objects directly in `folder`."""
         with self._step("list", folder):
             found = obstore.list_with_delimiter(self._store, folder or None)
         files = [os.path.basename(entry["path"]) for entry in found["objects"]]
         return [os.path.basename(prefix) for prefix in found["common_prefixes"]], files
 
     def create(self, name: str, data: bytes) -> bool:
-        """Write an object that is not there yet. False: it is, with another content.
+        """Create an object, or return False if it already exists with different content.
 
-        A refusal does not prove that it is there: with 409, S3 says that another put is under way,
-        which may still land or fail (F9.3).
+        A refusal does not prove that the object exists. S3 returns 409 while another put is in
+        flight, and that put may still succeed or fail (F9.3).
         """
         for pause_s in (0, *CONFLICT_PAUSES_S):
             time.sleep(pause_s)
             if self._put_if_absent(name, data):
                 return True
             if (found := self.read(name)) is not None:
-                return found == data  # ours, if the put was sent again after its answer got lost
+                return found == data  # It is ours if the put was retried after a lost response.
         why = "create: another put of this object is still under way (409): try again later"
         raise OSError(errno.EBUSY, why, f"{self.name}/{name}")
 
     def check_conditions(self, name: str, data: bytes) -> None:
-        """Raises OSError if the store takes a second put of this object. data: what is in it, so
-        that such a store loses nothing (F9.7)."""
+        """Raise OSError if the store accepts a create-only put of this existing object.
+
+        `data` must be the object's current content, so that such a store loses nothing (F9.7).
+        """
         if self._put_if_absent(name, data):
             raise self._no_conditions("it took a second put of the same object")
 
@@ -133,14 +137,17 @@ class Bucket:
         return OSError(errno.EOPNOTSUPP, why, self.name)
 
     def read(self, name: str) -> bytes | None:
-        """None: there is no such object. What is too long for a manifest is cut off behind that."""
+        """Return an object's content, or None if it does not exist.
+
+        Reading stops once the content exceeds the size limit of a manifest.
+        """
         try:
             with self._step("read", name):
                 return self._begin(name, LIMIT_BYTES)
         except FileNotFoundError:
             return None
         except PermissionError:
-            # S3 answers 403 for a missing object to those who may not list the whole bucket.
+            # S3 returns 403 for a missing object if the caller may not list the whole bucket.
             folder, _, last = name.rpartition("/")
             with contextlib.suppress(OSError):
                 if last not in self.names(folder):
@@ -148,8 +155,10 @@ class Bucket:
             raise
 
     def _begin(self, name: str, limit_bytes: int) -> bytes:
-        """An object, or more than `limit_bytes` of it, which its reader refuses: somebody may have
-        put there what no memory holds."""
+        """Read an object, but stop after exceeding `limit_bytes`, since it may not fit in memory.
+
+        A truncated result is longer than the limit, so the code that uses it rejects it.
+        """
         data = bytearray()
         for piece in obstore.get(self._store, name):
             data += piece
@@ -158,7 +167,7 @@ class Bucket:
         return bytes(data)
 
     def names(self, folder: str) -> dict[str, Object]:
-        """Everything below `folder`, by its name there."""
+        """Return all objects below `folder`, by relative name."""
         with self._step("list", folder):
             return {
                 entry["path"].removeprefix(f"{folder}/"): Object(
@@ -169,13 +178,13 @@ class Bucket:
             }
 
     def upload(self, name: str, size_bytes: int, content: Iterator[bytes]) -> None:
-        """An object appears whole, or not at all. An error of `content` ends it, and is raised."""
+        """Upload an object atomically. An error from `content` aborts the upload and is raised."""
         with self._step("upload", name):
-            if size_bytes <= PIECE_BYTES:  # one request where pieces take three
+            if size_bytes <= PIECE_BYTES:  # One request, where a multipart upload takes three.
                 data = b"".join(content)
                 try:
                     obstore.put(self._store, name, data)
-                except AlreadyExistsError:  # 409: an earlier try is still under way
+                except AlreadyExistsError:  # 409 means that an earlier try is still in flight.
                     if not self.create(name, data):
                         raise
                 return
@@ -183,7 +192,7 @@ class Bucket:
             obstore.put(self._store, name, content, chunk_size=piece, max_concurrency=_WINDOW)
 
     def download(self, name: str, size_bytes: int) -> Iterator[bytes]:
-        """The content of an object, several pieces at once. Raises FileNotFoundError."""
+        """Yield an object's content, fetching pieces in parallel. Raises FileNotFoundError."""
         with self._step("download", name):
             if size_bytes <= PIECE_BYTES:
                 yield self._begin(name, size_bytes)
@@ -199,12 +208,13 @@ class Bucket:
         return bytes(obstore.get_range(self._store, name, start=begin, end=end))
 
     def delete(self, names: Iterable[str]) -> None:
-        """What is gone already is fine. Raises OSError saying how many stay (F9.8)."""
+        """Delete objects, ignoring missing ones. Raises OSError with how many may remain (F9.8)."""
         gone = list(names)
         try:
             if gone:
                 obstore.delete(self._store, gone)
-        except (BaseError, OSError) as error:  # its first error ended it, even "not found"
+        # A bulk delete stops at its first error, even "not found".
+        except (BaseError, OSError) as error:
             if is_unsupported(error):
                 self._store = self._no_bulk
             self._delete_each(gone)
@@ -224,7 +234,8 @@ class Bucket:
         for first in range(0, len(names), MAX_THREADS):
             batch = names[first : first + MAX_THREADS]
             deleted = sum(run_parallel([partial(delete, name) for name in batch]))
-            if not deleted:  # the store is away: each further request would wait for it, too
+            # The store is probably unreachable, so further requests would only wait.
+            if not deleted:
                 break
             left -= deleted
         if errors:
@@ -233,11 +244,13 @@ class Bucket:
 
     @contextlib.contextmanager
     def _step(self, what: str, name: str) -> Iterator[None]:
-        """Errors are OSError with step and object, and without their cause, which quotes the whole
-        answer: it may repeat a token."""
+        """Convert obstore's errors to an OSError that names the step and the object.
+
+        The cause is suppressed, because it quotes the whole response, which may echo a token.
+        """
         try:
             yield
         except (BaseError, FileNotFoundError) as error:
-            if isinstance(error, OSError) and error.errno is not None:  # a file of ours
+            if isinstance(error, OSError) and error.errno is not None:  # from a local file
                 raise
             raise as_os_error(error, self._store, what, f"{self.name}/{name}") from None

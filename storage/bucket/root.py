@@ -1,12 +1,12 @@
-"""A snapshot root in a bucket, with a folder on this host as its copy (F9).
+"""A snapshot root in a bucket, with a local folder as its copy (F9).
 
-    root.json                               who this root is
+    root.json                               the root's uuid
     lineage/...                             as in a folder
     data/000003/<sha256>                    files of the snapshots of incarnation 3, by their digest
     snapshots/snapshot_000003-000012.json   the commit object: the manifest, put last
 
-The folder has all of the lineage and all manifests, and the files of the snapshots that were
-written or restored here. So whatever is decided by looking at a folder is decided as there.
+The folder has the whole lineage and all manifests, plus the files of the snapshots that were
+written or restored on this host. So the logic of a folder root applies to it unchanged.
 """
 
 from __future__ import annotations
@@ -39,11 +39,11 @@ from quiesce.storage.parts.part import checked
 
 log = logger("quiesce.storage")
 _DATA = re.compile("([0-9]{6,12})/[0-9a-f]{64}")
-_MAX_LISTINGS = 20  # in search of the root that was meant
+_MAX_LISTINGS = 20  # limits the search for the root that the user meant
 
 
 def commit_of(snapshot: str) -> str:
-    """The name of its commit object."""
+    """Return the name of a snapshot's commit object."""
     return f"snapshots/{snapshot}.json"
 
 
@@ -52,14 +52,15 @@ def _data_of(incarnation: int, entry: FileEntry) -> str:
 
 
 class BucketRoot(Root):
-    """`path` is the copy. Everything that is written is in the bucket first."""
+    """A root in a bucket, whose local copy is at `path`. Changes reach the bucket first."""
 
     def __init__(
         self, path: Path, access: Access, bucket: Bucket, key: bytes | None = None
     ) -> None:
         super().__init__(path, access, key)
         self.bucket = bucket
-        self._me = os.urandom(16).hex().encode()  # so that two starts never have one incarnation
+        # A unique token, so that two controllers cannot both create the same incarnation.
+        self._me = os.urandom(16).hex().encode()
         self._uploaded: set[str] = set()
         self._let_go = False
 
@@ -81,7 +82,7 @@ class BucketRoot(Root):
         return None
 
     def _mistake(self) -> str | None:
-        """Why no new root should be made here."""
+        """Return why a new root should not be created at this URL, or None."""
         root, snapshot = names.split_url(self.name)
         if snapshot:
             return f"a snapshot, not a root: use {root}, and restore(snapshot={snapshot!r})"
@@ -96,7 +97,10 @@ class BucketRoot(Root):
 
     @contextlib.contextmanager
     def locked_as_it_is(self) -> Iterator[None]:
-        """A bucket has no lock, so a running trainer shows only afterwards, by what it wrote."""
+        """Run the block, then raise BlockingIOError if a trainer wrote to the bucket meanwhile.
+
+        A bucket has no lock, so a running trainer can only be detected afterwards.
+        """
         before = self.snapshots(), self.newest_incarnation()
         yield
         self.pull()
@@ -108,7 +112,7 @@ class BucketRoot(Root):
         super().replace_manifest(snapshot, data)
 
     def _refresh_manifest(self, snapshot: str) -> None:
-        """The bucket's manifest may have been signed since it was copied."""
+        """Refetch a manifest whose local copy is rejected, as it may have been signed since."""
         with contextlib.suppress(SnapshotRejected):
             self.manifest(snapshot)
             return
@@ -133,7 +137,7 @@ class BucketRoot(Root):
         return identity
 
     def pull(self) -> None:
-        """Copy the manifests that the bucket has and the folder has not."""
+        """Copy the manifests that the local folder lacks from the bucket."""
         committed = self.bucket.names("snapshots")
         found = [
             name.removesuffix(".json") for name, commit in committed.items() if commit.size_bytes
@@ -174,10 +178,13 @@ class BucketRoot(Root):
         durable.make_directory(folder, self.modes.directory)
         return folder
 
-    # -- what a root does ----------------------------------------------------------------------
+    # -- overrides of Root ---------------------------------------------------------------------
 
     def _prepare(self) -> None:
-        """The store is tried at every start: a root may have been copied here from another."""
+        """Prepare the local copy, and test that the store honours conditional puts.
+
+        The test runs at every start, because the root may have been copied from another store.
+        """
         super()._prepare()
         identity = durable.read_file(self.path / "root.json", LIMIT_BYTES)
         self.bucket.check_conditions("root.json", identity)
@@ -195,7 +202,8 @@ class BucketRoot(Root):
         self._let_go = False
         file = self.path / "root.json"
         if durable.exists(file) and not (durable.status_of(file).st_size or self.snapshots()):
-            durable.remove_file(file)  # a copy of nothing
+            # An empty file in a copy without snapshots is safe to replace.
+            durable.remove_file(file)
         super()._identify()
         if self.bucket.read("root.json") != durable.read_file(file, LIMIT_BYTES):
             why = f"this folder is the copy of another root than {self.bucket.name}: name a new one"
@@ -206,8 +214,10 @@ class BucketRoot(Root):
         self.pull()
 
     def _new_identity(self) -> bytes:
-        """The bucket's, which is that of whoever was there first. It is read first: nobody knows
-        yet whether a put would replace it (F9.7)."""
+        """Return the bucket's `root.json`, creating it if needed. The first writer wins.
+
+        It is read before any put, because conditional puts have not been tested yet (F9.7).
+        """
         if (identity := self.bucket.read("root.json")) is not None:
             return identity
         if why := self._mistake():
@@ -226,24 +236,24 @@ class BucketRoot(Root):
         return super().newest_incarnation()
 
     def claim(self, name: str, *, durably: bool = False) -> bool:
-        """A snapshot goes with its commit object; its data with the next `sweep`."""
+        """Delete a folder and, for a snapshot, its commit object. `sweep` deletes its data."""
         if names.is_snapshot(name):
             self.bucket.delete([commit_of(name)])
         return super().claim(name, durably=durably)
 
     def put_aside(self, rejected: Sequence[SnapshotRejected]) -> None:
-        """They stay: what the restore goes on from leaves them behind."""
+        """Only log the rejections. The restore's lineage record takes them off the line."""
         for error in rejected:
             log.warning("%s", error)
 
     def release(self) -> None:
-        self._let_go = True  # what is still downloaded ends with its next piece
+        self._let_go = True  # Downloads in flight stop at their next piece.
         super().release()
 
     # -- files ---------------------------------------------------------------------------------
 
     def check(self, manifest: Manifest) -> None:
-        """What is missing here, or damaged, is downloaded."""
+        """Verify the local copy of a snapshot, and download it if that is missing or damaged."""
         try:
             super().check(manifest)
         except SnapshotRejected as wrong:
@@ -251,7 +261,7 @@ class BucketRoot(Root):
             self._download(manifest)
 
     def _download(self, manifest: Manifest) -> None:
-        """All of it, into a new folder, which takes the place of the old one."""
+        """Download the whole snapshot into a new folder, which then replaces the old one."""
         folder, old = self._draft(manifest.fence), self.path / manifest.id
         try:
             run_parallel(
@@ -291,7 +301,7 @@ class BucketRoot(Root):
             raise SnapshotRejected(manifest.id, entry.path, why)
 
     def upload(self, draft: FolderDraft) -> set[str]:
-        """Upload the files that the bucket does not have; their names there, for `uploaded`."""
+        """Upload the draft's new files, and return their object names to pass to `uploaded`."""
         wanted = {_data_of(draft.fence.incarnation, entry): entry for entry in draft.files}
         new = wanted.keys() - self._uploaded
         run_parallel([partial(self._upload, draft, name, wanted[name]) for name in sorted(new)])
@@ -299,27 +309,28 @@ class BucketRoot(Root):
         return new
 
     def uploaded(self, new: set[str]) -> None:
-        """Later snapshots share these."""
+        """Remember that these objects exist, so that later snapshots can share them."""
         self._uploaded |= new
 
     def _upload(self, draft: FolderDraft, name: str, entry: FileEntry) -> None:
         try:
             self.bucket.upload(name, entry.size_bytes, self._content(draft, entry))
         except BaseException as error:
-            draft.fail(f"uploading {entry.path} ended with {error!r}")  # and so do the others
+            # This also stops the other uploads.
+            draft.fail(f"uploading {entry.path} ended with {error!r}")
             raise
 
     def _content(self, draft: FolderDraft, entry: FileEntry) -> Iterator[bytes]:
         try:
             for piece in checked(self.path, draft.name, entry):
-                draft.check_whole()  # ends with the attempt
+                draft.check_whole()  # Stop once the draft has failed.
                 yield piece
         except SnapshotRejected as error:
             why = f"the disk does not have what was written to it: {error.why}"
             raise OSError(errno.EIO, why, entry.path) from error
 
     def sweep(self) -> None:
-        """Delete data that no snapshot names, of this incarnation and older ones (F9.5)."""
+        """Delete unreferenced data of this incarnation and older ones (F9.5)."""
         named, spared = self._named()
         gone = {
             f"data/{match[0]}"
@@ -330,8 +341,11 @@ class BucketRoot(Root):
         self.bucket.delete(sorted(gone))
 
     def _named(self) -> tuple[set[str], set[int]]:
-        """Data that a manifest names, also of what is sealed and not published yet; incarnations of
-        which one cannot be read: all of theirs is spared."""
+        """Return the objects that manifests reference, and the incarnations to leave alone.
+
+        Sealed but unpublished snapshots count too. An incarnation is left alone if one of its
+        manifests cannot be read.
+        """
         named, spared = set[str](), set[int]()
         for name in durable.names_in(self.path):
             if names.is_folder(name) and durable.exists(self.path / name / names.MANIFEST):

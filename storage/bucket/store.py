@@ -1,7 +1,7 @@
-"""BucketStore: a FolderStore whose snapshots are in an object store (F9).
+"""A `FolderStore` whose snapshots are kept in an object store (F9).
 
-seal      as in a folder; then what the bucket does not have yet is uploaded
-publish   one conditional put of the manifest; then the folder gets its name, as a copy
+Sealing works as in a folder, and then uploads the files that the bucket lacks. Publishing is one
+conditional put of the manifest, after which the local folder is renamed to serve as a copy.
 """
 
 from __future__ import annotations
@@ -33,8 +33,11 @@ log = logger("quiesce.storage")
 
 @frozen
 class BucketPublisher(Publisher):
-    """Published is decided by our manifest being the commit object; not published, by an empty one
-    in its place: of two conditional puts one wins, however late the other arrives."""
+    """Publishes a snapshot by creating its commit object.
+
+    The snapshot is published if that object holds our manifest, and never will be if it is empty.
+    Both are conditional puts, so only one can win, however late the other arrives.
+    """
 
     bucket: Bucket
 
@@ -55,7 +58,7 @@ class BucketPublisher(Publisher):
         return data is not None and hashlib.sha256(data).hexdigest() == draft.digest
 
     def _make_durable(self, draft: FolderDraft) -> bool:
-        """It is. What is here may serve as a copy."""
+        """Rename the local folder to serve as a copy. The put has already made it durable."""
         try:
             super()._move(draft)
         except OSError as error:
@@ -64,15 +67,23 @@ class BucketPublisher(Publisher):
 
 
 class BucketStore(FolderStore):
-    """Snapshots in an object store, for jobs whose next machine has an empty disk.
+    """Keeps snapshots in an object store, for jobs whose next machine has an empty disk.
 
-    bucket: a URL such as "s3://bucket/run7", "gs://..." or "az://..."; credentials come from the
-    environment, an AWS profile or the machine's role (docs/reference/stores.md). Or a store of
-    `obstore.store`, made as you need it. A store without conditional puts is refused at the start.
-    staging: a folder where snapshots are written first, and restored from: reachable by all who
-    take part, as a FolderStore's. It may be empty at each start.
-    The rest as for `FolderStore`. A controller that starts elsewhere takes the root over: the one
-    before publishes nothing any more (F9.4).
+    A controller that starts elsewhere takes over the root, and the previous one can no longer
+    publish (F9.4). An object store without conditional puts is refused when the store is opened.
+
+    Args:
+        bucket: A URL such as "s3://bucket/run7", "gs://..." or "az://...", or a store from
+            `obstore.store` that you configured. For a URL, credentials come from the environment,
+            an AWS profile or the machine's role (docs/reference/stores.md).
+        staging: The folder in which snapshots are first written, and from which they are restored.
+            All participants must be able to reach it. It may be empty at each start.
+        keep_latest: As for `FolderStore`.
+        access: As for `FolderStore`. It applies to `staging`.
+        key: As for `FolderStore`.
+
+    Raises:
+        ValueError: `bucket` or `staging` cannot be used.
     """
 
     _root: BucketRoot
@@ -91,11 +102,16 @@ class BucketStore(FolderStore):
         self._publisher = BucketPublisher(self._root, self._run, self._root.bucket)
 
     def _begin(self, fence: Fence) -> FolderDraft:
-        """Nobody is paused for a snapshot that could not be published."""
+        """Check the bucket first, so that nothing pauses for a save that cannot be published."""
         self._root.check_newest()
         return super()._begin(fence)
 
     async def seal(self, draft: Draft, body: Mapping[str, Any]) -> None:
+        """Seal the draft as `FolderStore` does, then upload the files that the bucket lacks.
+
+        Raises:
+            OSError: Sealing or an upload failed. The draft can then only be discarded.
+        """
         await super().seal(draft, body)
         own = self._own(draft)
         try:
@@ -108,7 +124,8 @@ class BucketStore(FolderStore):
     def _take_over(self, fence: Fence, snapshot: str | None) -> SavedSnapshot | None:
         saved = super()._take_over(fence, snapshot)
         if saved is not None:
-            with self._root.or_released():  # the process that began may have had another disk
+            # The process that began the restore may have used another disk.
+            with self._root.or_released():
                 self._root.check(self._root.manifest(saved.id))
         return saved
 
@@ -116,5 +133,6 @@ class BucketStore(FolderStore):
         self._root.check_newest()
         self._root.pull()
         super()._prune(kept_anchors, keep)
-        if self._goes_on:  # what an older controller still publishes is off the line by now
+        # Anything that an older controller still publishes is off the current line by now.
+        if self._goes_on:
             self._root.sweep()

@@ -1,5 +1,7 @@
-"""Between a thread that writes and the one that gives up: nobody closes a descriptor under a
-write. Its number would be another file's soon, and the write would go there."""
+"""A lock that lets one thread cancel another's writes without closing a file under them.
+
+A closed descriptor's number is soon reused, so a write in flight could go to the wrong file.
+"""
 
 from __future__ import annotations
 
@@ -9,9 +11,11 @@ from collections.abc import Callable
 
 
 class CancellableLock:
-    """`with lock:` around each work; `cancel` from any thread, without waiting.
+    """A lock to hold around each operation, which any thread can cancel without blocking.
 
-    let_go: called once cancelled, as soon as nobody works; it may be called again.
+    Args:
+        let_go: Releases the resources. It is called after `cancel`, as soon as the lock is free,
+            and may be called more than once.
     """
 
     def __init__(self, let_go: Callable[[], None]) -> None:
@@ -20,17 +24,17 @@ class CancellableLock:
         self._cancelled = False
 
     def check(self) -> None:
-        """Raises OSError(ECANCELED): whoever writes on is to end."""
+        """Raise OSError(ECANCELED) if the lock was cancelled."""
         if self._cancelled:
             raise OSError(errno.ECANCELED, "given up: its attempt is over, or its store is closed")
 
     def cancel(self) -> None:
-        """The work under way is finished, none begins after it."""
+        """Let the operation in flight finish, and refuse all later ones."""
         self._cancelled = True
         self._let_go_if_idle()
 
     def idle(self, within_s: float) -> bool:
-        """Wait until nobody works. False: somebody still does."""
+        """Wait until the lock is free, and return False on a timeout."""
         if not self._work.acquire(timeout=within_s):
             return False
         self._work.release()
@@ -49,8 +53,8 @@ class CancellableLock:
         self._let_go_if_idle()
 
     def _let_go_if_idle(self) -> None:
-        # Who gives up sets the word before it looks; who works looks after it has ended. One of
-        # both sees the other.
+        # `cancel` sets the flag before it tries the lock, and a worker checks the flag after it
+        # releases the lock. So at least one of them calls `let_go`.
         if self._cancelled and self._work.acquire(blocking=False):
             try:
                 self._let_go()

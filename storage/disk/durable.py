@@ -1,8 +1,8 @@
-"""File operations: every one of this package is one of these.
+"""The low-level file operations of the storage package.
 
-Each does one thing and names its step and path when it fails. They decide nothing; the order in
-which they run is the caller's (F1). Nothing here retries: after a failed fsync the kernel may
-report success for data that is gone, so a second answer means nothing.
+Each does one thing, and names its step and path when it fails. The caller is responsible for their
+order (F1). No write or fsync is retried, because after a failed fsync the kernel may report success
+for data that was lost.
 """
 
 from __future__ import annotations
@@ -23,28 +23,29 @@ from quiesce.fsm.ports.logs import logger
 from quiesce.storage.disk.renameat2 import renameat2 as _renameat2
 
 log = logger("quiesce.storage")
-_ENOTSUPP = 524  # the kernel's own code, which network file systems let through
+_ENOTSUPP = 524  # a kernel-internal errno that network file systems leak
 _UNSUPPORTED = (errno.EINVAL, errno.ENOSYS, errno.EOPNOTSUPP, _ENOTSUPP)
 DIRECTORY = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
 _NEW = os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC
-# O_NONBLOCK: a FIFO in the place of a file must be refused, not waited for.
+# O_NONBLOCK avoids hanging on a FIFO that was put in place of a file.
 _READ = os.O_RDONLY | os.O_NOFOLLOW | os.O_CLOEXEC | os.O_NONBLOCK
-# What a file system answers that has no hard links, or none of this file (any more).
+# Errors that mean the file system has no hard links, or can no longer link this file.
 _NO_LINK = (*_UNSUPPORTED, errno.EACCES, errno.EMLINK, errno.ENOENT, errno.EPERM, errno.EXDEV)
 _NO_UNNAMED = (*_UNSUPPORTED, errno.EISDIR, errno.ENOENT)
 _NO_ATTRIBUTES = (*_UNSUPPORTED, errno.EPERM)
-_NO_NOREPLACE = (*_UNSUPPORTED, errno.EPERM)  # EPERM: from the seccomp filter of an old container
+# EPERM comes from the seccomp filter of old containers.
+_NO_NOREPLACE = (*_UNSUPPORTED, errno.EPERM)
 _NO_LOCKS = (*_UNSUPPORTED, errno.ENOLCK)
 _HOW_TO_LOCK = (
     "this file system gives no locks (flock). Mount Lustre with -o flock or -o localflock; for NFS "
     "start its lock daemon (rpc.statd), or mount with -o vers=4 or -o local_lock=flock; or put the "
     "root on another file system"
 )
-SHARED = 0o660  # of a folder's mode, what its files have too
+SHARED = 0o660  # the bits of a folder's mode that its files inherit
 
 
 def point(name: str) -> None:
-    """A labelled place for crash tests: with QUIESCE_CRASH_AT=name this process kills itself."""
+    """Kill this process if QUIESCE_CRASH_AT equals `name`. Crash tests use these points."""
     if os.environ.get("QUIESCE_CRASH_AT") == name:
         os.kill(os.getpid(), signal.SIGKILL)
 
@@ -54,7 +55,7 @@ _RETRY_PAUSES_S = (0.01, 0.05, 0.25)
 
 @contextlib.contextmanager
 def step(what: str, path: object) -> Iterator[None]:
-    """Give an OSError raised inside the name of its step and its path; the class stays."""
+    """Add the step's name and path to any OSError that the block raises, keeping its errno."""
     try:
         yield
     except OSError as error:
@@ -80,7 +81,7 @@ def _warn_once(message: str) -> None:
 
 
 def make_directory(path: Path, mode: int = 0o700) -> None:
-    """Make one new directory, with this mode whatever the umask is. Its parent must exist."""
+    """Create a directory with exactly this mode, ignoring the umask. Its parent must exist."""
     with step("make directory", path):
         _make(path, mode)
 
@@ -92,23 +93,29 @@ def _make(path: Path | str, mode: int, directory_fd: int | None = None) -> None:
 
 
 def set_mode(path: Path, mode: int, directory_fd: int | None = None) -> None:
-    """Of one file; what is another user's stays as it is. Refuses links. directory_fd: its folder;
-    only the last name of `path` counts then."""
+    """Set a file's mode, unless another user owns it. Symlinks are refused.
+
+    If `directory_fd` is given, the last component of `path` is opened relative to it.
+    """
     name = path if directory_fd is None else path.name
     with step("set mode", path), opened(os.open(name, _READ, dir_fd=directory_fd)) as fd:
         set_mode_of(fd, mode)
 
 
 def mode_in(directory: Path | int) -> int:
-    """The mode of a folder that is made in this one: the group may use it only where it may use
-    this one and setgid says that this one is the group's (F7), others never."""
+    """Return the mode for a new folder inside `directory`.
+
+    The group inherits its permissions only if `directory` is setgid. Others get none (F7).
+    """
     mode = os.stat(directory).st_mode
     return mode & (stat.S_ISGID | 0o770) if mode & stat.S_ISGID else 0o700
 
 
 def set_mode_of(fd: int, mode: int) -> None:
-    """setgid stays, or files would leave the group of their root. Where the file system keeps no
-    modes, or the file is another user's, nothing changes."""
+    """Set an open file's mode, unless another user owns it or the file system has no modes.
+
+    The setgid bit is preserved, so that new files still belong to the root's group.
+    """
     status = os.fstat(fd)
     wanted = mode | status.st_mode & stat.S_ISGID
     if status.st_uid == os.geteuid() and stat.S_IMODE(status.st_mode) != wanted:
@@ -122,20 +129,23 @@ def names_in(path: Path) -> list[str]:
 
 
 def fsync_directory(path: Path) -> None:
-    """Make the entries of a directory durable. Raises OSError; never call it again then (F1)."""
+    """Make a directory's entries durable. If this raises OSError, do not retry it (F1)."""
     with step("fsync directory", path), opened(os.open(path, DIRECTORY)) as fd:
         _fsync_entries(fd)
 
 
 def fsync_root(path: Path) -> None:
-    """As `fsync_directory`, of a root or its parent: the operator's, which may be links (F5.2)."""
+    """Fsync a root or its parent, which unlike other directories may be a symlink (F5.2)."""
     fd = open_below(path, ())
     with step("fsync directory", path), opened(fd):
         _fsync_entries(fd)
 
 
 def _fsync_entries(fd: int) -> None:
-    """Some file systems (SMB, folders shared with a virtual machine) have no such call (F1.7)."""
+    """Fsync an open directory, or warn once if the file system cannot (F1.7).
+
+    SMB and folders shared with a virtual machine are examples.
+    """
     with _ignoring(_UNSUPPORTED):
         os.fsync(fd)
         return
@@ -146,15 +156,16 @@ def _fsync_entries(fd: int) -> None:
 
 
 def open_below(root: Path, parts: tuple[str, ...], *, make_from: int | None = None) -> int:
-    """A descriptor of the directory `root/parts...`, opened without following a link below root.
+    """Open the directory `root/parts...` without following any symlink below `root` (F5).
 
-    One component after another, each relative to the descriptor before it (F5): portable, and
-    as tight as openat2(RESOLVE_BENEATH | RESOLVE_NO_SYMLINKS) as long as no part is ".." or has
-    a "/" in it, which `names.check_parts` refuses. `root` itself is the operator's and may be a
-    link. make_from: make missing components from this index on, all with the mode of the
-    directory above them. The caller closes the descriptor.
+    Each component is opened relative to the previous one. This is portable, and as strict as
+    openat2(RESOLVE_BENEATH | RESOLVE_NO_SYMLINKS) provided that no part is ".." or contains "/",
+    which `names.check_parts` ensures. `root` itself may be a symlink.
+
+    Missing components from index `make_from` on are created, all with the mode inherited from the
+    directory above them. The caller closes the returned descriptor.
     """
-    # Between another user's mkdir and its chmod, that user's umask keeps us out of the directory.
+    # Retry, because another user's umask can lock us out between that user's mkdir and chmod.
     for pause_s in () if make_from is None else _RETRY_PAUSES_S:
         try:
             return _open_below(root, parts, make_from)
@@ -164,7 +175,7 @@ def open_below(root: Path, parts: tuple[str, ...], *, make_from: int | None = No
 
 
 def _open_below(root: Path, parts: tuple[str, ...], make_from: int | None) -> int:
-    mode = None  # It is read once, because a directory that is being made has the wrong one.
+    mode = None  # Read only once, because a directory still being created has the wrong mode.
     with step("open directory", root):
         fd = os.open(root, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     for index, part in enumerate(parts):
@@ -178,9 +189,9 @@ def _open_below(root: Path, parts: tuple[str, ...], make_from: int | None) -> in
 
 
 def refresh_lookup(path: Path) -> None:
-    """Make a network file system forget that it has not found `path`, or a folder above it.
+    """Clear a network file system's cached "not found" for `path` and its parents.
 
-    A listing bypasses its cache of missing names, and so does the attempt to create one.
+    Listing a directory bypasses that cache, and so does trying to create the name.
     """
     for folder in (*reversed(path.parents), path):
         with contextlib.suppress(OSError):
@@ -192,9 +203,11 @@ def refresh_lookup(path: Path) -> None:
 
 
 def create_file(path: Path | str, directory_fd: int | None = None, mode: int | None = None) -> int:
-    """A descriptor of a new file. Raises FileExistsError. directory_fd: its folder; only the last
-    name of `path` counts then. mode: whatever the umask is; None: for whom its folder is, and never
-    for others."""
+    """Create a file and return its descriptor. Raises FileExistsError.
+
+    If `directory_fd` is given, the last component of `path` is created relative to it. `mode`
+    ignores the umask. By default it is derived from the folder's, and gives others no access.
+    """
     with step("create file", path):
         if mode is None:
             folder = Path(path).parent if directory_fd is None else directory_fd
@@ -207,15 +220,17 @@ def create_file(path: Path | str, directory_fd: int | None = None, mode: int | N
 
 
 def append_to(path: Path | str, directory_fd: int) -> int:
-    """A descriptor of a file that was made and closed. Only the last name of `path` counts."""
+    """Reopen the last component of `path` for appending, relative to `directory_fd`."""
     with step("open again", path):
         return os.open(Path(path).name, _READ | os.O_RDWR | os.O_APPEND, dir_fd=directory_fd)
 
 
 def unnamed_file(directory_fd: int, path: Path) -> int:
-    """A descriptor of a new file without a name, in the file system of this folder. It is gone
-    with its last descriptor, whatever ends the process. Where that is not known (NFS), it has a
-    hidden name in this folder until then."""
+    """Create an anonymous file on this folder's file system, and return its descriptor.
+
+    The file disappears with its last descriptor, however the process ends. Without O_TMPFILE, as on
+    NFS, it has a hidden name in this folder until then.
+    """
     with step("create a file in", path):
         with _ignoring(_NO_UNNAMED):
             return os.open(".", os.O_RDWR | os.O_TMPFILE | os.O_CLOEXEC, 0o600, dir_fd=directory_fd)
@@ -227,8 +242,10 @@ def unnamed_file(directory_fd: int, path: Path) -> int:
 
 
 def link(fd: int, name: str, directory_fd: int) -> bool:
-    """Give an open file one more name. False where that is not to be had: then copy it. Raises
-    FileExistsError, and OSError for anything that says more than "no links here"."""
+    """Hard-link an open file into a directory, or return False if it must be copied instead.
+
+    Raises OSError, including FileExistsError, for errors that do not just mean "cannot link".
+    """
     with step("link", name):
         try:
             os.link(f"/proc/self/fd/{fd}", name, dst_dir_fd=directory_fd, follow_symlinks=True)
@@ -241,7 +258,7 @@ def link(fd: int, name: str, directory_fd: int) -> bool:
 
 
 def content_of(fd: int, path: object) -> Iterator[bytes]:
-    """The content of an open file from its beginning, piece by piece."""
+    """Yield an open file's content in chunks, from the beginning."""
     offset = 0
     with step("read", path):
         while chunk := os.pread(fd, 1 << 20, offset):
@@ -250,20 +267,20 @@ def content_of(fd: int, path: object) -> Iterator[bytes]:
 
 
 def has_name(fd: int) -> bool:
-    """False also where nobody can tell: it cannot be linked then."""
+    """Return whether an open file is known to have a name, which linking it again requires."""
     with contextlib.suppress(OSError):
         return os.fstat(fd).st_nlink > 0
     return False
 
 
 def opened_again(fd: int, path: object) -> int:
-    """One more descriptor of an open file."""
+    """Return a duplicate of the descriptor."""
     with step("open again", path):
         return os.dup(fd)
 
 
 def write_all(fd: int, data: bytes | bytearray | memoryview, path: object) -> None:
-    """Write everything, however short the single writes are."""
+    """Write all of `data`, continuing after short writes."""
     rest = memoryview(data)
     with step("write", path):
         while rest:
@@ -271,7 +288,7 @@ def write_all(fd: int, data: bytes | bytearray | memoryview, path: object) -> No
 
 
 def fsync_and_close(fd: int, path: object) -> None:
-    """Make a file's data durable and close it; closed also when the fsync fails."""
+    """Make a file's data durable, and close it even if the fsync fails."""
     with step("fsync file", path):
         try:
             os.fsync(fd)
@@ -280,20 +297,20 @@ def fsync_and_close(fd: int, path: object) -> None:
 
 
 def close(fd: int) -> None:
-    """Close a descriptor of which no data can be lost: read, fsynced, or given up."""
+    """Close a descriptor and ignore errors. Use it for files that were read, fsynced or dropped."""
     with contextlib.suppress(OSError):
         os.close(fd)
 
 
 def fsync_file(path: Path) -> None:
-    """fsync a file that somebody else wrote."""
+    """Fsync a file that other code wrote."""
     with step("open file", path):
         fd = os.open(path, _READ)
     fsync_and_close(fd, path)
 
 
 def write_file(path: Path, data: bytes, mode: int | None = None) -> None:
-    """A new file with this content, fsynced; mode: as `create_file`. Raises FileExistsError."""
+    """Create, write and fsync a new file. `mode` and errors are as for `create_file`."""
     fd = create_file(path, mode=mode)
     with or_closed(fd):
         write_all(fd, data, path)
@@ -301,7 +318,7 @@ def write_file(path: Path, data: bytes, mode: int | None = None) -> None:
 
 
 def chunks_of(name: str, directory_fd: int | None = None) -> Iterator[bytes]:
-    """The content of a file, piece by piece. Refuses links and what is not a file."""
+    """Yield a file's content in chunks. Raises OSError for a symlink or a non-regular file."""
     with step("read", name):
         fd = os.open(name, _READ, dir_fd=directory_fd)
         with opened(fd):
@@ -325,7 +342,7 @@ def is_own_file(fd: int, size_bytes: int) -> bool:
 
 
 def read_file(path: Path | str, limit_bytes: int, directory_fd: int | None = None) -> bytes:
-    """The content of a small file. Raises OSError(EFBIG) above `limit_bytes`."""
+    """Return the content of a small file. Raises OSError(EFBIG) above `limit_bytes`."""
     data = bytearray()
     for chunk in chunks_of(str(path), directory_fd):
         data += chunk
@@ -346,13 +363,13 @@ def remove_below(root: Path, parts: tuple[str, ...]) -> None:
 
 
 def status_of(path: Path) -> os.stat_result:
-    """Of a root, which may be a link, or of a file in it."""
+    """Stat a root or a file in it. This follows symlinks, because a root may be one."""
     with step("look at", path):
         return os.stat(path)
 
 
 def exists(path: Path) -> bool:
-    """Is there anything by this name, even a dangling link? Raises OSError when it is unknown."""
+    """Return whether the name exists, even as a dangling link. Raises OSError if unknown."""
     with step("look at", path), contextlib.suppress(FileNotFoundError):
         os.lstat(path)
         return True
@@ -360,7 +377,7 @@ def exists(path: Path) -> bool:
 
 
 def set_modified(path: Path, since_epoch_s: float) -> None:
-    """Of a copy: when the original was written, where the file system lets us say so."""
+    """Set a file's modification time, if the file system allows it."""
     with step("set time", path), _ignoring(_NO_ATTRIBUTES):
         os.utime(path, (since_epoch_s, since_epoch_s), follow_symlinks=False)
 
@@ -369,11 +386,11 @@ def set_modified(path: Path, since_epoch_s: float) -> None:
 
 
 def rename_noreplace(source: Path, target: Path) -> None:
-    """Rename, never over something. Raises FileExistsError (or OSError ENOTEMPTY).
+    """Rename without overwriting. Raises FileExistsError or OSError(ENOTEMPTY).
 
-    Where libc or the file system (NFS, some FUSE) lacks RENAME_NOREPLACE, the fallback is to
-    look first and rename then, with a warning: nobody else makes that name, since a root has
-    one writer and ids are never used twice (F6).
+    If libc or the file system (NFS, some FUSE) lacks RENAME_NOREPLACE, this warns once, checks for
+    the target, and then renames. That is safe because a root has one writer and ids are never
+    reused (F6).
     """
     with step("rename", f"{source} -> {target}"):
         code = _renameat2(os.fspath(source), os.fspath(target))
@@ -387,14 +404,14 @@ def rename_noreplace(source: Path, target: Path) -> None:
 
 
 def replace_content(fd: int, data: bytes, path: object) -> None:
-    """Overwrite a note for people (not durable; nobody relies on it)."""
+    """Overwrite an informational file, without making it durable."""
     with step("write", path):
         os.ftruncate(fd, 0)
         os.pwrite(fd, data, 0)
 
 
 def lock_file(path: Path, mode: int) -> int:
-    """Take the exclusive lock on a file, made if missing. Raises BlockingIOError if it is taken."""
+    """Lock a file exclusively, creating it if needed. Raises BlockingIOError if it is held."""
     with step("lock", path):
         fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC, mode)
         with or_closed(fd):
@@ -413,7 +430,7 @@ def lock_file(path: Path, mode: int) -> int:
 
 @contextlib.contextmanager
 def or_closed(fd: int) -> Iterator[None]:
-    """Nobody gets a descriptor if what follows its opening fails."""
+    """Close the descriptor if the block raises."""
     try:
         yield
     except BaseException:
@@ -423,7 +440,7 @@ def or_closed(fd: int) -> Iterator[None]:
 
 @contextlib.contextmanager
 def opened(fd: int) -> Iterator[int]:
-    """Of a directory, or of a file that is read: closing it says nothing about what was done."""
+    """Close the descriptor after the block, ignoring errors. Use it for directories and reads."""
     try:
         yield fd
     finally:

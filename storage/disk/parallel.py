@@ -1,6 +1,8 @@
-"""Several fsyncs together: a journaling file system makes one commit of those that come at the same
-time, while each by itself would wait for one of its own. Where the disk is quick that is no wait,
-and the threads are what costs."""
+"""Runs fsyncs and other blocking calls in parallel.
+
+A journaling file system merges concurrent fsyncs into one commit, whereas sequential ones each wait
+for their own. On a fast disk that wait is negligible, and the threads cost more.
+"""
 
 from __future__ import annotations
 
@@ -15,11 +17,14 @@ from quiesce.fsm.ports.daemons import DAEMONS
 T = TypeVar("T")
 
 MAX_THREADS = 16
-QUICK_S = 0.01  # one fsync of a slow disk, or all of a part on a quick one
+QUICK_S = 0.01  # about one fsync on a slow disk, or all of a part's fsyncs on a fast one
 
 
 def run_all(syncs: Sequence[Callable[[], T]]) -> list[T]:
-    """One by one while that is quick, then the others in parallel. Ends with the first error."""
+    """Run the calls in sequence for up to `QUICK_S`, and then the rest in parallel.
+
+    Returns their results in order, or raises the first error.
+    """
     answers, end_s = list[T](), time.monotonic() + QUICK_S
     while len(answers) < len(syncs) and time.monotonic() < end_s:
         answers.append(syncs[len(answers)]())
@@ -27,7 +32,10 @@ def run_all(syncs: Sequence[Callable[[], T]]) -> list[T]:
 
 
 def run_parallel(syncs: Sequence[Callable[[], T]]) -> list[T]:
-    """Their answers. All of them end; then the first error is raised."""
+    """Run the calls in threads and return their results in order.
+
+    If one fails, its error is raised only after all have finished.
+    """
     places = threading.Semaphore(MAX_THREADS)
 
     def in_its_place(sync: Callable[[], T]) -> T:
@@ -41,7 +49,7 @@ def run_parallel(syncs: Sequence[Callable[[], T]]) -> list[T]:
         for sync in syncs[1:]:
             places.acquire()
             answers.append(DAEMONS.submit(in_its_place, sync))
-        mine = [sync() for sync in syncs[:1]]  # this thread has nothing else to do
+        mine = [sync() for sync in syncs[:1]]  # This thread would otherwise be idle.
         return mine + [answer.result() for answer in answers]
     finally:
         wait(answers)

@@ -1,4 +1,4 @@
-"""Paths as people type them (F5.5)."""
+"""Resolves paths that users type, and catches common mistakes in them (F5.5)."""
 
 from __future__ import annotations
 
@@ -11,14 +11,14 @@ from quiesce.fsm.ports.secrets import redacted_url
 
 log = logger("quiesce.storage")
 
-_URL = re.compile(r"\s*[A-Za-z][A-Za-z0-9+]+:/")  # `Path` leaves one slash of the two
+_URL = re.compile(r"\s*[A-Za-z][A-Za-z0-9+]+:/")  # `Path` collapses "//" to "/".
 _VARIABLE = re.compile(r"\$[A-Za-z_]\w*|\$\{[^}]*\}|\$\([^)]*\)|%[A-Z_]{3,}%")
 
 
 def given_path(given: os.PathLike[str] | str) -> Path:
-    """The absolute path, with `~` expanded. Raises ValueError for an obvious mistake.
+    """Return the absolute path with `~` expanded, or raise ValueError for an obvious mistake.
 
-    A suspicious name that really exists is used as it is, with a warning: it may hold snapshots.
+    A suspicious path that exists is used as is, with a warning, because it may hold snapshots.
     """
     text = os.fspath(given)
     if not text.strip():
@@ -36,7 +36,7 @@ def given_path(given: os.PathLike[str] | str) -> Path:
 
 
 def is_root(path: Path | str) -> bool:
-    """False also when the folder cannot be read."""
+    """Return whether the folder has a `root.json`, or False if it cannot be read."""
     return os.path.isfile(os.path.join(path, "root.json"))
 
 
@@ -45,7 +45,7 @@ def is_url(text: str) -> bool:
 
 
 def unexpanded(text: str) -> str | None:
-    """A message about the first variable that is left in a path or URL."""
+    """Return a message about the first unexpanded variable in a path or URL, or None."""
     found = _VARIABLE.search(text)
     return found and f"{text!r} has the unexpanded variable {found[0]}: put its value there"
 

@@ -1,4 +1,4 @@
-"""The one system call that Python lacks: a rename that never replaces anything."""
+"""Wraps the renameat2 system call, because Python has no rename that refuses to overwrite."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ _libc = ctypes.CDLL(None, use_errno=True)
 
 
 def renameat2(source: str, target: str) -> int:
-    """0, or the errno."""
+    """Rename with RENAME_NOREPLACE, and return 0 or the errno."""
     if not hasattr(_libc, "renameat2"):  # glibc before 2.28, older musl
         return errno.ENOSYS
     done: int = _libc.renameat2(

@@ -1,4 +1,4 @@
-"""A folder with all that is below it."""
+"""Operations on directory trees."""
 
 from __future__ import annotations
 
@@ -14,13 +14,15 @@ from pathlib import Path
 from quiesce.storage.disk import durable
 from quiesce.storage.disk.parallel import run_all
 
-MAX_LEVELS = 100  # of folders in each other: each is open while one below it is looked at
-NOT_A_FILE = -1  # in place of a size
+MAX_LEVELS = 100  # the maximum nesting depth, since a walk holds one descriptor per level
+NOT_A_FILE = -1  # the size reported for a symlink, FIFO or other special file
 
 
 def set_modes(path: Path, mode: int, opened_fd: int | None = None) -> None:
-    """Give a folder and all below it this mode, files without x. What is another user's stays.
-    opened_fd: of the folder, if it is open; by now something else may have its name."""
+    """Set the mode of a tree, without execute bits on files and skipping other users' entries.
+
+    Pass `opened_fd` if the folder is already open, since its path may name something else by now.
+    """
     for files, _, fd in _walk(path, opened_fd):
         for file, _ in files:
             durable.set_mode(file, mode & durable.SHARED, fd)
@@ -28,25 +30,28 @@ def set_modes(path: Path, mode: int, opened_fd: int | None = None) -> None:
 
 
 def fsync_tree(path: Path) -> None:
-    """fsync every directory below `path`, and `path` itself."""
+    """Fsync `path` and every directory below it."""
     run_all(fsyncs_of(path))
 
 
 def fsyncs_of(path: Path, *others: Path) -> list[Callable[[], None]]:
-    """One for every directory below `path`, for `path` itself, and for the others."""
+    """Return one fsync function for each of `path`, the directories below it, and `others`."""
     below = (directory for _, directory, _ in _walk(path))
     return [partial(durable.fsync_directory, directory) for directory in (*below, *others)]
 
 
 def files_below(path: Path, opened_fd: int | None = None, *, strict: bool = True) -> dict[str, int]:
-    """Every file below `path`, as {relative path: size in bytes}. opened_fd: as in `set_modes`.
-    strict: a link, a FIFO or the like raises OSError; otherwise it is listed as `NOT_A_FILE`."""
+    """Return the size in bytes of every file below `path`, by relative path.
+
+    A symlink, FIFO or other special file raises OSError if `strict`, and is otherwise listed as
+    `NOT_A_FILE`. `opened_fd` is as for `set_modes`.
+    """
     found = (file for files, _, _ in _walk(path, opened_fd, strict=strict) for file in files)
     return {file.relative_to(path).as_posix(): size_bytes for file, size_bytes in found}
 
 
 def move_within(folder: Path, source: str, target: str) -> None:
-    """Rename a file below `folder`, making the target's parents. Follows no link."""
+    """Rename a file below `folder` without following symlinks, creating the target's parents."""
     old, new = Path(folder.name, source), Path(folder.name, target)
     with (
         durable.opened(durable.open_below(folder.parent, old.parent.parts)) as old_fd,
@@ -77,8 +82,11 @@ def replace_file(folder: Path, name: str, data: bytes) -> None:
 def _walk(
     path: Path, opened_fd: int | None = None, *, strict: bool = True
 ) -> Iterator[tuple[list[tuple[Path, int]], Path, int]]:
-    """For each directory, deepest first: its files with sizes, itself, and a descriptor of it. Each
-    is opened in the one above it, so no link that takes its place is followed (F5.2)."""
+    """Yield (files with sizes, path, descriptor) for each directory, deepest first.
+
+    Each directory is opened relative to its parent, so a symlink that replaces it is never followed
+    (F5.2).
+    """
     with durable.step("list directory", path):
         fd = os.open(path if opened_fd is None else ".", durable.DIRECTORY, dir_fd=opened_fd)
     with durable.opened(fd):
@@ -112,12 +120,14 @@ def _below(
 
 
 def remove_tree(path: Path) -> None:
-    """Delete as much of a folder as possible; raises OSError if something stays. Only what was
-    renamed to trash first may be deleted (F4)."""
+    """Delete as much of a folder as possible, and raise OSError if anything remains.
+
+    Rename the folder to trash before calling this (F4).
+    """
     with durable.step("delete", path):
         try:
             shutil.rmtree(path, ignore_errors=True)
             if durable.exists(path):
-                shutil.rmtree(path)  # says why
+                shutil.rmtree(path)  # raises the reason
         except RecursionError:
             raise OSError(errno.ELOOP, "folders are nested too deep: rm -rf it") from None

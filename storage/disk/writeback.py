@@ -1,4 +1,4 @@
-"""The disk begins with what was just written, so that an fsync finds less to wait for."""
+"""Starts flushing written data early, so that a later fsync has less to wait for."""
 
 from __future__ import annotations
 
@@ -7,7 +7,9 @@ import os
 
 
 def begin_writeback(fd: int, offset: int, size_bytes: int) -> None:
-    """It promises nothing. Linux begins when it is told that a range is not needed any more, and
-    drops no page of it from memory that is not on the disk yet."""
+    """Hint that the kernel should start writing this range to disk. Nothing is guaranteed.
+
+    On Linux, POSIX_FADV_DONTNEED starts writeback and never drops pages that are still dirty.
+    """
     with contextlib.suppress(OSError):
         os.posix_fadvise(fd, offset, size_bytes, os.POSIX_FADV_DONTNEED)

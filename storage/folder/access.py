@@ -1,4 +1,4 @@
-"""Who may use a root: one choice for everything that is made below it (F7)."""
+"""File permissions in a root, which all follow from one `access` setting (F7)."""
 
 from __future__ import annotations
 
@@ -20,13 +20,13 @@ Access = Literal["private", "group", "group_write"]
 
 @frozen
 class Modes:
-    """Of what is made. A folder's own setgid bit is kept in any case."""
+    """The modes of new directories and files. An existing setgid bit is always preserved."""
 
     directory: int
     file: int
 
 
-# setgid: what anybody writes in these folders belongs to the group of the root, not to his own.
+# With setgid, new files belong to the root's group instead of their writer's.
 MODES: Mapping[Access, Modes] = {
     "private": Modes(0o700, 0o600),
     "group": Modes(stat.S_ISGID | 0o750, 0o640),
@@ -35,14 +35,14 @@ MODES: Mapping[Access, Modes] = {
 
 
 def modes_of(access: Access) -> Modes:
-    """Raises ValueError for another word."""
+    """Return the modes for an access setting, or raise ValueError for an unknown one."""
     if access not in MODES:
         raise ValueError(f"access must be one of {', '.join(MODES)}, not {access!r}")
     return MODES[access]
 
 
 def whose(root: os.stat_result, uid: int) -> str:
-    """Whose something is, if not ours."""
+    """Describe a file's owner and mode for a message, or return "" if `uid` owns it."""
     if root.st_uid == uid:
         return ""
     mode = stat.S_IMODE(root.st_mode)
@@ -50,9 +50,9 @@ def whose(root: os.stat_result, uid: int) -> str:
 
 
 def misgivings(root: os.stat_result, access: Access, uid: int) -> list[str]:
-    """What does not go together in a root that is there already, each with what to do.
+    """Return warnings, with fixes, if an existing root's owner or mode does not suit `access`.
 
-    Its own owner, group and mode are the operator's: nobody changes them.
+    The root's own owner, group and mode are up to the operator, and are never changed.
     """
     said = []
     if access == "private":
@@ -77,7 +77,7 @@ def misgivings(root: os.stat_result, access: Access, uid: int) -> list[str]:
 
 
 def access_of(root: Path) -> Access:
-    """For whom a root is that is there, as its `root.json` says; without one, its owner."""
+    """Infer a root's access setting from the mode of `root.json`, defaulting to "private"."""
     identity = root / "root.json"
     mode = durable.status_of(identity).st_mode if durable.exists(identity) else 0
     return next((access for access, its in MODES.items() if its.file == mode & 0o660), "private")
@@ -92,11 +92,11 @@ def how_to_sign(root: Path | str) -> str:
 
 
 def open_to_others(root: Path, access: Access, *, signed: bool, name: str = "") -> str:
-    """Who else than its owner, and the group that `access` lets in, may write to a root, or put
-    another folder in its place: where, what that means, and the commands that end it. "": nobody.
+    """Return a warning if unintended users can write to the root or replace it, or else "".
 
-    It is said and not refused: volumes of containers are often everybody's (F7.6).
-    name: the URL, if `root` is the copy of a bucket.
+    The warning names the folders, the risk and the commands that fix it. It is not an error,
+    because container volumes are often world-writable (F7.6). `name` is the bucket's URL if `root`
+    is its local copy.
     """
     found = dict(_open_places(root, access))
     if not found:
@@ -111,29 +111,30 @@ def open_to_others(root: Path, access: Access, *, signed: bool, name: str = "") 
 
 
 def _open_places(root: Path, access: Access) -> Iterator[tuple[str, str]]:
-    """Each with the command that closes it."""
+    """Yield each folder that unintended users can write to, with the command that fixes it."""
     its = durable.status_of(root)
     team = its.st_gid if access == "group_write" else None
     if (mode := _open_mode(root, team)) is not None:
         yield f"{root} (mode {mode:04o})", f"chmod {modes_of(access).directory:o} {root}"
     for path in dict.fromkeys((*root.parents, *root.resolve().parents)):
         mode = _open_mode(path, team)
-        if mode is not None and not mode & stat.S_ISVTX:  # else each renames only what is his own
+        # With the sticky bit, users can rename only their own entries.
+        if mode is not None and not mode & stat.S_ISVTX:
             yield f"{path} (mode {mode:04o})", f"chmod +t {path}"
 
 
 def _open_mode(path: Path, team: int | None) -> int | None:
-    """The mode of what others than its owner and the group `team` may write to."""
+    """Return the mode if users besides the owner and the group `team` can write, or else None."""
     try:
         status = durable.status_of(path)
-    except OSError:  # not there yet, or not ours to look at
+    except OSError:  # It does not exist yet, or is not accessible.
         return None
     group = bool(status.st_mode & stat.S_IWGRP) and status.st_gid != team and not _is_of_one(status)
     return stat.S_IMODE(status.st_mode) if group or status.st_mode & stat.S_IWOTH else None
 
 
 def _is_of_one(status: os.stat_result) -> bool:
-    """Many systems give each user a group of his own, and let it write."""
+    """Return whether the file's group is its owner's private group, as many systems set up."""
     try:
         owner, group = pwd.getpwuid(status.st_uid).pw_name, grp.getgrgid(status.st_gid)
     except KeyError:

@@ -1,8 +1,8 @@
-"""Every snapshot of a root, and whether it is on the current line: for people who look. Reads
-only, without the lock, beside a controller that is at work (F6.4).
+"""Lists a root's snapshots for display, and says which are on the current line (F6.4).
 
-The *current line* is the chain of what was restored: what `restore()` chooses from. A snapshot
-off it was left behind, and the records say by what.
+This only reads and takes no lock, so it works while a controller is running. The current line is
+the set of snapshots that `restore()` chooses from. For any other snapshot, the lineage records tell
+why it was abandoned.
 """
 
 from __future__ import annotations
@@ -32,7 +32,12 @@ class Why(enum.Enum):
 
 @frozen
 class Left:
-    """What left a snapshot behind. since: when, in seconds since the epoch (None: unknown)."""
+    """Why and when a snapshot left the current line.
+
+    Attributes:
+        since_s: The time in seconds since the epoch, or None if it is unknown.
+        to: The snapshot that was restored instead, if any.
+    """
 
     why: Why
     since_s: float | None = None
@@ -45,7 +50,7 @@ class Left:
 
 @frozen
 class CatalogEntry:
-    """One snapshot. left: None on the current line. durable: None where that is not known."""
+    """One snapshot. `left` is None on the current line, and `durable` is None if unknown."""
 
     summary: Summary
     left: Left | None
@@ -66,7 +71,7 @@ class CatalogEntry:
 
 @frozen
 class Catalog:
-    """snapshots: oldest first. eligible: the ids on the current line, newest first."""
+    """A root's `snapshots`, oldest first, and the `eligible` current line, newest first."""
 
     root: Path
     snapshots: tuple[CatalogEntry, ...]
@@ -74,11 +79,11 @@ class Catalog:
 
     @property
     def newest(self) -> str | None:
-        """What a plain `restore()` takes."""
+        """The id that a plain `restore()` would use."""
         return next(iter(self.eligible), None)
 
     def of(self, snapshot: str) -> CatalogEntry:
-        """Raises FileNotFoundError for an id that is not there."""
+        """Return the entry with this id, or raise FileNotFoundError."""
         for entry in self.snapshots:
             if entry.id == snapshot:
                 return entry
@@ -86,9 +91,9 @@ class Catalog:
 
 
 def read_catalog(path: Path, key: bytes | None = None) -> Catalog:
-    """Raises OSError, and ValueError when the root's records contradict each other."""
+    """Read a root's catalog. Raises OSError, or ValueError for contradictory lineage records."""
     records = read_records(path) if durable.exists(path / "lineage") else []
-    # What retention took away while the manifests were read is gone, not refused.
+    # Omit snapshots that were pruned during the listing, instead of reporting them as damaged.
     found = [summary for summary in list_snapshots(path, key) if durable.exists(path / summary.id)]
     on_line = tuple(eligible([summary.id for summary in found], records))
     left = {

@@ -1,4 +1,4 @@
-"""One unpublished folder, and the parts that are written in it."""
+"""An unpublished snapshot folder, and the writers of its parts."""
 
 from __future__ import annotations
 
@@ -18,14 +18,17 @@ from quiesce.storage.format.jsontext import line
 from quiesce.storage.parts.log import Log, Writing
 from quiesce.storage.parts.part import PartFolder
 
-MAX_LOGS = 32  # of a part: each has files that stay open
+MAX_LOGS = 32  # per part, because each log holds files open
 
 
 class FolderDraft(BaseDraft):
     """An unpublished folder below a root.
 
-    parts: those in which somebody may still write; the store's, which closes them. logs: of all
-    its snapshots, by participant and name. carried: the names of those that this one has, too.
+    Attributes:
+        parts: The store's set of parts that may still be written, which it drops when it closes.
+        logs: The store's logs, shared by all snapshots, by "<part>/<name>".
+        carried: The keys in `logs` that this snapshot uses.
+        compacted: The keys in `logs` that were already considered for compaction in this save.
     """
 
     def __init__(
@@ -57,9 +60,9 @@ class FolderDraft(BaseDraft):
 
 
 class FolderPart(PartFolder):
-    """As the store's PartWriter: opened and fsynced off the event loop.
+    """The store's `PartWriter`, which opens and fsyncs the part off the event loop.
 
-    Records are written in the calling thread, a buffer at a time: write large parts from
+    Records are written in the calling thread, one buffer at a time, so write large parts from
     `attempt.in_thread`.
     """
 
@@ -86,7 +89,7 @@ class FolderPart(PartFolder):
             writing = self._writing.get(log) or self._begin_segment(log)
             writing.add(key, versions[key], line(record, f"{name}.jsonl"))
 
-        # After a precopy, compaction can wait for the next one, and stays out of the pause.
+        # Compact at most once per save, so that after a precopy it stays out of the pause.
         compact = place not in self._draft.compacted
         self._draft.compacted.add(place)
         return log.stale(versions, compact=compact), write
@@ -99,7 +102,7 @@ class FolderPart(PartFolder):
 
     def _begin_segment(self, log: Log) -> Writing:
         self._writing[log] = writing = log.writing(self.unnamed())
-        if self._given_up:  # meanwhile: who gives up sets the word before it looks
+        if self._given_up:  # `_abandon` may have run meanwhile and missed this segment.
             writing.drop()
         return writing
 
@@ -142,19 +145,19 @@ class FolderPart(PartFolder):
 
     def _end_segments(self) -> None:
         run_all([writing.end for writing in self._writing.values()])
-        self._writing.clear()  # files are closed with the last reference to them
+        self._writing.clear()  # Dropping the last reference closes the files.
 
     def _give_up(self, why: str) -> None:
         self._draft.fail(why)
         self._abandon()
 
     def _abandon(self) -> None:
-        """Stop sharing these logs. A thread that still writes to one ends with its next record."""
+        """Stop sharing these logs. A thread that still writes to one fails at its next record."""
         self._given_up = True
         abandoned = self._logs[:]
         for log in abandoned:
             self._draft.logs.pop(f"{self._part}/{log.name}", None)
-        # The event loop must not wait for a disk that hangs, not even to close a file.
+        # Close the files in a thread, because a hung disk must not block the event loop.
         asyncio.get_running_loop().run_in_executor(DAEMONS, self._close, abandoned)
 
     def _close(self, abandoned: list[Log]) -> None:
@@ -167,7 +170,7 @@ class FolderPart(PartFolder):
 
 
 class _FolderPrecopy(FolderPart):
-    """Writes segments for the logs, and leaves it to the part to link them."""
+    """Writes log segments ahead of the pause. The real part links them later."""
 
     def _unshared(self, *_: Any) -> tuple[list[str], Callable[[str, Any], None]]:
         return [], lambda *_: None

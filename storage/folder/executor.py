@@ -1,4 +1,4 @@
-"""Disk work off the event loop, one at a time; and what of it still runs when a store is closed."""
+"""Runs a store's disk work off the event loop, and waits for it when the store closes."""
 
 from __future__ import annotations
 
@@ -17,7 +17,11 @@ T = TypeVar("T")
 
 
 class DiskExecutor:
-    """parts: those in which somebody may still write, in threads of his own."""
+    """Runs disk operations in threads, one at a time.
+
+    Attributes:
+        parts: The parts that participants may still be writing from their own threads.
+    """
 
     def __init__(self) -> None:
         self.parts: weakref.WeakSet[PartFolder] = weakref.WeakSet()
@@ -25,7 +29,7 @@ class DiskExecutor:
         self._running: set[asyncio.Task[Any]] = set()
 
     async def run(self, function: Callable[..., T], *arguments: Any) -> T:
-        """Run what touches the disk in a thread; it ends even if the caller is cancelled."""
+        """Run `function` exclusively in a thread. It completes even if the caller is cancelled."""
 
         def one_at_a_time() -> T:
             with self._disk:
@@ -34,7 +38,7 @@ class DiskExecutor:
         return await self.beside(function.__name__, one_at_a_time)
 
     async def beside(self, name: str, function: Callable[[], T]) -> T:
-        """As `run`, but whatever else is going on: for what takes long."""
+        """Run a long operation like `run`, but concurrently with other disk work."""
         task = asyncio.create_task(to_daemon(function))
         task.set_name(name.strip("_"))
         self._running.add(task)
@@ -42,9 +46,10 @@ class DiskExecutor:
         return await asyncio.shield(task)
 
     async def end(self, others: Iterable[asyncio.Task[Any]], within_s: float) -> list[str]:
-        """Give up the parts and wait, for `others` too; the names of what still runs then (F6.10).
+        """Drop the open parts, and wait up to `within_s` for all disk work and for `others`.
 
-        Whoever writes a part ends with an OSError at its next record.
+        Returns the names of the tasks that are still running. A thread that is writing a part gets
+        an OSError at its next record (F6.10).
         """
         for part in list(self.parts):
             part.drop()
@@ -64,4 +69,4 @@ class DiskExecutor:
     def _ended(self, task: asyncio.Task[Any]) -> None:
         self._running.discard(task)
         if not task.cancelled() and (error := task.exception()):
-            log.debug("%r", error)  # its caller has it too, unless it was cancelled
+            log.debug("%r", error)  # The caller also gets the error, unless it was cancelled.

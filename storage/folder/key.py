@@ -27,9 +27,11 @@ _LOOKS_LIKE_A_KEY = re.compile(r"\W*([0-9a-fA-F]{32,}|[\w+/-]{20,}=)\W*")
 
 
 def key_of(given: bytes | Path | str | None, root: Path | None = None) -> bytes | None:
-    """given: a key, or the path of its file. None: QUIESCE_KEY, or else QUIESCE_KEY_FILE.
+    """Return the signing key, or None if none is configured.
 
-    Raises OSError, and ValueError for a file inside `root`, where a forger could read it.
+    `given` is the key or the path of its file. If it is None, QUIESCE_KEY is used, or else
+    QUIESCE_KEY_FILE. Raises OSError for an unusable key, and ValueError for a key file inside
+    `root`, where a forger could read it.
     """
     if isinstance(given, bytes):
         return _checked(given, "key")
@@ -44,7 +46,7 @@ def key_of(given: bytes | Path | str | None, root: Path | None = None) -> bytes 
     if variables.get(KEY_FILE):
         return _read(variables[KEY_FILE], KEY_FILE, root)
     for name in (KEY, KEY_FILE):
-        if name in variables:  # a secret that failed to arrive must not turn signing off
+        if name in variables:  # A secret that failed to arrive must not turn signing off.
             raise OSError(errno.EINVAL, "set but empty: fill it in, or unset it", name)
     return None
 
@@ -77,7 +79,10 @@ def _read(file: Path | str, source: str, root: Path | None = None) -> bytes:
 
 
 def _checked(key: bytes, source: str) -> bytes:
-    """Strips only the final line break: manifests may be signed with all the other bytes."""
+    """Strip trailing line breaks and reject an empty key.
+
+    Nothing else is stripped, because existing manifests may be signed with those exact bytes.
+    """
     key = key.rstrip(b"\r\n")
     if not key:
         raise OSError(errno.EINVAL, f"an empty key; {MAKE_ONE}", source)

@@ -1,4 +1,4 @@
-"""Catches a root that is not where its user meant it to be (F5.6)."""
+"""Detects a root path that is probably not what the user meant (F5.6)."""
 
 from __future__ import annotations
 
@@ -16,13 +16,15 @@ from quiesce.storage.format.manifest import FIRST_BYTES
 
 log = logger("quiesce.storage")
 
-Listing = tuple[list[str], list[str]]  # the names of folders, and of files
+Listing = tuple[list[str], list[str]]  # (folder names, file names)
 _MAX_LEVELS, _MAX_FOLDERS, _MAX_ENTRIES = 3, 200, 1000
 
 
 def root_path(given: Path | str) -> Path:
-    """The absolute path of a store's folder. Raises ValueError, unless a job already has snapshots
-    there: it gets a warning and keeps them."""
+    """Return the absolute path of a store's folder, or raise ValueError if it is unsuitable.
+
+    An unsuitable root that already holds snapshots is accepted with a warning.
+    """
     path = Path(given).absolute()
     try:
         path = given_path(given)
@@ -52,7 +54,7 @@ def _check_outside_snapshots(path: Path) -> None:
 
 
 def _has_manifest(folder: Path) -> bool:
-    """Other programs write files of that name, too."""
+    """Return whether the folder has a quiesce manifest, and not just a file of that name."""
     file = folder / names.MANIFEST
     with contextlib.suppress(OSError):
         return file.is_file() and next(durable.chunks_of(str(file)), b"").startswith(FIRST_BYTES)
@@ -60,13 +62,16 @@ def _has_manifest(folder: Path) -> bool:
 
 
 def root_near(path: Path) -> Path | None:
-    """Another root below or above this folder."""
+    """Return another root below or above this folder, or None."""
     below = root_below(lambda folder: _listing(path / folder), _MAX_FOLDERS)
     return path / below if below else next(filter(is_root, path.parents), None)
 
 
 def root_below(listing: Callable[[str], Listing], max_folders: int) -> str | None:
-    """The relative path of the nearest root. The search is bounded: this may be a whole volume."""
+    """Return the relative path of the nearest root below a folder, or None.
+
+    The search is bounded, because the folder may be an entire volume.
+    """
     queue = [""]
     for folder in islice(queue, max_folders):
         folders, files = listing(folder)

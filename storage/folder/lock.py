@@ -1,7 +1,7 @@
-"""The one writer's lock of a root, and who has it (F6.1).
+"""The writer's lock on a root, and diagnostics about who holds it (F6.1).
 
-A lock belongs to an open file, and a fork copies that: without care a data-loader worker would
-keep the root in use after its trainer has died. So a child lets go of what it inherited.
+The lock belongs to an open file, which a forked child inherits. A data-loader worker could thus
+keep the root locked after its trainer has died, so children close their copy.
 """
 
 from __future__ import annotations
@@ -21,12 +21,12 @@ from quiesce.storage.disk import durable
 log = logger("quiesce.storage")
 
 LIMIT_BYTES = 4096
-# Of whoever can write there: nothing else of it gets into messages.
+# The lock file's content is untrusted, so messages quote it only if it matches this.
 _TEXT = re.compile(r"pid ([0-9]{1,10}) on ([\w.-]{1,255}) since [0-9 :+-]{1,40}")
 
 
 class Lock:
-    """Of one root; `taken` is of this process alone."""
+    """A root's lock file. `taken` says whether this process holds it."""
 
     def __init__(self, path: Path) -> None:
         self._path, self._fd = path, -1
@@ -36,7 +36,10 @@ class Lock:
         return self._fd >= 0
 
     def take(self, mode: int) -> None:
-        """mode: of the file. Raises BlockingIOError naming the holder, OSError for the disk."""
+        """Take the lock, and give its file this mode.
+
+        Raises BlockingIOError naming the holder, or OSError if the disk fails.
+        """
         try:
             fd = durable.lock_file(self._path, mode)
         except BlockingIOError as error:
@@ -49,11 +52,11 @@ class Lock:
         holder = f"pid {os.getpid()} on {socket.gethostname()} since {since}\n"
         try:
             durable.replace_content(fd, holder.encode(), self._path)
-        except OSError as error:  # the lock is taken all the same, also on a full disk
+        except OSError as error:  # The lock is still held, even if the disk is full.
             log.warning("nobody will read who has this root: %s", error)
 
     def release(self) -> None:
-        """Safe to repeat."""
+        """Release the lock. Safe to repeat."""
         if self._fd >= 0:
             durable.close(self._fd)
             self._fd = -1
@@ -64,7 +67,7 @@ _inheritable: weakref.WeakSet[Lock] = weakref.WeakSet()
 
 
 def _not_mine() -> None:
-    """In a forked child. Closing its copy leaves the parent's lock as it is."""
+    """Close a forked child's copies of the locks, which leaves the parent's locks held."""
     for lock in list(_inheritable):
         lock.release()
 
@@ -73,18 +76,18 @@ os.register_at_fork(after_in_child=_not_mine)
 
 
 def holders(path: Path) -> Mapping[int, str]:
-    """{pid: command} of the processes that have this lock, as far as /proc shows them."""
+    """Return {pid: command} for the lock's holders that are visible in /proc."""
     found, real = {}, os.path.realpath(path)
     for pid in _numbers("/proc"):
         for fd in _numbers(f"/proc/{pid}/fd"):
             try:
-                # A path is compared, not a status: asking a file system that hangs would hang.
+                # Compare paths, because a stat could block on a hung file system.
                 if os.readlink(f"/proc/{pid}/fd/{fd}") != real:
                     continue
                 if "FLOCK" in Path(f"/proc/{pid}/fdinfo/{fd}").read_text():
                     words = Path(f"/proc/{pid}/cmdline").read_bytes().split(b"\0")
                     found[pid] = b" ".join(words).decode(errors="replace").strip()[:80]
-            except OSError:  # it ended meanwhile, or is another user's
+            except OSError:  # The process has exited, or belongs to another user.
                 continue
     return found
 
@@ -98,7 +101,10 @@ def _numbers(folder: str) -> Iterator[int]:
 
 
 def described(text: str, found: Mapping[int, str], here: str, path: Path) -> str:
-    """Who has a lock, since when, and how to look. text: what its holder wrote into it."""
+    """Describe who holds a lock, since when, and how to inspect that process.
+
+    `text` is the lock file's content, `found` comes from `holders`, and `here` is this host's name.
+    """
     match = _TEXT.fullmatch(text)
     writer = text if match else "another process"
     if match and match[2] != here:

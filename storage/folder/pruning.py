@@ -1,4 +1,4 @@
-"""Pruning by hand, where no controller is at work: what may go, and letting it go (F4.5, F4.6)."""
+"""Manual pruning of a root on which no controller is running (F4.5, F4.6)."""
 
 from __future__ import annotations
 
@@ -16,9 +16,14 @@ from quiesce.storage.format.selection import surplus
 
 @frozen
 class Rule:
-    """keep: how many of the current line stay, at least 1 (None: all of them). older_than_s: of
-    those beyond it, only what was written so long ago goes. left_s: what is off the line goes if
-    it was left so long ago (None: all of it stays)."""
+    """Selects the snapshots to delete.
+
+    Attributes:
+        keep: How many snapshots of the current line to retain, at least 1. None retains all.
+        older_than_s: Of the rest of the current line, delete only those at least this old.
+        left_s: Delete snapshots that left the current line at least this long ago. None retains
+            all.
+    """
 
     keep: int | None = None
     older_than_s: float = 0.0
@@ -29,10 +34,12 @@ class Rule:
             raise ValueError(f"keep must be at least 1, not {self.keep!r}")
 
     def lets_go(self, found: Catalog, now_s: float) -> list[CatalogEntry]:
-        """What may be deleted, oldest first: never the newest of the current line, nothing where
-        there is none, not what is off it with nobody knowing since when, nor by age what cannot
-        say its own."""
-        if found.newest is None:  # what was left behind is all there is
+        """Return the snapshots that may be deleted, oldest first.
+
+        The newest of the current line is never included, and nothing is if that line is empty. A
+        snapshot is also retained if the decision depends on a time that is unknown.
+        """
+        if found.newest is None:  # Only abandoned snapshots exist, so retain them.
             return []
         keep = len(found.eligible) if self.keep is None else self.keep
         beyond = surplus(found.eligible, found.newest, keep, frozenset(), lambda _: None)
@@ -57,7 +64,7 @@ class Rule:
 
 @frozen
 class Pruned:
-    """problem: why it is not, or not wholly, gone; None if it is (or would be)."""
+    """A snapshot selected for deletion. `problem` says why deleting it failed, if it did."""
 
     seen: CatalogEntry
     size_bytes: int
@@ -65,22 +72,28 @@ class Pruned:
 
 
 def prune(path: Path, rule: Rule, now_s: float, *, key: bytes | None = None) -> list[Pruned]:
-    """Delete what `rule` lets go, under the root's lock.
+    """Delete the snapshots that `rule` selects, under the root's lock.
 
-    Raises BlockingIOError naming who has the root, OSError, ValueError as `read_catalog`, and
-    `SnapshotRejected` when the newest of the current line is not whole: an older one may be what
-    is restored then, so nothing is deleted.
+    Raises:
+        BlockingIOError: Another process holds the root.
+        OSError: The disk failed.
+        ValueError: The lineage records contradict each other.
+        SnapshotRejected: The newest snapshot of the current line is damaged. Nothing is deleted,
+            because a restore may need an older one.
     """
     root = Root(path)
     with root.locked_as_it_is():
         chosen = would_prune(path, rule, now_s, key=key)
         if chosen:
-            durable.fsync_root(path)  # the newest is durable before an older one goes (F4)
+            durable.fsync_root(path)  # Make the newest durable before deleting older ones (F4).
         return [_let_go(root, pruned) for pruned in chosen]
 
 
 def would_prune(path: Path, rule: Rule, now_s: float, *, key: bytes | None = None) -> list[Pruned]:
-    """What `prune` would delete. Changes nothing and needs no lock. Raises as `prune`."""
+    """Return what `prune` would delete, without the lock and without changing anything.
+
+    Raises like `prune`.
+    """
     found = read_catalog(path, key)
     chosen = rule.lets_go(found, now_s)
     if chosen:

@@ -1,8 +1,8 @@
-"""Publish: one rename, and finding out what became of it (S2, F1).
+"""Publishes a snapshot with one rename, and determines the outcome (S2, F1).
 
-A rename can report an error and have happened. So no answer is believed: the disk is. Published
-is decided by our manifest being under the final name; not published, only by the folder having
-left its unpublished name for the trash, after which no late rename can find it.
+A rename can report an error and still have happened, so the outcome is read from the disk. The
+snapshot is published if its manifest is under the final name. It is known to be unpublished only
+once its folder has moved to the trash, where a late rename cannot find it.
 """
 
 from __future__ import annotations
@@ -25,19 +25,19 @@ from quiesce.storage.folder.root import Root
 log = logger("quiesce.storage")
 
 LOOK_AGAIN_S = 1.0
-# Nothing is there, or a file, a link, something that is no manifest: not ours in any case.
+# These errors mean that the final name holds nothing, or something that is not our snapshot.
 _SOMETHING_ELSE = {errno.ENOENT, errno.ENOTDIR, errno.ELOOP, errno.EINVAL, errno.EFBIG}
 
 
 @frozen
 class Publisher:
-    """`off_loop(function, *arguments)` runs disk work in a thread."""
+    """Publishes drafts. `off_loop(function, *arguments)` runs disk work in a thread."""
 
     root: Root
     off_loop: Callable[..., Awaitable[Any]]
 
     async def publish(self, draft: FolderDraft) -> Publication:
-        """Never raises for the disk: it looks until it knows, with a pause between looks."""
+        """Publish the draft, and poll until the outcome is known. Disk errors are not raised."""
         why = await self.off_loop(self._rename, draft)
         published = await self._until_known(draft)
         is_durable = published and await self.off_loop(self._make_durable, draft)
@@ -51,8 +51,11 @@ class Publisher:
             await asyncio.sleep(LOOK_AGAIN_S)
 
     def _rename(self, draft: FolderDraft) -> str:
-        """Why it did not happen, as far as that is known. Not if a newer controller has taken over:
-        its lock may not reach this host (F6)."""
+        """Try the rename, and return the reason if it appears to have failed, or else "".
+
+        It is skipped if a newer controller has taken over, which can happen when the lock is not
+        visible across hosts (F6).
+        """
         try:
             newest = self.root.newest_incarnation()
             if newest > draft.fence.incarnation:
@@ -67,15 +70,15 @@ class Publisher:
         return ""
 
     def _outcome(self, draft: FolderDraft) -> bool | None:
-        """True: published. False: it never will be. None: unknown, look again."""
+        """Return True if published, False if it never will be, or None if that is unknown."""
         try:
             if self._is_there(draft):
                 return True
             if self._claim(draft):
                 return False
-            # Somebody moved it before us: the rename after all, or the sweep of a newer start.
+            # The folder has already moved, by a late rename or by a newer controller's sweep.
             there = self._is_there(draft)
-            self.root.newest_incarnation()  # raises if the root itself is gone: a lost mount
+            self.root.newest_incarnation()  # This raises if the root is gone, as with a lost mount.
             return there
         except OSError as error:
             log.warning("%s: not known yet whether it is published: %s", draft.id, error)
@@ -85,11 +88,11 @@ class Publisher:
         durable.rename_noreplace(draft.path, self.root.path / draft.id)
 
     def _claim(self, draft: FolderDraft) -> bool:
-        """From now on it can't be published. False: somebody was here before us."""
+        """Make publishing impossible, or return False if the draft has already moved."""
         return self.root.claim(draft.name)
 
     def _is_there(self, draft: FolderDraft) -> bool:
-        """Is our manifest under the final name? Raises OSError if that cannot be seen."""
+        """Return whether our manifest is under the final name. Raises OSError if unknown."""
         try:
             data = manifest_bytes(self.root.path / draft.id)
         except OSError as error:
@@ -99,7 +102,7 @@ class Publisher:
         return hashlib.sha256(data).hexdigest() == draft.digest
 
     def _make_durable(self, draft: FolderDraft) -> bool:
-        """One fsync of the parent, never a second one (F1)."""
+        """Fsync the root and return whether that succeeded. It is never retried (F1)."""
         try:
             durable.fsync_root(self.root.path)
         except OSError as error:

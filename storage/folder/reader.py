@@ -1,5 +1,7 @@
-"""Looking at snapshots without changing anything and without the lock: for restore, for the
-command line. A snapshot is verified whole before anything in it is used (F3)."""
+"""Reads and verifies snapshots, without taking the lock or changing anything.
+
+Restores and commands both use this. A snapshot is fully verified before any of it is used (F3).
+"""
 
 from __future__ import annotations
 
@@ -18,10 +20,11 @@ from quiesce.storage.parts.part import SavedFolder, check_bytes, reject
 
 @frozen
 class Summary:
-    """One line of a list of snapshots. counts: what participants counted, as "gym.rollouts".
-    problem: why its manifest cannot be read, or None.
+    """One entry in a list of snapshots. It comes from the manifest, and no file is verified.
 
-    Only the manifest was looked at: `verify_snapshot` says whether the files are right.
+    Attributes:
+        counts: The counts that participants reported, under keys such as "gym.rollouts".
+        problem: Why the manifest cannot be read, or None.
     """
 
     id: str
@@ -35,21 +38,21 @@ class Summary:
 
 
 def opened(manifest: Manifest, root: Path) -> SavedSnapshot:
-    """A published snapshot that verified, in a folder below `root`."""
+    """Return a reader for a verified snapshot below `root`."""
     return manifest.verified(lambda part: SavedFolder(root, manifest.id, part, manifest.files))
 
 
 def list_snapshots(root: Path | str, key: bytes | None = None) -> list[Summary]:
-    """Every published snapshot below `root`, oldest first. Raises OSError."""
+    """Summarize every published snapshot below `root`, oldest first. Raises OSError."""
     path = Path(root)
     found = sorted(filter(names.is_snapshot, durable.names_in(path)), key=names.order_of)
     return [_summary(path / name, key) for name in found]
 
 
 def read_manifest(path: Path | str, key: bytes | None = None) -> Manifest:
-    """The manifest of the snapshot in folder `path`; its files are not looked at.
+    """Read the manifest of the snapshot in the folder `path`, without checking its files.
 
-    Raises `SnapshotRejected`, or OSError when the process itself is in trouble.
+    Raises `SnapshotRejected`, or OSError for errors unrelated to the snapshot.
     """
     manifest, folder = manifest_in(path, key), Path(path)
     if manifest.id != folder.name:
@@ -62,7 +65,7 @@ def read_manifest(path: Path | str, key: bytes | None = None) -> Manifest:
 
 
 def manifest_in(path: Path | str, key: bytes | None = None) -> Manifest:
-    """As `read_manifest`, of a folder with any name."""
+    """Read a manifest like `read_manifest`, but accept any folder name."""
     folder = Path(path)
     try:
         manifest = decode(manifest_bytes(folder), key)
@@ -77,7 +80,7 @@ def manifest_in(path: Path | str, key: bytes | None = None) -> Manifest:
 
 
 def manifest_bytes(folder: Path) -> bytes:
-    """Read below the folder that was opened, whatever takes its name meanwhile (F5.2)."""
+    """Return a folder's raw manifest, without following a symlink in its place (F5.2)."""
     fd = durable.open_below(folder.parent, (folder.name,))
     try:
         return durable.read_file(names.MANIFEST, LIMIT_BYTES, fd)
@@ -96,14 +99,15 @@ def verify_snapshot(path: Path | str, key: bytes | None = None) -> Manifest:
 
 
 def verify_aside(folder: Path, key: bytes | None = None) -> None:
-    """As `verify_snapshot`, of a folder with another name than its snapshot's."""
+    """Verify a snapshot like `verify_snapshot`, but accept any folder name."""
     check_files(folder, manifest_in(folder, key))
 
 
 def check_files(folder: Path, manifest: Manifest, read: Iterable[FileEntry] | None = None) -> None:
-    """Check the manifest's files. Opens only those that it also found by listing (F3.3).
+    """Check the presence, size and digest of the manifest's files, or raise `SnapshotRejected`.
 
-    read: those whose bytes count now; None: all.
+    Only files that were also found by listing the folder are opened (F3.3). If `read` is given,
+    only those files are hashed.
     """
     expected = {entry.path: entry for entry in manifest.files}
     try:

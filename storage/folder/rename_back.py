@@ -1,4 +1,4 @@
-"""A snapshot folder under a wrong name gets its own back (F6.9)."""
+"""Gives a renamed or copied snapshot folder its original name back (F6.9)."""
 
 from __future__ import annotations
 
@@ -16,8 +16,12 @@ from quiesce.storage.format import names
 
 @frozen
 class RenamedBack:
-    """snapshot: its id, and its folder's name now. aside: what was put aside for it, as
-    (name before, name now); None: nothing was in its place."""
+    """The result of `rename_back`.
+
+    Attributes:
+        snapshot: The snapshot's id, which is now its folder's name.
+        aside: The (old name, new name) of the folder that was quarantined, or None.
+    """
 
     snapshot: str
     aside: tuple[str, str] | None
@@ -30,12 +34,16 @@ class RenamedBack:
 
 
 def rename_back(root: Path | str, folder: Path | str, key: bytes | None = None) -> RenamedBack:
-    """Give a folder in `root` the name of the snapshot that is in it, if that is whole.
+    """Verify the snapshot in `folder`, a name or path in `root`, and rename it to its id.
 
-    folder: its name, or its path in the root. If the root has that snapshot already, and whole,
-    the copy is put aside; if what is there is damaged, that is. Aside is `quarantine_<name>`,
-    which nothing here deletes. Raises BlockingIOError while a controller has the root,
-    `SnapshotRejected` for a folder that is no whole snapshot of this root, OSError for the rest.
+    If an intact snapshot already has that name, the copy is quarantined instead. If a damaged one
+    has it, the damaged one is quarantined. That renames it to `quarantine_<name>`, which quiesce
+    never deletes.
+
+    Raises:
+        BlockingIOError: A controller holds the root.
+        SnapshotRejected: The folder is not an intact snapshot of this root.
+        OSError: The folder is not in the root, or the disk failed.
     """
     path = Path(root).absolute()
     try:

@@ -1,12 +1,12 @@
-"""A snapshot root: its lock, its identity, its incarnations, its trash (F4, F6).
+"""A snapshot root on disk, with its lock, identity, lineage and trash (F4, F6).
 
-    root.json                                   who this root is: a uuid, written once
-    lock                                        one writer per root; says who holds it
-    lineage/incarnation_000003                  one per controller start, by exclusive create
-    lineage/restored_000003-000001_000002-000004   what it goes on from ("nothing": a cold start)
+    root.json                                      the root's uuid, written once
+    lock                                           held by the one writer, and names it
+    lineage/incarnation_000003                     one per incarnation, created exclusively
+    lineage/restored_000003-000001_000002-000004   what it continues from, or "nothing"
 
-What counts in `lineage` are names: they cannot be torn. A record of going back on purpose says so
-in its file.
+Lineage is stored in file names, because a name cannot be partly written. A record's content only
+marks that the user explicitly chose the snapshot.
 """
 
 from __future__ import annotations
@@ -50,11 +50,12 @@ log = logger("quiesce.storage")
 
 _INCARNATION = re.compile("incarnation_([0-9]{6,12})")
 _RESTORED = re.compile("restored_([0-9]{6,12})-([0-9]{6,12})_([0-9]{6,12}-[0-9]{6,12}|nothing)")
-_UUID = re.compile("[0-9A-Za-z_.-]{1,128}")  # it gets into messages, and to servers
+# Restricted, because it appears in messages and is sent to servers.
+_UUID = re.compile("[0-9A-Za-z_.-]{1,128}")
 _LIMIT_BYTES = 4096
 _NOT_WRITABLE = (errno.EACCES, errno.EPERM, errno.EROFS, errno.ENOENT, errno.ENOTDIR)
 _STILL_OPEN = (errno.EBUSY, errno.ENOTEMPTY)
-_ON_PURPOSE = b"chosen\n"  # for people: the name alone decides
+_ON_PURPOSE = b"chosen\n"  # marks an explicit choice; the line depends only on the file's name
 
 
 @frozen
@@ -64,9 +65,9 @@ class _Identity:
 
 
 class Root(BaseRoot):
-    """A folder. Every method works on the disk.
+    """A snapshot root in a folder. Its methods do blocking I/O.
 
-    access: for whom everything is that is made here (F7).
+    `access` determines who may use the files that are created in it (F7).
     """
 
     def __init__(self, path: Path, access: Access = "private", key: bytes | None = None) -> None:
@@ -79,13 +80,15 @@ class Root(BaseRoot):
 
     @property
     def name(self) -> str:
-        """What a user types for this root."""
+        """The path or URL by which the user refers to this root."""
         return str(self.path)
 
     @contextlib.contextmanager
     def locked_as_it_is(self) -> Iterator[None]:
-        """With the lock of a root that is there. No incarnation begins, so that a restore which is
-        changing its process goes on in its own (F6.6)."""
+        """Hold the lock of an existing root without beginning an incarnation.
+
+        A restore that is moving to another process can therefore still continue afterwards (F6.6).
+        """
         mode = durable.status_of(self.path / "root.json").st_mode & 0o660
         self._locked(lambda: self._lock.take(mode))
         try:
@@ -107,8 +110,10 @@ class Root(BaseRoot):
             ) from error
 
     def _make_and_lock(self) -> None:
-        """Make the root if it is missing (not its parents: a volume that is not mounted must not
-        be replaced by a folder), and take the lock."""
+        """Create the root if it is missing, and take the lock.
+
+        Its parents are not created, so that an unmounted volume is not replaced by a plain folder.
+        """
         if not durable.exists(self.path):
             durable.make_directory(self.path, self.modes.directory)
             durable.fsync_root(self.path.parent)
@@ -124,7 +129,7 @@ class Root(BaseRoot):
         return "; it must be writable, and its parent must exist" + self._owner(error)
 
     def _owner(self, error: OSError) -> str:
-        """If that is why: root and lock are made by whoever was here first."""
+        """Return a hint if permission was denied because another user owns the root or lock."""
         if not isinstance(error, PermissionError):
             return ""
         for path in (self.path / "lock", self.path):
@@ -147,12 +152,12 @@ class Root(BaseRoot):
         return root_near(self.path)
 
     def _furnish(self) -> None:
-        """What is there before anything is written: the folder of the lineage, and the choice of
-        who may use all this, if it is another one than before (F7)."""
+        """Create the `lineage` folder, and update the modes if `access` has changed (F7)."""
         mode = self.modes.directory
         if not durable.exists(self._lineage):
             durable.make_directory(self._lineage, mode)
-        durable.close(durable.open_below(self.path, (self._lineage.name,)))  # no link (F5.2)
+        # Refuse a symlink (F5.2).
+        durable.close(durable.open_below(self.path, (self._lineage.name,)))
         has = durable.status_of(self._lineage)
         if has.st_uid == os.geteuid() and (has.st_mode ^ mode) & 0o772:
             tree.set_modes(self._lineage, mode)
@@ -202,7 +207,7 @@ class Root(BaseRoot):
             durable.point("going_back")
 
     def _enter(self, name: str, data: bytes = b"") -> None:
-        """One more file of the lineage, durably. Raises FileExistsError."""
+        """Durably add a file to `lineage`. Raises FileExistsError."""
         durable.write_file(self._lineage / name, data)
         durable.fsync_directory(self._lineage)
 
@@ -236,7 +241,7 @@ class Root(BaseRoot):
         return opened(manifest, self.path)
 
     def put_aside(self, rejected: Sequence[SnapshotRejected]) -> None:
-        """A start never deletes these (F4.3)."""
+        """Rename rejected snapshots to `quarantine_<id>`, which is never deleted (F4.3)."""
         for error in rejected:
             log.warning("%s; put aside as quarantine_%s", error, error.snapshot)
             aside = self.path / f"quarantine_{error.snapshot}"
@@ -245,8 +250,11 @@ class Root(BaseRoot):
             durable.fsync_root(self.path)
 
     def claim(self, name: str, *, durably: bool = False) -> bool:
-        """Rename to trash, then delete. durably: fsync the rename before anything is deleted. What
-        cannot be deleted now goes with `empty_trash`, or at the next start."""
+        """Rename a folder to trash and delete it, or return False if it is already gone.
+
+        With `durably`, the rename is fsynced first. Anything that cannot be deleted now is left for
+        `empty_trash` or the next start.
+        """
         trash = self._to_trash(name)
         if trash is None:
             return False
@@ -274,13 +282,14 @@ class Root(BaseRoot):
             say("%s will be deleted later: %s", trash, error)
 
     def empty_trash(self) -> None:
-        """Try again what could not be deleted: on NFS an open file keeps its folders (F8.6)."""
+        """Retry failed deletions. On NFS, an open file blocks deleting its folder (F8.6)."""
         for trash in sorted(self._undeleted):
             with contextlib.suppress(OSError):
                 tree.remove_tree(trash)
                 self._undeleted.remove(trash)
 
     def _identify(self) -> None:
+        """Create `root.json` if it is missing, and read the root's uuid from it."""
         path, new = self.path / "root.json", self.path / "root.json.new"
         if not durable.exists(path):
             if durable.exists(new):
@@ -309,7 +318,7 @@ class Root(BaseRoot):
         self._enter(incarnation_name(self.incarnation))
 
     def _try_rename(self) -> None:
-        """Publishing is one rename of a folder: say at once where that cannot be done (F1)."""
+        """Fail at startup if folders cannot be renamed here, since publishing needs that (F1)."""
         name = names.draft_name(Fence(self.uuid, self.incarnation, 0))
         tried, trash = self.path / name, self.path / names.trash_name(name)
         durable.make_directory(tried)
@@ -326,9 +335,12 @@ class Root(BaseRoot):
         self._delete(trash)
 
     def _sweep(self) -> None:
-        """Folders that nobody published go to the trash: a late rename cannot undo that. Unknown
-        folders stay. What is in the trash goes once its name is durable: another process may have
-        ended between the two, and no crash leaves half a snapshot under its own name (F4)."""
+        """Move unpublished folders to the trash, so that they cannot be published, and empty it.
+
+        Folders with unknown names are left alone. The root is fsynced before anything is deleted,
+        because another process may have died between its rename and its fsync. Otherwise a crash
+        could leave half a snapshot under its original name (F4).
+        """
         for name in filter(names.is_draft, durable.names_in(self.path)):
             log.info("sweeping %s: never published", name)
             self._to_trash(name)
@@ -339,19 +351,19 @@ class Root(BaseRoot):
 
 
 def incarnation_name(incarnation: int) -> str:
-    """Its file in `lineage`."""
+    """Return the name of an incarnation's file in `lineage`."""
     return f"incarnation_{incarnation:06}"
 
 
 def is_lineage(name: str) -> bool:
-    """Is this the name of a file in `lineage` that counts?"""
+    """Return whether `name` is a valid name for a file in `lineage`."""
     return bool(_INCARNATION.fullmatch(name) or _RESTORED.fullmatch(name))
 
 
 def read_records(root: Path, known: dict[str, Record] | None = None) -> list[Record]:
-    """What each incarnation went on from; without the lock, for the command line too.
+    """Read a root's lineage records. This needs no lock, so commands can use it too.
 
-    known: those that were read before, by the names of their files, which never change.
+    `known` caches records by file name, which is safe because the files never change.
     """
     known = {} if known is None else known
     lineage = root / "lineage"
@@ -367,7 +379,7 @@ def read_records(root: Path, known: dict[str, Record] | None = None) -> list[Rec
 
 
 def read_identity(root: Path) -> str:
-    """The root's uuid. Raises OSError, also for a damaged `root.json`."""
+    """Return the root's uuid. Raises OSError if `root.json` is unreadable or damaged."""
     path = root / "root.json"
     try:
         said = read(_Identity, strict_loads(durable.read_file(path, _LIMIT_BYTES)), path.name)

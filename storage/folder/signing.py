@@ -18,7 +18,12 @@ from quiesce.storage.format.manifest import Manifest, encode, is_signed
 
 @frozen
 class Signed:
-    """changed: its manifest was replaced. problem: why it is refused, or None."""
+    """The result of signing one snapshot.
+
+    Attributes:
+        changed: Whether its manifest was replaced.
+        problem: Why it was not signed, or None.
+    """
 
     id: str
     changed: bool = False
@@ -30,8 +35,8 @@ def sign(
 ) -> Iterator[Signed]:
     """Verify and sign each snapshot under the root's lock. Raises OSError.
 
-    The newest goes first, so a restore with the key never goes back after an interruption.
-    only: one snapshot, for which the caller vouches.
+    The newest is signed first, so that after an interruption a restore with the key does not fall
+    back to an older one. `only` selects a single snapshot, which the caller vouches for.
     """
     identity = read_identity(root.path)
     with root.locked_as_it_is():
@@ -50,7 +55,8 @@ def sign(
             except SnapshotRejected as error:
                 yield Signed(snapshot, problem=f"{error.what}: {error.why}")
                 continue
-            data = encode(manifest, key)  # of what was verified, whatever the file holds by now
+            # Sign what was verified, even if the file has changed since.
+            data = encode(manifest, key)
             if changed := data != manifest_bytes(root.path / snapshot):
                 root.replace_manifest(snapshot, data)
             yield Signed(snapshot, changed)

@@ -1,10 +1,10 @@
-"""FolderStore: snapshots as folders below one root (specs/folder.md).
+"""The store that keeps snapshots as folders below one root (specs/folder.md).
 
     tmp_000003-000012_<nonce>  --publish-->  snapshot_000003-000012
     either  --claim-->  trash_...  -->  deleted
 
-Each coroutine does its disk work in a thread, one at a time. A caller that is cancelled leaves
-the thread to finish; `close` waits for it before it lets the root go.
+Coroutines do their disk work in a thread, one at a time. If the caller is cancelled, the thread
+still finishes, and `close` waits for it before releasing the root.
 """
 
 from __future__ import annotations
@@ -72,16 +72,18 @@ class FolderStore(BaseStore[FolderDraft]):
         path = root_path(root)
         super().__init__(Root(path, access, key_of(key, path)), keep_latest)
         self._logs: dict[str, Log] = {}
-        self._unused: set[str] = set()  # by the last snapshot
+        self._unused: set[str] = set()  # logs that the last snapshot did not use
         self._executor = DiskExecutor()
         self._publisher = Publisher(self._root, self._run)
 
     @property
     def access(self) -> Access:
+        """Who may use the files in the root."""
         return self._root.access
 
     @property
     def root(self) -> Path:
+        """The absolute path of the store's folder."""
         return self._root.path
 
     def log_access(self) -> LogAccess:
@@ -105,12 +107,12 @@ class FolderStore(BaseStore[FolderDraft]):
             task.cancel()
         if left := await self._executor.end(self._publishing, CLOSE_WAIT_S):
             log.warning("%s is let go; left running: %s", self.root, ", ".join(left))
-        self._logs.clear()  # open files keep a volume from being unmounted
+        self._logs.clear()  # Open files would prevent unmounting the volume.
         self._root.release()
 
     def _new_draft(self, fence: Fence) -> FolderDraft:
         draft = FolderDraft(self.root, fence, self._executor.parts, self._logs)
-        if durable.exists(self.root / draft.id):  # since the fence was given out
+        if durable.exists(self.root / draft.id):  # It appeared after the fence was issued.
             raise FileExistsError(errno.EEXIST, names.said_of([draft.id]), str(self.root))
         durable.make_directory(draft.path, self._root.modes.directory)
         durable.point("begun")
@@ -120,7 +122,7 @@ class FolderStore(BaseStore[FolderDraft]):
         super()._seal(draft, body)
         unused = self._logs.keys() - draft.carried
         for name in unused & self._unused:
-            self._logs.pop(name, None)  # two snapshots were without it
+            self._logs.pop(name, None)  # Two snapshots in a row did not use this log.
         self._unused = unused
 
     async def _rename(self, draft: FolderDraft) -> Publication:
@@ -131,5 +133,6 @@ class FolderStore(BaseStore[FolderDraft]):
         super()._prune(kept_anchors, keep)
 
     def _begin_restore(self, chosen: str | None) -> None:
-        self._logs.clear()  # what comes back may have the keys and versions of what is left
+        # Restored records may have the same keys and versions as logged ones, but other content.
+        self._logs.clear()
         super()._begin_restore(chosen)

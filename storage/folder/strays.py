@@ -40,7 +40,10 @@ def in_part(strays: Sequence[str], part: str) -> list[str]:
 
 
 def clear_parts(folder: Path, manifest: Manifest) -> None:
-    """Warn, and move strays out of the parts: a participant may load all that its folder holds."""
+    """Warn about stray files, and move them out of the participants' folders.
+
+    A participant may load everything that its folder contains.
+    """
     if not (strays := strays_in(folder, manifest)):
         return
     aside = f"{ASIDE}/{secrets.token_hex(4)}"

@@ -1,4 +1,4 @@
-"""The fingerprint of a topology: what must be equal at restore."""
+"""Hashes and compares topologies, which must be equal at save and at restore."""
 
 from __future__ import annotations
 
@@ -8,19 +8,19 @@ from typing import Any
 
 from quiesce.storage.format.jsontext import as_read, canonical
 
-_AT_MOST = 5  # differences named; the rest is counted
+_AT_MOST = 5  # differences to list; the rest are only counted
 
 
 def fingerprint(topology: Mapping[str, Any]) -> str:
-    """SHA-256, in hex, of the topology's canonical JSON. Order of keys does not matter.
+    """Return the hex SHA-256 of the topology's canonical JSON, which ignores key order.
 
-    Raises ValueError or TypeError for what JSON cannot hold.
+    Raises ValueError or TypeError for a value that JSON cannot represent.
     """
     return hashlib.sha256(canonical(as_read(topology))).hexdigest()
 
 
 def difference(saved: Mapping[str, Any], now: Mapping[str, Any]) -> str:
-    """What differs, as a sentence for people; empty when nothing does."""
+    """Describe how two topologies differ, or return "" if they are equal."""
     found = list(_differences(as_read(saved), as_read(now), ""))
     if not found:
         return ""

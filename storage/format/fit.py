@@ -1,4 +1,4 @@
-"""Does a snapshot belong to this root, this topology, these participants?"""
+"""Checks that a snapshot matches this root, topology and set of participants."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ OTHER_TOPOLOGY = "start the job as it was, or start from the trainer's checkpoin
 def check_fit(
     manifest: Manifest, root: str, topology: Mapping[str, Any], formats: Mapping[str, int]
 ) -> None:
-    """Raises `SnapshotRejected`, for versions with both numbers."""
+    """Raise `SnapshotRejected` if the root, a format version or the topology differs."""
     check_root(manifest, root)
     check_formats(manifest, formats, sorted(manifest.formats.keys() | formats.keys()))
     topology = _as_far_as_saved(topology, manifest.topology)
@@ -29,7 +29,10 @@ def check_fit(
 
 
 def _as_far_as_saved(now: Any, saved: Any) -> Any:
-    """Of what was `restart_only` the snapshot has nothing, so it may have any mode now (R10)."""
+    """Return the topology `now`, with `restart_only` wherever the saved one has that mode.
+
+    A snapshot holds no state of a `restart_only` server, so its current mode is irrelevant (R10).
+    """
     if not (isinstance(now, Mapping) and isinstance(saved, Mapping)):
         return now
     if saved.get("mode") == "restart_only":
@@ -44,7 +47,10 @@ def check_root(manifest: Manifest, root: str) -> None:
 
 
 def check_formats(manifest: Manifest, formats: Mapping[str, int], of: Iterable[str]) -> None:
-    """formats: which versions the participants here read. of: the participants to look at."""
+    """Raise `SnapshotRejected` if a participant in `of` was saved in another format version.
+
+    `formats` holds the version that each participant of this program reads.
+    """
     for name in of:
         saved, now = manifest.formats.get(name), formats.get(name)
         if saved != now:

@@ -1,4 +1,4 @@
-"""JSON as this package writes and reads it: no NaN, no key twice, one form per value."""
+"""Strict JSON for snapshots, with no NaN, no duplicate keys and one encoding per value."""
 
 from __future__ import annotations
 
@@ -14,33 +14,36 @@ import msgspec
 from quiesce.fsm.ports.plain import plain
 from quiesce.fsm.ports.strict import encoded
 
-MAX_NAMED = 10  # keys in one message
+MAX_NAMED = 10  # duplicate keys to list in an error message
 
 
 def as_read(value: Any) -> Any:
-    """A JSON-able value as it comes back: keys are texts, which sort otherwise than numbers.
+    """Return the value as it would be after a round trip through JSON.
 
-    Raises as `canonical`; ValueError also for keys that are the same as texts.
+    Keys become strings, which sort differently from numbers. Raises like `canonical`, and also
+    raises ValueError if two keys become the same string.
     """
     return strict_loads(json.dumps(value, allow_nan=False).encode())
 
 
 def canonical(value: Any) -> bytes:
-    """The one byte form of what JSON gave, for digests: sorted keys, no spaces.
+    """Encode a parsed JSON value for hashing, with sorted keys and no spaces.
 
-    Raises ValueError for NaN and infinities, TypeError for what JSON has no form for.
+    Raises ValueError for NaN and infinities, and TypeError for a type that JSON lacks.
     """
     return json.dumps(value, sort_keys=True, separators=(",", ":"), allow_nan=False).encode()
 
 
 def line(value: Any, where: str) -> bytes:
-    """One record of a JSONL file. Raises `BadValue` for what JSON would lose (S12), with
-    `where` it was to be written."""
+    """Encode a value as one line of a JSONL file.
+
+    Raises `BadValue`, naming the destination `where`, if JSON would lose information (S12).
+    """
     return encoded(value, where).encode() + b"\n"
 
 
 def appender(append: Callable[[bytes], object], name: str) -> Callable[[Any], None]:
-    """A function that appends one record to the file `name`. It raises as `line`."""
+    """Return a function that appends one record to the file `name` and raises like `line`."""
     numbers = itertools.count(1)
 
     def write(record: Any) -> None:
@@ -53,16 +56,21 @@ _DECODE = msgspec.json.Decoder().decode
 
 
 def loads(data: bytes | str) -> Any:
-    """As `json.loads`, in a third of the time: for many records, or long ones, of our own writing.
-    `strict_loads` is for what somebody else wrote."""
+    """Parse JSON that quiesce wrote, about three times as fast as `json.loads`.
+
+    Use `strict_loads` for untrusted input.
+    """
     try:
         return _DECODE(data)
-    except (msgspec.DecodeError, ValueError, RecursionError):  # half a surrogate pair, say
+    except (msgspec.DecodeError, ValueError, RecursionError):  # such as a lone surrogate
         return json.loads(data)
 
 
 def strict_loads(data: bytes) -> Any:
-    """What somebody else wrote. ValueError: no JSON, NaN, infinite, a key twice, too deep."""
+    """Parse untrusted JSON.
+
+    Raises ValueError for invalid JSON, NaN, infinities, duplicate keys or excessive nesting.
+    """
     try:
         return json.loads(
             data,
@@ -80,7 +88,7 @@ def _no_constant(text: str) -> Any:
 
 def _finite(text: str) -> float:
     number = float(text)
-    if math.isinf(number):  # 1e999: JSON could not say again what was read
+    if math.isinf(number):  # 1e999 parses as infinity, which JSON cannot encode again.
         raise ValueError(f"{text[:32]} is too large for a number")
     return number
 

@@ -1,4 +1,4 @@
-"""A text key is the same key however an editor or a shell saved it (F10.2)."""
+"""Normalizes a text key, so that it is the same however an editor or shell saved it (F10.2)."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ _DOUBTS = {
 
 
 def normalized(key: bytes) -> bytes:
-    """The bytes that sign: the bare text in UTF-8, or a binary key as it is."""
+    """Return the bytes to sign with, which are a text key's bare UTF-8 or a binary key as is."""
     text = _text(key)
     return text.encode() if text else key
 
@@ -37,13 +37,14 @@ def is_blank(key: bytes) -> bool:
 
 
 def doubt(key: bytes) -> str | None:
-    """Why this may not be the key that was meant. Never quotes it."""
+    """Return why this may not be the intended key, or None. The reason never quotes the key."""
     if (text := _text(key)) is None:
         return "is not plain text"
     return next((why for pattern, why in _DOUBTS.items() if re.search(pattern, text)), None)
 
 
 def _text(key: bytes) -> str | None:
+    """Return the key as text without surrounding blanks or quotes, or None if it is binary."""
     wide = next((name for start, name in _ENCODINGS.items() if re.match(start, key)), None)
     try:
         # Stripping a final line break leaves half a character in big-endian text.

@@ -1,9 +1,9 @@
-"""Which snapshots are eligible: those on the chain of what was restored (F6).
+"""Computes the current line, the snapshots that a plain restore may choose from (F6).
 
-A root may hold snapshots that no living history contains: an old controller published one after
-a new one had taken over, or somebody chose to go on from an older one. Going back to such a
-snapshot would revive rollouts whose results were trained on already. So each incarnation says
-durably what it goes on from, and the chain is followed backwards from the last such record.
+A root can hold snapshots that are not part of the job's history: an old controller published one
+after a new controller took over, or the user went back to an older one. Restoring such a snapshot
+would revive rollouts whose results were already trained on. So each incarnation durably records
+which snapshot it continues from, and that chain is followed backwards from the last record.
 """
 
 from __future__ import annotations
@@ -22,10 +22,14 @@ _ANEW = "call restore() without the token, which is used up"
 
 @frozen(order=True)
 class Record:
-    """From `at` (incarnation, sequence) on, the history is that of `restored` (None: nothing).
+    """A lineage record, which says which snapshot an incarnation continues from.
 
-    on_purpose: somebody chose it, while newer ones were there (R9). made_s: when, in seconds since
-    the epoch; for people."""
+    Attributes:
+        at: The (incarnation, sequence) from which the record applies.
+        restored: The snapshot that was restored, or None for a start from nothing.
+        on_purpose: Whether the user explicitly chose that snapshot (R9).
+        made_s: When the record was written, in seconds since the epoch.
+    """
 
     at: Order
     restored: str | None
@@ -35,8 +39,12 @@ class Record:
 
 @frozen
 class Left:
-    """A snapshot that is not on the current line, and the record since which it is not; None: no
-    record contains it (its controller said nothing of what it went on from)."""
+    """A snapshot that is not on the current line.
+
+    Attributes:
+        by: The record that took it off the line, or None if it was never on the line because its
+            controller left no record.
+    """
 
     snapshot: str
     by: Record | None
@@ -47,7 +55,10 @@ class Left:
 
 
 def eligible(snapshots: Iterable[str], records: Iterable[Record]) -> list[str]:
-    """The ids on the chain, newest first. Raises ValueError for a record that names a later one."""
+    """Return the ids on the current line, newest first.
+
+    Raises ValueError if a record claims to have restored a snapshot newer than itself.
+    """
     in_order = sorted(records, key=_at)
     by_record: dict[Record | None, list[Order]] = {}
     ids = {order_of(snapshot): snapshot for snapshot in snapshots}
@@ -66,13 +77,14 @@ def eligible(snapshots: Iterable[str], records: Iterable[Record]) -> list[str]:
                 f"record {record.at} says that it restored {record.restored}, a later one"
             )
         record = _record_of(limit, in_order)
-        if record is None and limit in ids:  # it was chosen, whatever is known of its past
+        # A restored snapshot is on the line even if it has no record of its own.
+        if record is None and limit in ids:
             chain.append(limit)
     return [ids[order] for order in sorted(chain, reverse=True)]
 
 
 def left_behind(snapshots: Iterable[str], records: Iterable[Record]) -> list[Left]:
-    """Those that are not on the current line, newest first, and since when."""
+    """Return the snapshots off the current line, newest first, with what abandoned each."""
     everything, in_order = set(snapshots), sorted(records, key=_at)
     off = everything - set(eligible(everything, in_order))
     newest_first = sorted(off, key=order_of, reverse=True)
@@ -80,10 +92,10 @@ def left_behind(snapshots: Iterable[str], records: Iterable[Record]) -> list[Lef
 
 
 def _left_by(newest_first: Iterable[str], in_order: list[Record]) -> Iterator[Record | None]:
-    """For each the first of the records since which it was never on the line again; None where no
-    record had it on the line at all.
+    """Yield for each snapshot the record that took it off the line for the last time.
 
-    One pass for all: a root lives through thousands of starts, and each save asks.
+    Yields None for a snapshot that was never on the line. All snapshots share one pass, because
+    every save calls this and a root can have thousands of records.
     """
     back = [
         (limit, number, under)
@@ -92,11 +104,13 @@ def _left_by(newest_first: Iterable[str], in_order: list[Record]) -> Iterator[Re
         and (under := _number_of(limit := order_of(record.restored), in_order)) is not None
         and under < number
     ]
-    last = list(range(len(in_order)))  # the last record whose line goes through each
+    # For each record, the last record whose line passes through it.
+    last = list(range(len(in_order)))
     for _, number, under in reversed(back):
         last[under] = max(last[under], last[number])
     back.sort()
-    last_with = list(range(len(in_order)))  # and has the snapshot that is asked for
+    # The same, counting only lines that contain the snapshot being examined.
+    last_with = list(range(len(in_order)))
     for order in map(order_of, newest_first):
         while back and back[-1][0] >= order:
             _, number, under = back.pop()
@@ -106,8 +120,10 @@ def _left_by(newest_first: Iterable[str], in_order: list[Record]) -> Iterator[Re
 
 
 def check_take_over(fence: Fence, root: str, incarnation: int, done: Iterable[Order]) -> None:
-    """May another process go on in the incarnation of `fence`? done: what was recorded and
-    published. Raises ValueError naming what happened since, and what to call (F6)."""
+    """Raise ValueError unless this process may continue the restore that `fence` began (F6).
+
+    `done` holds the positions of all lineage records and published snapshots.
+    """
     if fence.root != root:
         raise ValueError(
             f"the restore was begun in root {fence.root}, this is {root}: give both processes the "
@@ -123,7 +139,7 @@ def check_take_over(fence: Fence, root: str, incarnation: int, done: Iterable[Or
 
 
 def _record_of(order: Order, in_order: list[Record]) -> Record | None:
-    """The record under which a snapshot was taken: the last one of its incarnation before it."""
+    """Return the last record of the snapshot's incarnation that precedes it, if any."""
     number = _number_of(order, in_order)
     return None if number is None else in_order[number]
 

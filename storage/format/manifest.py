@@ -1,4 +1,7 @@
-"""The manifest: what a snapshot holds, written last and read strictly before anything else (F3)."""
+"""Encodes, signs and decodes the manifest, which lists what a snapshot holds.
+
+The manifest is written last, and is read and strictly validated before any other file (F3).
+"""
 
 from __future__ import annotations
 
@@ -34,15 +37,15 @@ FIRST_BYTES = b'{\n "anchor": '
 GIVE_KEY = "give the key that it was signed with: QUIESCE_KEY_FILE, key=... or --key-file"
 SIGN_COMMAND = "quiesce sign ROOT"
 NOT_SIGNED = f"if you trust everyone who could write to the root, run: {SIGN_COMMAND}"
-# Only a key of the manifest itself stands like this: what lies deeper is indented further, and no
-# text has a line break.
+# Only top-level keys follow a newline and exactly one space, because nested keys are indented
+# further and JSON strings contain no raw newlines.
 _DIGEST = re.compile(rb'\n "digest": "([a-z0-9:-]{1,100})",')
-_LINE = re.compile(rb'\n *+("(?:[^"\\]++|\\.)*+":)? ?')  # how one begins, with its key
+_LINE = re.compile(rb'\n *+("(?:[^"\\]++|\\.)*+":)? ?')  # A line's indentation and key.
 _VERSION = re.compile(rb'\n "schema_version": ([0-9]{1,9}),')
 
 
 class BadManifest(ValueError):
-    """Bytes that are no manifest to go by. way_out: as of `SnapshotRejected`."""
+    """The bytes are not a valid manifest. `way_out` tells the user what to do."""
 
     def __init__(self, why: str, way_out: str = DAMAGED) -> None:
         super().__init__(why)
@@ -51,11 +54,14 @@ class BadManifest(ValueError):
 
 @frozen
 class Body:
-    """What the engine puts into a manifest.
+    """The fields of a manifest that the engine supplies.
 
-    topology: what must be equal at restore. config: the resolved configuration, for people.
-    anchor: the trainer checkpoint that the snapshot belongs to. formats: each participant's
-    format version. facts: what each participant returned.
+    Attributes:
+        topology: The settings that must be equal at restore.
+        config: The resolved configuration, for information only.
+        anchor: The trainer checkpoint that the snapshot belongs to.
+        formats: Each participant's format version.
+        facts: What each participant returned when it saved.
     """
 
     topology: dict[str, Any]
@@ -67,31 +73,31 @@ class Body:
 
 @frozen
 class Manifest(Body):
-    """All of a snapshot but its bytes. parent: the snapshot that this one went on from."""
+    """A snapshot's complete metadata. `parent` is the snapshot that this one continues from."""
 
     schema_version: int
     id: str
     fence: Fence
     parent: str | None
-    created_at: str  # for people; nothing decides by it
+    created_at: str  # ISO 8601, in UTC; never used to order snapshots
     fingerprint: str
     files: tuple[FileEntry, ...]
     counts: dict[str, int]
 
     def verified(self, part: Callable[[str], SavedPart]) -> SavedSnapshot:
-        """part: opens a participant's folder, wherever its bytes are."""
+        """Return this verified snapshot as a `SavedSnapshot` whose parts are opened by `part`."""
         return SavedSnapshot(self.id, self.fence, self.anchor, self.facts, self.formats, part)
 
 
 def body_of(data: Any) -> Body:
-    """The body given to `seal`, checked. Raises `BadInput` naming every bad key."""
+    """Validate the body that was passed to `seal`. Raises `BadInput` naming every bad key."""
     return read(Body, write(data), "the manifest's body")
 
 
 def encode(manifest: Manifest, key: bytes | None = None) -> bytes:
-    """The bytes of `manifest.json`, with a digest of itself.
+    """Return the bytes of `manifest.json`, including its own digest or signature.
 
-    Raises ValueError or TypeError for values that JSON cannot hold.
+    Raises ValueError or TypeError for a value that JSON cannot represent.
     """
     return _encode(manifest, key and normalized(key))
 
@@ -99,16 +105,19 @@ def encode(manifest: Manifest, key: bytes | None = None) -> bytes:
 def _encode(manifest: Manifest, key: bytes | None) -> bytes:
     body = as_read(write(manifest))
     whole = {**body, "digest": _digest(canonical(body), key)}
-    try:  # as json.dumps has it below, which takes ten times as long
+    try:  # This gives the same bytes as the fallback below, ten times as fast.
         plain = json.dumps(whole, sort_keys=True, allow_nan=False).encode()
         return msgspec.json.format(plain, indent=1) + b"\n"
-    except msgspec.DecodeError:  # half a surrogate pair, as in a path that is no UTF-8
+    except msgspec.DecodeError:  # a lone surrogate, as in a path that is not UTF-8
         return json.dumps(whole, indent=1, sort_keys=True, allow_nan=False).encode() + b"\n"
 
 
 def to_publish(manifest: Manifest, key: bytes | None = None) -> bytes:
-    """As `encode`. Raises ValueError also for what `decode` would refuse: it would be published,
-    and never restored. `BadValue` names the participant that has most of one that is too long."""
+    """Encode a manifest, and check that it can be decoded again.
+
+    Raises ValueError if it cannot, because the snapshot could never be restored. If it is too long,
+    the error is a `BadValue` that names the participant with the largest share.
+    """
     data = encode(manifest, key)
     if len(data) > LIMIT_BYTES:
         shares = _shares(manifest)
@@ -120,7 +129,7 @@ def to_publish(manifest: Manifest, key: bytes | None = None) -> bytes:
 
 
 def _shares(manifest: Manifest) -> Counter[str]:
-    """Bytes by participant, about."""
+    """Estimate how many bytes of the manifest each participant accounts for."""
     shares = Counter[str]()
     for said in (manifest.facts, manifest.topology):
         shares.update({name: len(canonical(value)) for name, value in said.items()})
@@ -130,7 +139,7 @@ def _shares(manifest: Manifest) -> Counter[str]:
 
 
 def decode(data: bytes, key: bytes | None = None) -> Manifest:
-    """The reverse of `encode`. Raises `BadManifest` for anything that `encode` did not write."""
+    """Parse a manifest. Raises `BadManifest` for anything that `encode` did not write."""
     try:
         manifest = read(Manifest, strict_loads(_authenticated(data, key)), MANIFEST)
         whole = any(_encode(manifest, form) == data for form in _forms(key))
@@ -148,27 +157,29 @@ def decode(data: bytes, key: bytes | None = None) -> Manifest:
 
 
 def _forms(key: bytes | None) -> Iterable[bytes | None]:
-    """A signature made with a key file's exact bytes is valid too (F10.2)."""
+    """Return the normalized key and the raw key, since a signature by either is valid (F10.2)."""
     return dict.fromkeys((key and normalized(key), key))
 
 
 def is_signed(data: bytes) -> bool:
-    """Does it carry a signature, valid or not?"""
+    """Return whether the manifest has a signature, valid or not."""
     digest = _DIGEST.search(data)
     return digest is not None and digest[1].startswith(b"hmac-")
 
 
 def claims_to_be(data: bytes, snapshot: str, root: str) -> bool:
-    """Does a manifest name itself as this snapshot of this root? It may be anybody's, so it is
-    searched and not parsed."""
+    """Return whether a manifest claims to be this snapshot of this root.
+
+    The bytes are untrusted, so they are searched and not parsed.
+    """
     named = f'\n "id": {json.dumps(snapshot)},\n', f'\n  "root": {json.dumps(root)},\n'
     return all(text.encode() in data for text in named)
 
 
 def _authenticated(data: bytes, key: bytes | None) -> bytes:
-    """The body in its canonical form, once its digest is checked. Raises BadManifest.
+    """Check the digest and return the body in canonical form, or raise `BadManifest`.
 
-    With a key, bytes of others are never parsed: before the check only white space is taken out.
+    Only white space is removed before the check, so with a key, forged bytes are never parsed.
     """
     version, digest = _VERSION.search(data), _DIGEST.search(data)
     if version and int(version[1]) != SCHEMA_VERSION:
@@ -183,12 +194,12 @@ def _authenticated(data: bytes, key: bytes | None) -> bytes:
 
 
 def _without_spaces(data: bytes, digest: re.Match[bytes]) -> bytes:
-    """The canonical form of what `encode` made, and no digest."""
+    """Return the encoded manifest in canonical form, without its digest."""
     body = data[: digest.start()] + data[digest.end() :].removesuffix(b"\n")
     try:
         return msgspec.json.format(body, indent=-1)
-    except (msgspec.MsgspecError, RecursionError):  # half a surrogate pair, or no JSON
-        return _LINE.sub(rb"\1", body)  # the same, thirty times as slow
+    except (msgspec.MsgspecError, RecursionError):  # a lone surrogate, or invalid JSON
+        return _LINE.sub(rb"\1", body)  # equivalent, but thirty times as slow
 
 
 def counts_of(files: Iterable[FileEntry]) -> dict[str, int]:
@@ -197,14 +208,14 @@ def counts_of(files: Iterable[FileEntry]) -> dict[str, int]:
 
 
 def _digest(body: bytes, key: bytes | None) -> str:
-    """body: in its canonical form."""
+    """Return the SHA-256 of a canonical body, or its HMAC if there is a key."""
     if key is None:
         return "sha256:" + hashlib.sha256(body).hexdigest()
     return "hmac-sha256:" + hmac.new(key, body, hashlib.sha256).hexdigest()
 
 
 def _why(digest: bytes, key: bytes | None) -> tuple[str, str]:
-    """And the way out."""
+    """Return why the digest does not match, and what the user should do."""
     if digest.startswith(b"hmac-") and key is None:
         return "it is signed, and no key is configured", GIVE_KEY
     if not digest.startswith(b"hmac-") and key is not None:

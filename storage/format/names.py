@@ -1,6 +1,7 @@
-"""Names of folders below a root, and the ids in them. Nothing but these is ever opened (F5).
+"""Builds and validates snapshot ids and the names below a root.
 
-Every check is a full match: a name with a line break at its end is another name.
+Only names that match these patterns are ever opened (F5). Every check is a full match, so a name
+with a trailing newline does not pass.
 """
 
 from __future__ import annotations
@@ -25,18 +26,21 @@ _TRASH = re.compile(f"trash_(?:snapshot_{_NUMBERS}|tmp_{_NUMBERS}_[0-9a-f]{{8}})
 _PART = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,127}")
 _MAX_DEPTH = 16
 _SEGMENT = re.compile(r"(.+?)(?:-[0-9]{6,12}|\.index)?\.jsonl")
-LARGEST = 10**12 - 1  # of both numbers of an id
+LARGEST = 10**12 - 1  # the maximum incarnation and sequence in an id
 
 Order = tuple[int, int]  # (incarnation, sequence): greater is newer
 
 
 def snapshot_name(fence: Fence) -> str:
-    """`snapshot_000003-000012`: sorts by incarnation, then sequence; it is also the id."""
+    """Return the snapshot's id, which is also its folder name: `snapshot_000003-000012`.
+
+    Ids sort by incarnation, then by sequence.
+    """
     return f"snapshot_{fence.incarnation:06}-{fence.sequence:06}"
 
 
 def draft_name(fence: Fence) -> str:
-    """`tmp_000003-000012_<nonce>`: never used twice, even for the same fence."""
+    """Return a unique name for an unpublished folder: `tmp_000003-000012_<nonce>`."""
     return f"{_begin_of_draft(fence)}{secrets.token_hex(4)}"
 
 
@@ -57,17 +61,17 @@ def is_draft(name: str) -> bool:
 
 
 def is_draft_of(fence: Fence, name: str) -> bool:
-    """Is this the unpublished folder of that attempt?"""
+    """Return whether `name` is the unpublished folder of the save with this fence."""
     return is_draft(name) and name.startswith(_begin_of_draft(fence))
 
 
 def is_folder(name: str) -> bool:
-    """Of a snapshot, published or not."""
+    """Return whether `name` is the name of a published or unpublished snapshot folder."""
     return is_snapshot(name) or is_draft(name)
 
 
 def incarnation_of(folder: str) -> int:
-    """Whose folder it is: one that `is_folder` knows."""
+    """Return the incarnation in a name that `is_folder` accepts."""
     return int(re.split("[_-]", folder)[1])
 
 
@@ -76,7 +80,7 @@ def is_trash(name: str) -> bool:
 
 
 def order_of(snapshot: str) -> Order:
-    """(incarnation, sequence) of a snapshot's id. Raises ValueError for anything else."""
+    """Return the (incarnation, sequence) of a snapshot id, or raise ValueError."""
     match = _SNAPSHOT.fullmatch(snapshot)
     if match is None:
         raise ValueError(f"{snapshot!r} is not a snapshot id such as 'snapshot_000003-000012'")
@@ -84,8 +88,11 @@ def order_of(snapshot: str) -> Order:
 
 
 def in_the_way(snapshots: Iterable[str], incarnation: int, sequence: int) -> list[str]:
-    """Ids that this incarnation, which has given out `sequence`, would still give out, in order:
-    somebody else made these. Ids that nothing could come after are no ground to go on from."""
+    """Return, in order, the existing ids that this incarnation has yet to issue.
+
+    `sequence` is the last one that it issued, so something else created these snapshots. An id with
+    the maximum sequence is ignored, because no id could follow it.
+    """
     first, last = (incarnation, sequence), (incarnation, LARGEST)
     return sorted(
         (snapshot for snapshot in snapshots if first < order_of(snapshot) < last), key=order_of
@@ -93,7 +100,7 @@ def in_the_way(snapshots: Iterable[str], incarnation: int, sequence: int) -> lis
 
 
 def said_of(found: list[str]) -> str:
-    """What was found, and what to do."""
+    """Return a message that names the foreign snapshots in `found` and says what to do."""
     more = f" and {len(found) - 1} more" if len(found) > 1 else ""
     return (
         f"{found[-1]}{more} stands where this controller's own snapshots are to go, and is not of "
@@ -103,8 +110,10 @@ def said_of(found: list[str]) -> str:
 
 
 def name_in(root: Path, folder: str | Path) -> str:
-    """The name of a folder in `root`, which may be given as a path: only its last component is used
-    (F5.1). Raises ValueError for a path that leads elsewhere."""
+    """Return the name of a folder in `root`, given as a name or as a path (F5.1).
+
+    Raises ValueError for a path that is not directly in `root`.
+    """
     path = Path(os.path.expanduser(folder))
     if len(path.parts) > 1 and path.absolute().parent.resolve() != root.resolve():
         raise ValueError(f"{str(folder)!r} is not a folder in the snapshot root {root}")
@@ -112,26 +121,29 @@ def name_in(root: Path, folder: str | Path) -> str:
 
 
 def long_id(text: str) -> str:
-    """`snapshot_000002-000005` for `2-5` (F5.7). Other text comes back unchanged."""
+    """Expand `2-5` to `snapshot_000002-000005`, and return other text unchanged (F5.7)."""
     match = _SHORT.fullmatch(text.strip())
     return snapshot_name(Fence("", int(match[1]), int(match[2]))) if match else text
 
 
 def split_url(url: str) -> tuple[str, str | None]:
-    """The URL of a root, and the id of the snapshot in it if `url` points at one."""
+    """Split a URL into the root's URL and the id of the snapshot it points at, or None."""
     match = _IN_URL.fullmatch(url)
     return (match[1], match[2]) if match else (url, None)
 
 
 def id_of(snapshot: str, root: Path) -> str:
-    """The id in `snapshot`, or in the path of its folder in `root`. Raises ValueError."""
+    """Return the full id for a snapshot given by id or by path, or raise ValueError."""
     name = long_id(name_in(root, snapshot))
     order_of(name)
     return name
 
 
 def check_draft(name: str) -> str:
-    """`name` if it is an unpublished folder's: nothing else is written into. Raises ValueError."""
+    """Return `name` if it names an unpublished folder, or raise ValueError.
+
+    Only unpublished folders may be written to.
+    """
     if not is_draft(name):
         raise ValueError(
             f"{name!r} is not the name of an unpublished folder; ask for an id, not a path"
@@ -140,9 +152,10 @@ def check_draft(name: str) -> str:
 
 
 def check_parts(path: str) -> tuple[str, ...]:
-    """The components of a path inside a snapshot ("gym/agent/agent0"). Raises ValueError.
+    """Split a path inside a snapshot, such as "gym/agent/agent0", into validated components.
 
-    Letters, digits, "_", "." and "-" only, no component begins with "." or "-", at most 16 deep.
+    Raises ValueError unless there are at most 16, each made of letters, digits, "_", "." and "-",
+    and none starting with "." or "-".
     """
     parts = tuple(path.split("/"))
     if len(parts) > _MAX_DEPTH or not all(_PART.fullmatch(part) for part in parts):
@@ -157,16 +170,16 @@ def check_parts(path: str) -> tuple[str, ...]:
 
 
 def segment_of(records: str, number: int) -> str:
-    """`journals-000003.jsonl`: the third segment of the records called `journals`."""
+    """Return the file name of a collection's segment, such as `journals-000003.jsonl`."""
     return f"{records}-{number:06}.jsonl"
 
 
 def index_of(records: str) -> str:
-    """Which segments there are, and what in them does not count any more."""
+    """Return the name of the file that lists a collection's segments and their dead lines."""
     return f"{records}.index.jsonl"
 
 
 def records_in(file: str) -> str | None:
-    """What the records are called that a file holds, or is the index of; None for other files."""
+    """Return the name of the collection that a file holds or indexes, or None for other files."""
     match = _SEGMENT.fullmatch(file)
     return match and match[1]

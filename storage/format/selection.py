@@ -1,4 +1,4 @@
-"""Which snapshot to restore, and which ones retention lets go: decided without touching a disk."""
+"""Decides, without I/O, which snapshot to restore and which ones retention may delete."""
 
 from __future__ import annotations
 
@@ -16,9 +16,14 @@ T = TypeVar("T")
 
 @frozen
 class Before:
-    """What holds again when a restore is rolled back. goes_on: this incarnation had said what it
-    goes on from; parent: its newest snapshot, or the one it restored. newest: of the line in
-    force. chosen: the restore goes back on purpose, and has said so."""
+    """The store's state before a restore, which is reinstated if the restore is rolled back.
+
+    Attributes:
+        goes_on: Whether this incarnation had recorded which snapshot it continues from.
+        parent: This incarnation's newest snapshot, or else the one that it restored.
+        newest: The newest snapshot of the current line.
+        chosen: Whether the restore goes back to an explicitly chosen snapshot, and records that.
+    """
 
     goes_on: bool
     parent: str | None
@@ -29,10 +34,11 @@ class Before:
 def first_whole(
     eligible: Sequence[str], verified: Callable[[str], T], if_bad: str
 ) -> tuple[T | None, list[SnapshotRejected]]:
-    """The newest of `eligible` that `verified` accepts, and the rejections of the newer ones.
+    """Return the result of `verified` for the newest intact snapshot, and the newer rejections.
 
-    if_bad: "raise" looks at the newest only, "older" goes back. If none is accepted, the newest
-    one's rejection is raised: a wrong configuration must not put every snapshot aside (R2).
+    With `if_bad="raise"` only the newest is tried, and with "older" each one in turn. If all are
+    rejected, the newest one's rejection is raised, so that a wrong configuration cannot quarantine
+    every snapshot (R2).
     """
     if if_bad not in ("raise", "older"):
         raise ValueError(f"if_bad must be 'raise' or 'older', not {if_bad!r}")
@@ -53,10 +59,10 @@ def candidates(
     everything: Sequence[str],
     anchor_of: Callable[[str], Anchor | None],
 ) -> list[str]:
-    """The snapshots that a restore may take, newest first (R9).
+    """Return the snapshots that a restore may use, newest first (R9).
 
-    eligible: of the current line, newest first. everything: every id in the root. Raises
-    SnapshotRejected for a wanted one that is not there, and says what is.
+    `eligible` is the current line, newest first, and `everything` is every id in the root. Raises
+    `SnapshotRejected`, listing the available snapshots, if none matches `wanted`.
     """
     if wanted.snapshot is not None:
         if wanted.snapshot not in everything:
@@ -90,11 +96,12 @@ def surplus(
     kept_anchors: frozenset[int],
     step_of: Callable[[str], int | None],
 ) -> list[str]:
-    """What may be deleted of `eligible` (newest first): nothing without a durable one (F4).
+    """Return the snapshots of `eligible` (newest first) that retention may delete (F4).
 
-    Kept are all down to the newest durable one, that one and the `keep_latest - 1` before it,
-    and the newest snapshot of each trainer step in `kept_anchors`; as long as one of those was not
-    found, also what cannot say its step (`step_of` raises SnapshotRejected).
+    Nothing may be deleted until one is durable. Retention keeps the newest durable snapshot, all
+    newer ones, the `keep_latest - 1` before it, and the newest snapshot of each trainer step in
+    `kept_anchors`. While one of those steps has not been found, it also keeps snapshots whose step
+    is unknown because `step_of` raises `SnapshotRejected`.
     """
     if newest_durable not in eligible:
         return []
@@ -115,6 +122,9 @@ def surplus(
 
 
 def left_surplus(left: Sequence[Left], keep_latest: int) -> list[str]:
-    """What may be deleted of the snapshots off the current line (newest first): of those left by
-    going back on purpose all but the newest `keep_latest`; no others (F4.4)."""
+    """Return the abandoned snapshots of `left` (newest first) that retention may delete.
+
+    Only those abandoned by explicitly going back qualify, and the newest `keep_latest` of them are
+    retained (F4.4).
+    """
     return [entry.snapshot for entry in left if entry.on_purpose][keep_latest:]

@@ -1,4 +1,4 @@
-"""Faults for MemoryStore, asked for by tests: fail the Nth operation, hold or bend a publish."""
+"""Fault injection for `MemoryStore`, which fails an operation, or delays or alters a publish."""
 
 from __future__ import annotations
 
@@ -25,11 +25,15 @@ OPERATIONS = get_args(Operation)
 
 @define
 class PublishFault:
-    """How the next publish goes. As it stands: published and durable at once.
+    """The scripted outcome of one publish. By default it is published and durable at once.
 
-    published: False: the claim is won, the snapshot never appears. durable: False: the fsync of
-    the parent failed. held: publish does not return before `release`. renamed_early: the
-    snapshot is there while publish is still held: the answer got lost.
+    Attributes:
+        published: If False, the snapshot never appears.
+        durable: If False, the fsync of the root fails.
+        held: If True, `publish` does not return until `release` is called.
+        renamed_early: If True, the snapshot appears while `publish` is still held, as if the
+            rename's response were lost.
+        reached: Set when the publish begins.
     """
 
     published: bool = True
@@ -40,7 +44,7 @@ class PublishFault:
     _released: asyncio.Event = field(factory=asyncio.Event)
 
     def release(self, *, published: bool | None = None) -> None:
-        """Let a held publish return; `published` decides anew which way it goes."""
+        """Let a held publish return, and override its outcome if `published` is given."""
         if published is not None:
             self.published = published
         self._released.set()
@@ -61,7 +65,7 @@ class _Failure:
 
 
 class Faults:
-    """What shall go wrong. `calls` has every operation that ran, in order."""
+    """The faults to inject into a store. `calls` lists every operation that ran, in order."""
 
     def __init__(self) -> None:
         self.calls: list[str] = []
@@ -76,9 +80,9 @@ class Faults:
         on: int = 1,
         sticky: bool = False,
     ) -> None:
-        """Raise `error` from the `on`-th such operation from now; sticky: and from later ones.
+        """Raise `error` from the `on`-th such operation from now, and later ones if `sticky`.
 
-        "write" is the end of each file of a part, "any" counts all operations.
+        "write" occurs once per file when a part is closed. "any" matches every operation.
         """
         self._failures.append(_Failure(operation, error, on, sticky))
 
@@ -90,22 +94,23 @@ class Faults:
         held: bool = False,
         renamed_early: bool = False,
     ) -> PublishFault:
-        """Decide how the next publish goes; `reached` is set when it gets there."""
+        """Script the outcome of the next publish. See `PublishFault` for the arguments."""
         fault = PublishFault(published, durable, held, renamed_early)
         self._publishes.append(fault)
         return fault
 
     def clear(self) -> None:
-        """Heal: nothing fails any more. Held publishes stay held until released."""
+        """Remove all pending faults. A publish that is already held stays held until released."""
         self._failures.clear()
         self._publishes.clear()
 
     @property
     def fired(self) -> bool:
-        """Has every failure asked for happened? A test whose fault never came proves nothing."""
+        """Whether every requested failure has occurred, which a test should assert."""
         return all(failure.fired for failure in self._failures)
 
     def check(self, operation: str) -> None:
+        """Record an operation, and raise the error that is scheduled for it, if any."""
         self.calls.append(operation)
         for failure in self._failures:
             if failure.operation not in (operation, "any"):

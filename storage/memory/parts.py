@@ -1,4 +1,4 @@
-"""One snapshot in memory: while it is written, and when it is read."""
+"""Writes and reads the parts of an in-memory snapshot."""
 
 from __future__ import annotations
 
@@ -21,8 +21,10 @@ Files = dict[str, bytes]
 
 
 class MemoryDraft(BaseDraft):
-    """An unpublished snapshot. drafts: of its disk; its folder has a name, so that servers can be
-    told one."""
+    """An unpublished snapshot in memory.
+
+    It adds itself to the disk's `drafts` under a folder name, because servers expect to get one.
+    """
 
     def __init__(self, fence: Fence, drafts: dict[str, Files], faults: Faults) -> None:
         super().__init__(fence)
@@ -45,7 +47,7 @@ class MemoryDraft(BaseDraft):
         self.content[names.MANIFEST] = data
 
     def put(self, path: str, content: bytes) -> FileEntry:
-        """A file as a server would write it: not yet entered; `note` the entry returned."""
+        """Add a file as a server would, and return its entry for the caller to `note`."""
         self.content[path] = content
         return entry_of(path, content)
 
@@ -71,7 +73,7 @@ class MemoryPart:
         versions: Mapping[str, Any],
         restored: RestoredRecords | None = None,  # noqa: ARG002
     ) -> tuple[list[str], Callable[[str, Any], None]]:
-        """Everything is written: in memory there is nothing to be carried."""
+        """Request every record, because in-memory snapshots share nothing."""
         write = self.records(name)
         return list(versions), lambda _, record: write(record)
 
@@ -80,7 +82,7 @@ class MemoryPart:
         self._create(f"{name}.json").extend(data)
 
     def adopt(self) -> None:
-        """Nobody else can write here: nothing to adopt."""
+        """Do nothing, because other code cannot write to an in-memory part."""
 
     async def __aenter__(self) -> Self:
         self._draft.begin_part(self._folder)
@@ -107,7 +109,7 @@ class MemoryPart:
 
 
 class _MemoryPrecopy(MemoryPart):
-    """Asks for no records, because the part writes all of them anyway."""
+    """A precopy that requests no records, because the part writes all of them anyway."""
 
     def keyed(self, *_: Any, **__: Any) -> tuple[list[str], Callable[[str, Any], None]]:
         return [], lambda *_: None
@@ -124,7 +126,7 @@ def _no_path(folder: str) -> OSError:
 
 
 class MemorySavedPart(SavedFolder):
-    """Reads one part of a published snapshot: `content` in place of a folder."""
+    """Reads one part of a published snapshot from `content` instead of a folder."""
 
     def __init__(self, manifest: Manifest, content: Files, part: str) -> None:
         super().__init__("", manifest.id, part, manifest.files)

@@ -1,7 +1,7 @@
-"""MemoryStore: the same rules as FolderStore without a disk, and with faults on demand.
+"""A store that follows the rules of `FolderStore` in memory, with fault injection.
 
-It uses no threads, so it works on a virtual-time loop. What a restart would find is in
-`MemoryDisk`: `MemoryStore(old.disk)` is the next incarnation on the same root.
+It uses no threads, so it works on a virtual-time loop. `MemoryDisk` holds what survives a restart,
+and `MemoryStore(old.disk)` is the next incarnation on the same root.
 """
 
 from __future__ import annotations
@@ -29,7 +29,10 @@ T = TypeVar("T")
 
 @define
 class MemoryDisk:
-    """What outlives a process. `snapshots`, `drafts`, `quarantine`: {folder: {path: content}}."""
+    """The simulated disk, which survives a restart.
+
+    `snapshots`, `drafts` and `quarantine` each have the form {folder: {path: content}}.
+    """
 
     root: str = "memory"
     incarnation: int = 0
@@ -40,14 +43,14 @@ class MemoryDisk:
     quarantine: dict[str, Files] = field(factory=dict)
 
     def flip(self, snapshot: str, path: str) -> None:
-        """Damage one file of a published snapshot: one bit in its middle."""
+        """Damage a file of a published snapshot by flipping one bit in its middle."""
         content = bytearray(self.snapshots[snapshot][path])
         content[len(content) // 2] ^= 1
         self.snapshots[snapshot][path] = bytes(content)
 
 
 class MemoryRoot(BaseRoot):
-    """`disk` as one store sees it."""
+    """One store's view of a `MemoryDisk`."""
 
     def __init__(self, disk: MemoryDisk, store: MemoryStore) -> None:
         super().__init__(Path(disk.root))
@@ -55,7 +58,7 @@ class MemoryRoot(BaseRoot):
 
     @property
     def taken(self) -> bool:
-        """Also of who has lost it, and does not know."""
+        """Whether the store was ever opened, even if it has lost the root without noticing."""
         return self.incarnation > 0
 
     def _take_lock(self) -> None:
@@ -137,12 +140,13 @@ class MemoryStore(BaseStore[MemoryDraft]):
         super().__init__(MemoryRoot(self.disk, self), keep_latest)
 
     async def _run(self, function: Callable[..., T], *arguments: Any) -> T:
-        """Here and now: an operation is named as its function."""
+        """Call `function` inline, after injecting any fault for the operation of that name."""
         if (operation := function.__name__.strip("_")) in OPERATIONS:
             self.faults.check(operation)
         return function(*arguments)
 
     async def close(self) -> None:
+        """Cancel any publish in flight, and release the root."""
         for task in self._publishing:
             task.cancel()
         self.crash()

@@ -1,10 +1,10 @@
-"""Records by key that snapshots share: what did not change is not written again (F8).
+"""Keyed records that snapshots share, so that unchanged records are not written again (F8).
 
-    journals-000004.jsonl   a segment: whole, fsynced, digested; nothing is ever appended to it
-    journals.index.jsonl    which segments there are, and which lines in them do not count any more
+    journals-000004.jsonl   a segment, which is complete, fsynced, hashed and never appended to
+    journals.index.jsonl    the list of segments, and their dead (replaced or deleted) lines
 
-A segment is an open file without a name. A snapshot gives it one, by a hard link; so each snapshot
-is whole by itself, and of a process that died nothing is left that a later one could believe.
+A segment starts as an anonymous open file, and each snapshot hard-links it. So every snapshot is
+self-contained, and a crashed process leaves no segment that a later one could mistake for valid.
 """
 
 from __future__ import annotations
@@ -26,14 +26,14 @@ from quiesce.storage.format import names
 from quiesce.storage.parts.new_file import NewFile
 from quiesce.storage.parts.part import PartFolder, SavedFolder
 
-SMALL_BYTES = 1 << 17  # so few are written anew each time, as one plain file
+SMALL_BYTES = 1 << 17  # A log up to this size is rewritten for each snapshot, as one plain file.
 MAX_SEGMENTS = 8
-_UNKNOWN, _GONE = object(), object()  # no version is equal to them
+_UNKNOWN, _GONE = object(), object()  # sentinels that equal no version
 
 
 @define(eq=False)
 class Lines:
-    """Some records, one after another in memory: what a thread writes at once."""
+    """A batch of encoded records in one buffer, which a thread writes at once."""
 
     keys: list[str] = field(factory=list)
     versions: list[Any] = field(factory=list)
@@ -44,7 +44,7 @@ class Lines:
         self.note(key, version, self._data.write(line))
 
     def note(self, key: str, version: Any, length: int) -> None:
-        """Of a line that is somewhere else."""
+        """Track a line whose bytes are stored elsewhere."""
         self.keys.append(key)
         self.versions.append(version)
         self.lengths.append(length)
@@ -55,11 +55,11 @@ class Lines:
 
     @property
     def data(self) -> memoryview:
-        """Not to be kept past the next `add`."""
+        """A view of the buffer, which must be released before the next `add`."""
         return self._data.getbuffer()[: self.size_bytes]
 
     def clear(self) -> None:
-        """The memory stays: to get it anew from the system takes longer than to fill it."""
+        """Empty the batch but keep its buffer, since allocating takes longer than filling it."""
         for column in (self.keys, self.versions, self.lengths):
             column.clear()
         self._data.seek(0)
@@ -67,40 +67,43 @@ class Lines:
 
 @define(eq=False)
 class _Segment:
-    """dead: lines that do not count any more, by their place: how long they are."""
+    """An immutable file of records. `dead` maps each obsolete line's offset to its length."""
 
     number: int
     fd: int
-    entry: FileEntry  # of when it was written
+    entry: FileEntry  # as recorded when the segment was written
     dead: dict[int, int] = field(factory=dict)
     dead_bytes: int = 0
     linked: bool = False
 
     def __attrs_post_init__(self) -> None:
-        weakref.finalize(self, durable.close, self.fd)  # by then no thread reads it either
+        weakref.finalize(self, durable.close, self.fd)  # No thread can be reading it by then.
 
     @property
     def wasteful(self) -> bool:
-        """More than half of it counts no more; or its snapshots were all deleted, as after an
-        attempt that was aborted: it cannot be linked again."""
+        """Whether it should be rewritten because it is more than half dead or cannot be linked.
+
+        It cannot be linked once all of its snapshots are deleted, as after an aborted save.
+        """
         return 2 * self.dead_bytes > self.entry.size_bytes or (
             self.linked and not durable.has_name(self.fd)
         )
 
 
-_At = tuple[_Segment, int, int]  # offset and length there; plain, since there is one a record
+# (segment, offset, length), as a plain tuple because there is one per record.
+_At = tuple[_Segment, int, int]
 
 
 class Log:
-    """The newest record of each key. One caller at a time; `carry` touches the disk.
+    """Tracks which segment holds the newest record of each key. It is not thread-safe.
 
-    small_bytes: of all records; up to that nothing is carried from snapshot to snapshot.
+    `carry` does disk I/O. A log of at most `small_bytes` is not shared between snapshots.
     """
 
     def __init__(self, name: str, small_bytes: int = SMALL_BYTES) -> None:
         self.name, self._small_bytes = name, small_bytes
         self._at: dict[str, _At] = {}
-        self._versions: dict[str, Any] = {}  # of the same keys
+        self._versions: dict[str, Any] = {}  # has the same keys as `_at`
         self._segments: list[_Segment] = []
         self._number = 0
 
@@ -111,17 +114,19 @@ class Log:
         *,
         compact: bool = False,
     ) -> list[str]:
-        """Keys that have to be written: no segment has them in this version. Those that `versions`
-        does not have are dropped.
+        """Return the keys that must be written, because no segment has their current version.
 
-        news: keys that may have changed, be new or gone; what need not be asked for again is taken
-        out. None: any may. compact: also what is in a segment that is to go.
+        Args:
+            versions: The current version of every record. Keys that it lacks are dropped.
+            news: The keys that may be new, changed or deleted, or None to check all. It is updated
+                in place to hold only the keys that are still stale.
+            compact: Also return the keys in segments that are due for compaction.
         """
         if news is None:
             news = dict.fromkeys(self._changed(versions))
-        elif not self._at:  # nothing was written, or all of it is forgotten
+        elif not self._at:  # Nothing was written yet, or the log was reset.
             news.update(dict.fromkeys(versions))
-        # No loop of Python's: there may be hundreds of thousands.
+        # Avoid a Python-level loop, because there may be hundreds of thousands of keys.
         known = map(self._versions.get, news, repeat(_UNKNOWN))
         differ = list(compress(news, map(ne, known, map(versions.get, news, repeat(_GONE)))))
         stale = dict.fromkeys(key for key in differ if key in versions)
@@ -144,9 +149,12 @@ class Log:
         return changed
 
     def _going(self) -> frozenset[int]:
-        """Segments that are mostly waste; and where there are too many, the two smallest, with each
-        that is no larger than those before it together: a record that does not change is written
-        anew a few times in all, however many saves there are."""
+        """Return the numbers of the segments to compact.
+
+        These are the wasteful ones. If there are too many segments, they also include the two
+        smallest, and each next one that is no larger than the smaller ones combined. This way an
+        unchanged record is rewritten only a few times, however many saves there are.
+        """
         going = {segment.number for segment in self._segments if segment.wasteful}
         if len(self._segments) >= MAX_SEGMENTS:
             by_size = sorted(self._segments, key=lambda segment: segment.entry.size_bytes)
@@ -187,12 +195,12 @@ class Log:
             self._at[key], self._versions[key] = (segments[path], offset, length), version
 
     def writing(self, fd: int) -> Writing:
-        """A new segment. fd: of an unnamed file."""
+        """Begin a new segment in the anonymous file `fd`."""
         self._number += 1
         return Writing(self, self._number, fd)
 
     def _take(self, segment: _Segment, written: Lines) -> None:
-        """written: all that is in it; its `data` is gone."""
+        """Add a finished segment. `written` lists all of its records, without their bytes."""
         if written.keys:
             self._segments.append(segment)
         for key in self._at.keys() & written.keys:
@@ -203,7 +211,7 @@ class Log:
         self._versions.update(zip(written.keys, written.versions, strict=True))
 
     def carry(self, part: PartFolder) -> None:
-        """Enter everything into a part of a snapshot."""
+        """Link or copy all segments into a snapshot's part, with an index if one is needed."""
         alone = len(self._segments) <= 1 and not any(segment.dead for segment in self._segments)
         index = None if alone else part.records(names.index_of(self.name).removesuffix(".jsonl"))
         if not self._segments:
@@ -213,7 +221,7 @@ class Log:
             copy = part.carry(file, segment.fd, segment.entry)
             if copy is not None:
                 weakref.finalize(segment, durable.close, copy)
-                segment.fd = copy  # it has a name: the next snapshot can link it
+                segment.fd = copy  # The copy has a name, so the next snapshot can link it.
             segment.linked = True
             if index is not None:
                 index({"file": file, "dead": [list(at) for at in segment.dead.items()]})
@@ -223,8 +231,11 @@ class Log:
             self.forget()
 
     def forget(self) -> object:
-        """Carry nothing of this: after an error nobody knows what the disk has (F1.4). Files are
-        closed with the last reference to what is returned."""
+        """Drop all segments, so that every record is written again.
+
+        Call this after an error, when the content on disk is unknown (F1.4). The files are closed
+        when the last reference to the returned object is released.
+        """
         forgotten = self._at, self._segments
         self._at, self._segments, self._versions = {}, [], {}
         return forgotten
@@ -243,7 +254,7 @@ class Log:
 
 
 class Writing:
-    """A segment while it is written. Whoever gives it up may do so while a thread still writes."""
+    """A segment that is being written. It can be dropped while another thread writes to it."""
 
     def __init__(self, log: Log, number: int, fd: int) -> None:
         self._log, self._number, self._written = log, number, Lines()
@@ -261,13 +272,14 @@ class Writing:
         self._written.lengths += lines.lengths
 
     def end(self) -> None:
-        """fsync it: from now on it counts. Raises OSError; then it never does."""
+        """Fsync the segment and add it to the log. If this raises OSError, it is never added."""
         with self._lock:
             kept_fd = self._file.keep()
-            with durable.or_closed(kept_fd):  # here: later it might be the event loop that waits
+            # Close it now, since a later close might block the event loop.
+            with durable.or_closed(kept_fd):
                 segment = _Segment(self._number, kept_fd, self._file.finish())
             self._log._take(segment, self._written)
 
     def drop(self) -> None:
-        """Safe to repeat, from any thread, also after `end`."""
+        """Cancel the writing. Safe to repeat, from any thread, and after `end`."""
         self._lock.cancel()

@@ -1,4 +1,4 @@
-"""One file while it is written, with its digest (F2.2)."""
+"""Writes a file and computes its digest at the same time (F2.2)."""
 
 from __future__ import annotations
 
@@ -14,9 +14,9 @@ BUFFER_BYTES = 1 << 20
 
 
 class NewFile:
-    """A new file, hashed while it is written. It counts only when `finish` has returned.
+    """A new file that is hashed while it is written. It is valid only after `finish` returns.
 
-    fd: of an empty file, which this closes.
+    It takes ownership of `fd`, which must refer to an empty file.
     """
 
     def __init__(self, fd: int, path: str, lock: CancellableLock) -> None:
@@ -35,13 +35,13 @@ class NewFile:
                 self._flush(data)
                 begin_writeback(self._fd, self._size_bytes - written, written)
 
-    # What follows is called under the lock.
+    # The caller must hold the lock for the methods below.
 
     def open(self) -> None:
-        """Have a descriptor."""
+        """Ensure that the file is open. Subclasses that open lazily override this."""
 
     def close(self) -> None:
-        """fsync and close. Raises OSError; the file must not be used then (F1)."""
+        """Flush, fsync and close the file. After an OSError it must not be used (F1)."""
         self._flush(self._buffer)
         durable.point("file_written")
         fd, self._fd = self._fd, -1
@@ -49,13 +49,13 @@ class NewFile:
         durable.point("sealed_file")
 
     def finish(self) -> FileEntry:
-        """As `close`, for the last time."""
+        """Close the file for the last time, and return its manifest entry."""
         self.open()
         self.close()
         return FileEntry(self._path, self._size_bytes, self._hash.hexdigest())
 
     def keep(self) -> int:
-        """One more descriptor of it, which is the caller's."""
+        """Return a duplicate descriptor, which the caller must close."""
         self.open()
         return durable.opened_again(self._fd, self._path)
 
@@ -65,7 +65,7 @@ class NewFile:
             self._fd = -1
 
     def _flush(self, data: Data) -> None:
-        """data: the buffer, or what is so long that it needs none."""
+        """Write and hash `data`, which is the buffer or a chunk large enough to bypass it."""
         durable.write_all(self._fd, data, self._path)
         self._hash.update(data)
         self._size_bytes += len(data)

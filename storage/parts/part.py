@@ -1,8 +1,8 @@
-"""One participant's folder in a snapshot: written with digests, read with digests (F2, F5).
+"""Writes and reads one participant's folder in a snapshot, with checksums (F2, F5).
 
-Synchronous, so that a Gym server can use it from its own thread; the store's own `PartWriter`
-is built on it. Nobody names a path: a root from the configuration, the name of a snapshot
-folder, and the part's own fixed place in it.
+The code is synchronous, so that a Gym server can use it from its own thread. The store's
+`PartWriter` is built on it. Callers never pass an arbitrary path, only the configured root, the
+name of a snapshot folder, and the part's fixed location in it.
 """
 
 from __future__ import annotations
@@ -26,9 +26,9 @@ from quiesce.storage.format import names
 from quiesce.storage.format.jsontext import appender, line, loads, strict_loads
 from quiesce.storage.parts.new_file import Data, NewFile
 
-MAX_OPEN = 128  # files of one part; a process often has 1,024 descriptors for everything
-LARGE_BYTES = 1 << 22  # of a file that is worth a thread of its own to hash
-# Errors that say something about the file; the others (too many open files...) are the process's.
+MAX_OPEN = 128  # open files per part; a process is often limited to 1,024 in total
+LARGE_BYTES = 1 << 22  # files at least this large are hashed in parallel
+# These errors mean that the file is bad. Others, such as EMFILE, are the process's problem.
 _ABOUT_THE_FILE = {
     errno.ENOENT, errno.ENOTDIR, errno.EISDIR, errno.ELOOP, errno.EINVAL, errno.EFBIG, errno.EIO,
 }  # fmt: skip
@@ -36,15 +36,17 @@ _ABOUT_THE_FILE = {
 
 @frozen
 class Segment:
-    """A line of an index (F8). dead: `[offset, length]` of lines that do not count any more."""
+    """One line of an index. `dead` holds the `[offset, length]` of obsolete lines (F8)."""
 
     file: str
     dead: tuple[tuple[int, int], ...]
 
 
 class _PartFile(NewFile):
-    """Of a part, which may have thousands: it is made when its buffer is full or the part finished,
-    and closed while many others are written."""
+    """A lazily opened file, because a part may have thousands.
+
+    It is created when its buffer fills or the part finishes, and is closed when too many are open.
+    """
 
     def __init__(self, part: PartFolder, path: str, lock: CancellableLock) -> None:
         super().__init__(-1, path, lock)
@@ -61,14 +63,20 @@ class _PartFile(NewFile):
 
 
 class PartFolder:
-    """Writes one part: `with PartFolder(root, folder, "gym/agent/agent0") as part: ...`.
+    """Writes one part, as in `with PartFolder(root, folder, "gym/agent/agent0") as part: ...`.
 
-    folder: name of the unpublished folder, which must exist: a commit that comes too late must
-    not bring a discarded folder back. part: fixed place inside, made if missing. Leaving the
-    context fsyncs files, then directories up to the snapshot's folder; `part.files` then has
-    the entries, with paths relative to the snapshot's folder. An error inside leaves files that
-    nobody entered. Files and folders are for whom the unpublished folder is (F7). Raises
-    ValueError for bad names, OSError for the disk; OSError(ECANCELED) where it was given up.
+    Leaving the context fsyncs the files and the directories up to the snapshot's folder. `files`
+    then holds the entries, with paths relative to that folder. An error inside the context leaves
+    unregistered files behind. New files and folders inherit the unpublished folder's access (F7).
+
+    Args:
+        folder: The name of the unpublished folder. It must exist, so that a late commit cannot
+            recreate a discarded folder.
+        part: The part's fixed location in that folder, which is created if it is missing.
+
+    Raises:
+        ValueError: A name is invalid.
+        OSError: The disk failed, or the part was dropped (ECANCELED).
     """
 
     def __init__(self, root: Path | str, folder: str, part: str) -> None:
@@ -82,7 +90,7 @@ class PartFolder:
 
     @property
     def path(self) -> Path:
-        """For writers that need a path of their own; `adopt` enters what they wrote."""
+        """The part's folder, for code that writes files itself. Call `adopt` afterwards."""
         return self._root.joinpath(*self._parts)
 
     @property
@@ -91,7 +99,7 @@ class PartFolder:
 
     @property
     def sealed(self) -> bool:
-        """Does the folder have its manifest? A restore refuses what that does not name."""
+        """Whether the snapshot already has its manifest, which would not list later files."""
         return durable.exists(self._root / self._parts[0] / names.MANIFEST)
 
     def open(self) -> None:
@@ -99,26 +107,32 @@ class PartFolder:
             self._fd = durable.open_below(self._root, self._parts, make_from=1)
 
     def records(self, name: str) -> Callable[[Any], None]:
-        """A function that appends one record to the new file `<name>.jsonl`.
+        """Return a function that appends one record to the new file `<name>.jsonl`.
 
-        It raises `BadValue` for what JSON would lose (S12), OSError for the disk.
+        That function raises `BadValue` if JSON would lose information (S12), or OSError.
         """
         return appender(self.create(f"{name}.jsonl").write, f"{name}.jsonl")
 
     def document(self, name: str, value: Any) -> None:
-        """Write one value as the new file `<name>.json`. Raises as a record does."""
+        """Write one value as the new file `<name>.json`. Errors are as for `records`."""
         data = line(value, f"{name}.json")
         self.create(f"{name}.json").write(data)
 
     def unnamed(self) -> int:
-        """A descriptor of a new file in this part's file system, for `carry`. It is made in the
-        root: on NFS it has a hidden name, which must not be in a snapshot (F8.6)."""
+        """Create an anonymous file that `carry` can link later, and return its descriptor.
+
+        It is created in the root, because on NFS it has a hidden name that must not end up in a
+        snapshot (F8.6).
+        """
         with self._lock, durable.opened(durable.open_below(self._root, ())) as root_fd:
             return durable.unnamed_file(root_fd, self._root)
 
     def carry(self, name: str, fd: int, written: FileEntry) -> int | None:
-        """Enter a file that is whole and fsynced already, by a hard link; where links are not to
-        be had by a copy, of which a descriptor is returned. written: its size and digest."""
+        """Add a complete, fsynced file to the part, by a hard link or else by copying it.
+
+        `written` gives its size and digest. Returns a descriptor of the copy, or None if it was
+        linked.
+        """
         path = self._path_of(name)
         with self._lock:
             if durable.link(fd, name, self._fd):
@@ -131,7 +145,7 @@ class PartFolder:
             return copy.keep()
 
     def adopt(self) -> None:
-        """Digest and fsync files that somebody else wrote below `path`. Refuses links."""
+        """Hash, fsync and register files that other code wrote below `path`. Refuses symlinks."""
         with self._lock:
             tree.set_modes(self.path, durable.mode_in(self._fd), self._fd)
             for name in tree.files_below(self.path, self._fd):
@@ -140,7 +154,7 @@ class PartFolder:
                     self._entries[path] = self._digested(path, self.path / name)
 
     def finish(self) -> tuple[FileEntry, ...]:
-        """fsync what is open, and the directories; returns the entries."""
+        """Fsync the files and directories, close the part, and return its entries."""
         try:
             with self._lock:
                 entries, files = list[FileEntry | None](), list[Callable[[], FileEntry]]()
@@ -148,7 +162,7 @@ class PartFolder:
                     if len(files) == MAX_OPEN:
                         entries += run_all(files)
                         files.clear()
-                    file.open()  # before the folder that it is in is fsynced
+                    file.open()  # It must exist before its folder is fsynced.
                     files.append(file.finish)
                 above = (self._parts[:depth] for depth in range(1, len(self._parts)))
                 folders = tree.fsyncs_of(
@@ -162,12 +176,14 @@ class PartFolder:
         return self.files
 
     def drop(self) -> None:
-        """Let go without making anything durable. A thread that writes ends with its next record.
-        Safe to repeat, from any thread."""
+        """Close the part without making anything durable. Safe to repeat, from any thread.
+
+        A thread that is still writing gets an OSError at its next record.
+        """
         self._lock.cancel()
 
     def idle(self, within_s: float) -> bool:
-        """Wait until no thread works on it. False: one still does."""
+        """Wait until no thread is working on the part, and return False on a timeout."""
         return self._lock.idle(within_s)
 
     def _let_go(self) -> None:
@@ -190,7 +206,7 @@ class PartFolder:
             self.drop()
 
     def create(self, name: str) -> NewFile:
-        """A new file of this part, entered when the part is finished."""
+        """Return a new file of this part, which is registered when the part finishes."""
         path = self._path_of(name)
         with self._lock:
             if path in self._files or path in self._entries:
@@ -204,14 +220,14 @@ class PartFolder:
         return fd
 
     def keep_few_open(self) -> None:
-        """Close them all when there are too many; whoever writes on opens his again."""
+        """Close all files if too many are open. Each one is reopened when it is needed."""
         if len(self._open) > MAX_OPEN:
             try:
                 with self._lock:
                     run_all([file.close for file in self._open])
                     self._open.clear()
             except OSError:
-                self.drop()  # whoever goes on writing must not finish it (F1.4)
+                self.drop()  # A caller that ignores the error must not finish the part (F1.4).
                 raise
 
     def _path_of(self, name: str) -> str:
@@ -234,9 +250,9 @@ class PartFolder:
 class SavedFolder:
     """Reads one part of a published snapshot, and checks digests as it reads.
 
-    files: what the manifest says (entries outside the part are ignored). A file that does not
-    match raises `SnapshotRejected` when its end is reached: stage what you read, and activate
-    nothing before you have read all of it (R1).
+    `files` are the manifest's entries, of which those outside the part are ignored. A damaged file
+    raises `SnapshotRejected` only when its end is reached, so stage what you read, and activate
+    nothing until you have read all of it (R1).
     """
 
     def __init__(
@@ -256,12 +272,11 @@ class SavedFolder:
         return tuple(self._entries[path] for path in sorted(self._entries))
 
     def records(self, name: str) -> Iterator[Any]:
-        """The records called `name`, one by one: of `<name>.jsonl`, or of the segments that their
-        index names (F8)."""
+        """Iterate over the records in `<name>.jsonl`, or in the segments of its index (F8)."""
         return (record for record, _ in self.located(name))
 
     def located(self, name: str) -> Iterator[tuple[Any, Location]]:
-        """Like `records`, each with its location."""
+        """Iterate like `records`, and yield each record with its location."""
         for file, dead in self.segments(name).items():
             yield from self._records(file, dead)
 
@@ -276,7 +291,7 @@ class SavedFolder:
             except BadInput as error:
                 where = f"{self._part}/{names.index_of(name)}"
                 raise SnapshotRejected(self._snapshot, where, str(error)) from error
-            file = name[: name.rfind("/") + 1] + segment.file  # it lies beside its index
+            file = name[: name.rfind("/") + 1] + segment.file  # Segments are next to their index.
             found[file] = dict(segment.dead)
         return found
 
@@ -290,14 +305,14 @@ class SavedFolder:
     def _records(
         self, file: str, dead: Mapping[int, int] | None = None
     ) -> Iterator[tuple[Any, Location]]:
-        """dead: lines that do not count any more, by their place: how long they are."""
+        """Yield a file's records and locations, skipping the `dead` lines ({offset: length})."""
         entry, offset, left = self._entry(file), 0, dict(dead or {})
         for number, text in enumerate(_lines(self._content(entry)), start=1):
             begin, offset = offset, offset + len(text) + 1
             if left and left.pop(begin, None) == offset - begin:
                 continue
             try:
-                # We wrote it, and the digest vouches for its form.
+                # The fast parser suffices, because quiesce wrote this and the digest is checked.
                 yield loads(text), Location(entry.path, begin, offset - begin)
             except (ValueError, RecursionError) as error:
                 raise SnapshotRejected(
@@ -308,7 +323,7 @@ class SavedFolder:
             raise SnapshotRejected(self._snapshot, entry.path, why)
 
     def document(self, name: str) -> Any:
-        """The value of `<name>.json`."""
+        """Return the value in `<name>.json`."""
         entry = self._entry(f"{name}.json")
         data = b"".join(self._content(entry))
         try:
@@ -328,7 +343,7 @@ class SavedFolder:
 
 
 def checked(root: Path, snapshot: str, entry: FileEntry) -> Iterator[bytes]:
-    """The content of one file; `SnapshotRejected` at its end if size or digest differ."""
+    """Yield a file's content, then raise `SnapshotRejected` if its size or digest is wrong."""
     digest, size_bytes = hashlib.sha256(), 0
     for chunk in _content(root, snapshot, entry.path):
         digest.update(chunk)
@@ -342,8 +357,11 @@ def checked(root: Path, snapshot: str, entry: FileEntry) -> Iterator[bytes]:
 
 
 def check_bytes(root: Path, snapshot: str, entries: Iterable[FileEntry]) -> None:
-    """Read these files to their ends; raises as `checked`. Whoever gives a part's path to a program
-    that knows no digests does so just before: what was verified may have been changed since."""
+    """Read these files completely, and raise `SnapshotRejected` if one does not match.
+
+    Call this just before passing a part's path to code that checks no digests, because the files
+    may have changed since they were verified.
+    """
 
     def check(entry: FileEntry) -> None:
         for _ in checked(root, snapshot, entry):
@@ -378,7 +396,7 @@ def reject(snapshot: str, path: str, error: OSError) -> NoReturn:
 
 
 def _lines(chunks: Iterable[bytes]) -> Iterator[bytes]:
-    begun: list[bytes] = []  # of a line, which may be longer than many chunks
+    begun: list[bytes] = []  # the pieces of the current line, which may span many chunks
     for chunk in chunks:
         begin = 0
         while (end := chunk.find(b"\n", begin)) >= 0:  # `split` is much slower on long lines
