@@ -78,7 +78,7 @@ class Publisher:
                 return False
             # The folder has already moved, by a late rename or by a newer controller's sweep.
             there = self._is_there(draft)
-            self.root.newest_incarnation()  # This raises if the root is gone, as with a lost mount.
+            self.root.newest_incarnation()  # raises if the root is gone, as with a lost mount
             return there
         except OSError as error:
             log.warning("%s: not known yet whether it is published: %s", draft.id, error)

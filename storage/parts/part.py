@@ -227,7 +227,7 @@ class PartFolder:
                     run_all([file.close for file in self._open])
                     self._open.clear()
             except OSError:
-                self.drop()  # A caller that ignores the error must not finish the part (F1.4).
+                self.drop()  # whoever catches the error must not be able to finish the part (F1.4)
                 raise
 
     def _path_of(self, name: str) -> str:
