@@ -1,4 +1,4 @@
-"""`python -m quiesce.demo`: as `quiesce demo`."""
+"""Makes `python -m quiesce.demo` equivalent to `quiesce demo`."""
 
 import sys
 

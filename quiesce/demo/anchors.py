@@ -1,7 +1,7 @@
-"""The small trainer's checkpoints: one durable file per optimizer step.
+"""The demo trainer's checkpoints, one durable file per optimizer step.
 
-A file holds what a step learned from, so that an audit can count every training row once. It is
-written under a name that nobody reads and renamed into place: a step is durable or was never.
+Each file lists the rows that its step used, so that the audit can count every training row once. It
+is written under a temporary name and then renamed, so a step is either durable or absent.
 """
 
 from __future__ import annotations
@@ -16,12 +16,12 @@ from typing import Any
 from quiesce.fsm.ports.outcome import Anchor
 from quiesce.storage.disk import durable
 
-BOOTSTRAP = Anchor(0, "bootstrap")  # before the first step: weights as they came
+BOOTSTRAP = Anchor(0, "bootstrap")  # the initial weights, before the first step
 MAX_BYTES = 1 << 28
 
 
 class Anchors:
-    """`step_<n>.json` below `root`. Steps that a restore goes back behind are set aside."""
+    """The `step_<n>.json` files in `root`. Going back renames later steps to `aside_*`."""
 
     def __init__(self, root: Path) -> None:
         self.root = root
@@ -30,9 +30,9 @@ class Anchors:
             durable.remove_file(leftover)
 
     def write(self, step: int, body: Mapping[str, Any]) -> Anchor:
-        """Make a step durable. Writing the same again is fine.
+        """Write a step's checkpoint durably. Repeating it with the same body is harmless.
 
-        Raises FileExistsError when the step exists with another body, OSError for the disk.
+        Raises FileExistsError if the step exists with another body, or OSError if the disk fails.
         """
         path, text = self._path(step), json.dumps(body, sort_keys=True)
         anchor = Anchor(step, hashlib.sha256(text.encode()).hexdigest())
@@ -49,7 +49,7 @@ class Anchors:
         return anchor
 
     def newest(self) -> Anchor:
-        """The last durable step, or `BOOTSTRAP`. Raises ValueError for a damaged file."""
+        """Return the last durable step, or `BOOTSTRAP`. Raises ValueError for a damaged file."""
         steps = self.steps()
         return self._checked(steps[-1])[0] if steps else BOOTSTRAP
 
@@ -58,13 +58,13 @@ class Anchors:
         return sorted(int(name) for name in names)
 
     def read(self, step: int) -> dict[str, Any]:
-        """What a step was written with. Raises ValueError when it is missing or damaged."""
+        """Return a step's body. Raises ValueError if it is missing or damaged."""
         return self._checked(step)[1]
 
     def load(self, anchor: Anchor) -> None:
-        """Go back to this checkpoint: later ones are set aside.
+        """Go back to this checkpoint, and set later ones aside.
 
-        Raises ValueError when it is missing, damaged or has another fingerprint.
+        Raises ValueError if it is missing, damaged or has another fingerprint.
         """
         if anchor.step and self._checked(anchor.step)[0] != anchor:
             raise ValueError(f"{self._path(anchor.step)} is not the checkpoint {anchor}")

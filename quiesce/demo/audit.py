@@ -1,7 +1,6 @@
-"""What must hold when the demo ends, as pure functions over plain data.
+"""The checks at the end of the demo, as pure functions over plain data.
 
-Each check returns its problems as sentences that name the rollout, the row, the call or the
-folder. No problem, no sentence.
+Each check returns one sentence per problem, which names the rollout, row, call or folder.
 """
 
 from __future__ import annotations
@@ -17,25 +16,33 @@ from quiesce.demo.effects import Effect
 
 @frozen
 class Finish:
-    """A rollout that the trainer counts as finished: what its /run answered. Its training row has
-    its name, so that a repeat overwrites."""
+    """The result that /run returned for a rollout that the trainer counts as finished.
+
+    The rollout's name is also the key of its training row, so a repeat overwrites that row.
+    """
 
     rollout: str
     turns: int
-    token: str  # of its last effect
+    token: str  # the token of its last effect
 
 
 @frozen(kw_only=True)
 class Evidence:
-    """What the audit looks at.
+    """The input of the audit.
 
-    drawn: every rollout that the loader gave out. finished: one entry per finish that counted.
-    dropped: rollouts given up with a reason. rows: keys still in the plane's `train` partition.
-    trained: row keys by durable train step. capture: keys in the plane's `capture` partition;
-    capture_named: those that a journal or the ledger names. effects: the log, in order.
-    folders: names directly below the snapshot root. left_behind: snapshots of the line that the
-    demo left on purpose; None if it was not to go back. saved_by: the Gym servers that wrote the
-    newest snapshot of each life; None if their number was not to change.
+    Attributes:
+        drawn: Every rollout that the loader produced.
+        finished: One entry for each finish that the trainer counted.
+        rows: The keys still in the data plane's `train` partition.
+        trained: The row keys of each durable training step.
+        effects: The effect log, in order.
+        folders: The names directly below the snapshot root.
+        capture: The keys in the data plane's `capture` partition.
+        capture_named: The capture keys that a journal or the ledger references.
+        dropped: The rollouts that were dropped for a recorded reason.
+        left_behind: The snapshots that --rewind abandoned, or None without that option.
+        saved_by: For each start of the job, the Gym servers that wrote its newest snapshot, or None
+            without --restore-onto.
     """
 
     drawn: tuple[str, ...]
@@ -53,11 +60,13 @@ class Evidence:
 
 @frozen
 class Figures:
-    """The last table. Turns and effects are of tools; the seed of a session is not counted.
+    """The demo's totals. Turns and effects count tool calls, but not the seeding of a session.
 
-    turns_redone: played, then lost to a crash, then played again. turns_redone_from_prompt: what
-    it would have been if every rollout that a restore continued had started over instead.
-    model_calls_redone: counted only with --lose.
+    Attributes:
+        turns_redone: Turns that were lost to a crash and played again.
+        turns_redone_from_prompt: What `turns_redone` would be if every rollout that a restore
+            continued had started over instead.
+        model_calls_redone: Model calls that were repeated, counted only with --lose.
     """
 
     rollouts: int = 0
@@ -71,7 +80,11 @@ class Figures:
 
 @frozen
 class Audit:
-    """calls_redone: by rollout, one number for each kill, if the model keeps a log."""
+    """The audit's result.
+
+    Attributes:
+        calls_redone: For each rollout, the model calls repeated per kill, if the model logs them.
+    """
 
     problems: tuple[str, ...]
     figures: Figures = field(factory=Figures)
@@ -79,7 +92,7 @@ class Audit:
 
 
 def audit(evidence: Evidence) -> Audit:
-    """All checks, in the order of their seriousness."""
+    """Run all checks, and list the most serious problems first."""
     problems = [
         *rollouts(evidence.drawn, evidence.finished, evidence.dropped),
         *training_rows(evidence.finished, evidence.rows, evidence.trained),
@@ -95,7 +108,7 @@ def audit(evidence: Evidence) -> Audit:
 def rollouts(
     drawn: Iterable[str], finished: Iterable[Finish], dropped: Iterable[str] = ()
 ) -> list[str]:
-    """Every rollout ended, and ended once."""
+    """Check that every rollout was drawn once and ended once."""
     draws, ends = Counter(drawn), Counter(finish.rollout for finish in finished)
     ends.update(dropped)
     return [
@@ -109,7 +122,7 @@ def rollouts(
 def training_rows(
     finished: Iterable[Finish], rows: Iterable[str], trained: Mapping[int, tuple[str, ...]]
 ) -> list[str]:
-    """One row per finished rollout: still in the plane, or used by one durable train step."""
+    """Check that each finished rollout has one row, in the data plane or in a durable step."""
     places: dict[str, list[str]] = {}
     for key in rows:
         places.setdefault(key, []).append("in the data plane")
@@ -130,19 +143,19 @@ def training_rows(
 
 
 def capture_rows(present: Iterable[str], named: Iterable[str]) -> list[str]:
-    """No token-capture row stays that neither a journal nor the ledger names."""
+    """Check that a journal or the ledger references every remaining token-capture row."""
     strays = sorted(set(present) - set(named))
     return [f"capture row {key} is a stray: no journal and no ledger names it" for key in strays]
 
 
 def tool_calls(finished: Iterable[Finish], effects: Iterable[Effect]) -> list[str]:
-    """Walk back from each final token: every tool call once, and as many as turns."""
+    """Check that each rollout's chain of effects has exactly one tool call per turn."""
     by_token = {effect.token: effect for effect in effects}
     return [problem for finish in finished for problem in _history(finish, by_token)]
 
 
 def leftovers(folders: Iterable[str]) -> list[str]:
-    """Nothing unpublished and no trash stays behind."""
+    """Check that no unpublished or trash folder remains."""
     return [
         *(f"folder {name} was left unpublished" for name in folders if name.startswith("tmp_")),
         *(f"folder {name} is trash left behind" for name in folders if name.startswith("trash_")),
@@ -150,14 +163,14 @@ def leftovers(folders: Iterable[str]) -> list[str]:
 
 
 def going_back(left_behind: Iterable[str] | None) -> list[str]:
-    """Whoever goes back on purpose leaves the newer snapshots behind, and they stay."""
+    """Check that --rewind abandoned some snapshots, and that they still exist."""
     if left_behind is None or list(left_behind):
         return []
     return ["no snapshot was left behind: the demo did not go back on purpose"]
 
 
 def moving(saved_by: Iterable[tuple[str, ...]] | None) -> list[str]:
-    """Each life was restored onto other servers than saved it."""
+    """Check that each restart used a different set of servers than the start before it."""
     return [
         f"life {life} had the Gym servers of the one before it: {', '.join(after)}"
         for life, (before, after) in enumerate(pairwise(saved_by or ()), start=2)
@@ -166,10 +179,12 @@ def moving(saved_by: Iterable[tuple[str, ...]] | None) -> list[str]:
 
 
 def chain(token: str, by_token: Mapping[str, Effect]) -> tuple[list[Effect], str]:
-    """The surviving effects that lead to `token`, first one first; and the token that the log does
-    not know, if the walk ends at one ("" when it ends at a seed, as it should)."""
+    """Return the effects that lead to `token`, oldest first, and the token where the walk ended.
+
+    That token is "" if the walk reached a seed as it should, and otherwise is missing from the log.
+    """
     walked: list[Effect] = []
-    # A parent is older than its child, so that more steps than effects can only be a damaged log.
+    # The length check stops at a cycle, which only a damaged log can contain.
     while token and len(walked) <= len(by_token):
         effect = by_token.get(token)
         if effect is None:
@@ -180,7 +195,7 @@ def chain(token: str, by_token: Mapping[str, Effect]) -> tuple[list[Effect], str
 
 
 def figures(finished: Iterable[Finish], effects: Iterable[Effect]) -> Figures:
-    """The numbers of the last table."""
+    """Compute the totals from the results and the effect log."""
     ends, log = tuple(finished), tuple(effects)
     by_token = {effect.token: effect for effect in log}
     alive = {effect.token for end in ends for effect in chain(end.token, by_token)[0]}
@@ -198,8 +213,10 @@ def figures(finished: Iterable[Finish], effects: Iterable[Effect]) -> Figures:
 
 
 def _turns_kept(log: Iterable[Effect]) -> int:
-    """Turns that continued runs did not have to play again: a run whose first effect is turn t
-    kept t - 1. A run that began with a seed kept none."""
+    """Count the turns that continued runs did not have to play again.
+
+    A run whose first effect is turn t reused t - 1 turns. A run that began with a seed reused none.
+    """
     seen: set[tuple[str, str]] = set()
     kept = 0
     for effect in log:

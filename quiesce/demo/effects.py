@@ -1,7 +1,7 @@
-"""The log of tool effects: what was really done to the world, kept outside every snapshot.
+"""The log of tool effects that really happened, which is kept outside every snapshot.
 
-A restore brings sessions back to an earlier state; it can't take back what this file says. So the
-file tells, afterwards, which effects were applied, and how often.
+A restore rolls sessions back, but not this file. So the file shows afterwards which effects were
+applied, and how often.
 """
 
 from __future__ import annotations
@@ -20,10 +20,12 @@ from quiesce.participants.gym.protocol import wire
 
 @frozen(kw_only=True)
 class Effect:
-    """One applied effect. turn: 0 for the seed of a session, then 1, 2, ... for its steps.
+    """One applied effect.
 
-    parent: token of the effect before it in this session ("" for a seed). token: its own, which no
-    other effect has, not even the same call applied again.
+    Attributes:
+        turn: 0 for the seed of a session, and 1, 2, ... for its steps.
+        parent: The token of the session's previous effect, or "" for a seed.
+        token: A unique id, which differs even when the same call is applied again.
     """
 
     kind: Literal["seed", "step"]
@@ -38,8 +40,8 @@ class Effect:
 
 class EffectLog(EventLog):
     def record(self, kind: Any, headers: Mapping[str, str], turn: int, parent: str) -> str:
-        """One effect of a request with these headers; returns its token."""
-        # A server without a codec sees a name for each history: `p1_g0.5e2c81aa`.
+        """Log one effect of a request with these headers, and return its token."""
+        # For a server without a codec, the id has a suffix per history, as in `p1_g0.5e2c81aa`.
         rollout, _, _ = headers[wire.ROLLOUT].partition(".")
         effect = Effect(
             kind=kind,
@@ -56,7 +58,7 @@ class EffectLog(EventLog):
 
 
 def read_effects(path: Path) -> tuple[Effect, ...]:
-    """Every effect in the order of the log. Raises `strict.BadInput` naming the line."""
+    """Return all effects in log order. Raises `strict.BadInput` naming a bad line."""
     return tuple(
         strict.read(Effect, data, f"{path.name}, line {number}")
         for number, data in enumerate(Follow(path).new(), start=1)

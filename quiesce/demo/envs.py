@@ -1,4 +1,4 @@
-"""What an environment of the demo says: its Gym servers and tasks, and how a process is started."""
+"""The interface of a demo environment, which defines its servers, tasks and processes."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from quiesce.demo.story import Story
 from quiesce.participants.gym.protocol.wire import Kind
 
 if TYPE_CHECKING:
-    from quiesce.demo.spec import Spec  # which is made with an environment
+    from quiesce.demo.spec import Spec  # That module imports the environments.
 
 
 class DemoFailed(Exception):
@@ -22,8 +22,13 @@ class DemoFailed(Exception):
 
 @frozen
 class Start:
-    """One process: `python -m module arguments`. env: besides the tokens. imported: modules of a
-    process that it is forked off, where importing them takes long."""
+    """How to start one process, as `python -m module arguments`.
+
+    Attributes:
+        env: Environment variables in addition to the tokens.
+        imported: Modules that are slow to import. If there are any, a fork server preloads them and
+            forks the process.
+    """
 
     module: str
     arguments: Sequence[str]
@@ -33,22 +38,22 @@ class Start:
 
 
 class Env(Protocol):
-    """An environment inherits from it, for the defaults of `story`, and of `model` and below."""
+    """A demo environment. Subclass it to inherit defaults for `story` and the last four methods."""
 
     story: ClassVar[type[Story]] = Story
 
     @property
     def waits_for_sink(self) -> bool:
-        """Whether its policy servers can start before the data plane has an address."""
+        """Whether its policy servers wait for the data plane themselves, and so can start first."""
 
     def servers(self, life: int) -> dict[str, Kind]:
-        """The Gym servers of this life: name, and kind."""
+        """Return the kind of each Gym server in this start of the job, by name."""
 
     def prompt(self, seed: int) -> dict[str, Any]:
-        """The task of a prompt group."""
+        """Return the task of a prompt group."""
 
     def turns(self, seed: int) -> int:
-        """How many steps such a rollout takes in its environment, about."""
+        """Return roughly how many environment steps a rollout with this seed takes."""
 
     def server(self, spec: Spec, name: str) -> Start: ...
 
@@ -60,13 +65,13 @@ class Env(Protocol):
         return Start("quiesce.demo.scripted", [*port, *script])
 
     def prepare(self, _: Spec, /) -> None:
-        """Before any process starts. Raises DemoFailed."""
+        """Set up before any process starts. Raises `DemoFailed`."""
         return
 
     def clean(self, _: Spec, /) -> None:
-        """After all processes have ended."""
+        """Clean up after all processes have ended."""
         return
 
     def audit(self, _spec: Spec, evidence: Evidence, _found: Mapping[str, Any], /) -> Audit:
-        """found: what the trainer left (quiesce.demo.evidence)."""
+        """Audit the job. The last argument is the trainer's output (quiesce.demo.evidence)."""
         return audit(evidence)

@@ -1,18 +1,18 @@
-"""The trainer's event stream: one JSON object a line, written here, followed by the display.
+"""The demo's event stream, one JSON object per line, which the display follows.
 
-Kinds and their fields, all plain data:
+The kinds of event and their fields are:
 
 | event | fields |
 |---|---|
 | rollout | rollout, run, state (running, parked, finished, trained, dropped), turn if known |
-| starting | life: 0 before the first kill; turns: of the whole demo |
-| phase | phase: a state of the engine's table |
+| starting | life (0 before the first kill), turns (the demo's total) |
+| phase | phase (the engine's state) |
 | snapshot | a line of the engine's history: outcome, snapshot, pause_s, phases, reason, detail |
-| process | process, did: started, killed or exited; took_s; processes: how many were killed |
-| process, of one lost server | process, did: killed; kind; replicas: the others of its service |
-| restored | snapshot, took_s, continued, answered, started_over, not_started: how many rollouts |
-| resumed | rollout, life; calls, commands: how many the snapshot holds of this program |
-| step | step, rows: how many |
+| process | process, did (started, killed or exited), took_s, processes (how many were killed) |
+| process, for a lost server | process, did (killed), kind, replicas (the rest of its service) |
+| restored | snapshot, took_s; rollout counts in continued, answered, started_over, not_started |
+| resumed | rollout, life, and how many calls and commands the snapshot holds for this program |
+| step | step, rows (a count) |
 | note | text |
 | detail | text, shown only with --verbose |
 """
@@ -26,10 +26,10 @@ from typing import Any
 
 
 class EventLog:
-    """Appends events, each in one write.
+    """Appends events to a file, each with a single write.
 
-    A kill can cut a write short. Nobody was told of such an event: opening the log drops it.
-    shared: another process does that, and may be writing already.
+    A kill can leave a partial line, which no reader has seen, so opening the log removes it. Pass
+    `shared=True` to skip that if another process does it and may already be writing.
     """
 
     def __init__(self, path: Path, *, shared: bool = False) -> None:
@@ -42,7 +42,7 @@ class EventLog:
         self.append({"event": event, **data})
 
     def append(self, data: Any) -> None:
-        """Raises OSError when the line did not get out whole."""
+        """Append one JSON line. Raises OSError if it was only partly written."""
         line = json.dumps(data).encode() + b"\n"
         if os.write(self._file, line) != len(line):
             raise OSError(f"{self.path}: only a part of a line was written; is the disk full?")
@@ -52,13 +52,13 @@ class EventLog:
 
 
 class Follow:
-    """Reads an event log that somebody else is writing. A file that is not there yet is empty."""
+    """Tails an event log that another process is writing. A missing file counts as empty."""
 
     def __init__(self, path: Path) -> None:
         self.path, self._read = path, 0
 
     def new(self) -> list[dict[str, Any]]:
-        """The events since the last call; a line that is not whole yet waits for its end."""
+        """Return the events since the last call, leaving an incomplete last line for later."""
         if not self.path.exists():
             return []
         whole = _whole_lines(self.path, self._read)

@@ -1,4 +1,4 @@
-"""What the trainer's process knows at the end, as plain data for the audit in another process."""
+"""Exports the trainer's final state as plain data, for the audit in another process."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from quiesce.participants.controller.recovery_ledger import Ledger
 from quiesce.participants.controller.training_rows import owned
 
 Rows = Mapping[str, Mapping[str, Any]]  # training rows by rollout
-Steps = Mapping[int, Rows]  # rows that each durable train step used, by rollout
+Steps = Mapping[int, Rows]  # the rows that each durable training step used, by step
 
 UNTRAINED = frozenset({"sealed", "claimed"})
 
@@ -19,9 +19,10 @@ UNTRAINED = frozenset({"sealed", "claimed"})
 def gather(
     drawn: Iterable[str], ledger: Ledger, rows: Rows, steps: Steps, capture: Iterable[str]
 ) -> dict[str, Any]:
-    """rows: still in the data plane. capture: keys of token-capture rows that are still there.
+    """Collect the evidence, given the `rows` and `capture` keys that remain in the data plane.
 
-    A finish counts where it is kept: in the ledger until it is trained, then in a durable step.
+    A finished rollout is counted from the ledger until it is trained, and then from its durable
+    step.
     """
     entries, captured = list(ledger.entries()), sorted(capture)
     trained = [(name, row) for step in steps.values() for name, row in step.items()]
@@ -44,8 +45,10 @@ def gather(
 
 
 def chained(row: Mapping[str, Any]) -> int:
-    """How many calls of a training row, from the first on, form one prefix chain: each prompt
-    begins with the prompt and the reply before it."""
+    """Return how many of a training row's calls, from the first on, form one prefix chain.
+
+    In a chain, each prompt begins with the previous call's prompt and reply.
+    """
     prompts, replies = iter(row.get("prompt_token_ids", ())), iter(row.get("token_ids", ()))
     lengths = list(zip(row.get("prompt_lengths", ()), row.get("choice_lengths", ()), strict=False))
     history: list[int] = []
@@ -58,7 +61,7 @@ def chained(row: Mapping[str, Any]) -> int:
 
 
 def rows_of(rollouts: Iterable[str], evidence: Mapping[str, Any]) -> dict[str, dict[str, int]]:
-    """How many rows of each rollout there are: in the data plane, in durable steps, uncleared."""
+    """Count each rollout's remaining training rows, trained rows and remaining capture rows."""
     trained = [name for names in evidence["trained"].values() for name in names]
     return {
         name: {
@@ -71,8 +74,10 @@ def rows_of(rollouts: Iterable[str], evidence: Mapping[str, Any]) -> dict[str, d
 
 
 def _dropped(untrained: set[str], ledger: Ledger) -> list[str]:
-    """The ledger forgets the names of what it dropped, not how many groups it were: what is missing
-    counts as dropped if it is exactly that much."""
+    """Return the missing rollouts if they account exactly for the dropped groups, or else [].
+
+    The ledger keeps the number of groups that it dropped, but not their names.
+    """
     here = {entry.rollout_id for entry in ledger.entries() if entry.state != "dropped"}
     missing = sorted(untrained - here)
     groups = {name.partition("_")[0] for name in missing}
@@ -80,7 +85,7 @@ def _dropped(untrained: set[str], ledger: Ledger) -> list[str]:
 
 
 def _result(row: Mapping[str, Any] | None) -> Mapping[str, Any]:
-    """A missing row is the audit's business; here it has no turns."""
+    """Return a row's result, or an empty one if the row is missing, which the audit reports."""
     if row is None:
         return {"turns": 0, "token": "", "reward": 0.0}
     result: dict[str, Any] = json.loads(row["result"])
@@ -88,5 +93,5 @@ def _result(row: Mapping[str, Any] | None) -> Mapping[str, Any]:
 
 
 def _finish(rollout: str, result: Mapping[str, Any]) -> dict[str, Any]:
-    said = result.get("info", result)  # NeMo Gym has a place of its own for such things
+    said = result.get("info", result)  # NeMo Gym puts such extra fields under "info".
     return {"rollout": rollout, "turns": said["turns"], "token": said["token"]}

@@ -1,11 +1,12 @@
-"""A process that has imported modules, and forks another one for each `main` of the first.
+"""A fork server, which imports modules once and then forks a child for each request.
 
-NeMo Gym takes seconds of CPU to import, and each life of the demo starts three servers of it.
+NeMo Gym takes seconds of CPU to import, and the demo starts three of its servers after each kill.
 
     python -m quiesce.demo.forkserver MODULE [MODULE...]
 
-Each line on stdin is {"arguments", "env", "log"}; the answer is the pid. It ends when nobody can
-write there any more, and what it has forked ends with it.
+Each line on stdin is a request {"arguments", "env", "log"}, and the response is the pid of a child
+that runs the first module's `main`. The server exits when stdin closes, and its children are killed
+with it.
 """
 
 from __future__ import annotations
@@ -27,13 +28,13 @@ from pathlib import Path
 from typing import Any
 
 _PR_SET_PDEATHSIG = 1
-GONE = 1  # the exit code of who is not there any more: only the fork server knows the real one
+GONE = 1  # the exit code reported for a forked process, whose real code is not available
 
 
 def fork(
     forkserver: subprocess.Popen[bytes], arguments: Sequence[str], env: Mapping[str, str], log: Path
 ) -> Forked:
-    """Waits until the module is imported. Raises EOFError if the fork server has ended."""
+    """Request a new process, waiting for the imports. Raises EOFError if the server has exited."""
     assert forkserver.stdin is not None
     assert forkserver.stdout is not None
     asked = {"arguments": list(arguments), "env": dict(env), "log": str(log)}
@@ -46,7 +47,7 @@ def fork(
 
 
 class Forked:
-    """As much of `subprocess.Popen` as the demo uses, of a process that is not our child."""
+    """The subset of `subprocess.Popen` that the demo uses, for a process that is not our child."""
 
     def __init__(self, pid: int) -> None:
         self.pid = pid
@@ -71,19 +72,19 @@ class Forked:
 
 
 def end_with(parent: int) -> None:
-    """SIGKILL for this process as soon as its parent has ended, however that ends."""
+    """Have the kernel SIGKILL this process when its parent exits for any reason."""
     ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
-    if os.getppid() != parent:  # it was faster
+    if os.getppid() != parent:  # The parent has already exited.
         os._exit(GONE)
 
 
 def main() -> None:
     forkserver = os.getpid()
     answers = os.dup(1)
-    os.dup2(2, 1)  # what an import prints is no answer
+    os.dup2(2, 1)  # Keep output from imports out of the responses.
     first, *_ = [importlib.import_module(name) for name in sys.argv[1:]]
-    signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # nobody waits for them
-    gc.freeze()  # pages that are not written stay shared
+    signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # Reap children automatically.
+    gc.freeze()  # Keep the collector from writing to pages that the children share.
     for line in sys.stdin:
         if not (pid := os.fork()):
             end_with(forkserver)
@@ -93,7 +94,7 @@ def main() -> None:
 
 
 def _live(begin: Callable[[list[str]], None], arguments: list[str], env: Any, log: str) -> None:
-    """The child, to its end."""
+    """Set up the forked child, run `begin` in it, and exit."""
     os.setsid()
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)
     os.dup2(os.open(os.devnull, os.O_RDONLY), 0)

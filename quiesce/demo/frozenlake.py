@@ -1,8 +1,8 @@
-"""FrozenLake as a tool server: stateful, random, and exact to the last bit after a restore.
+"""FrozenLake as a tool server, which is stateful and random, yet restored bit for bit.
 
-A rollout plays several episodes in a row on Gymnasium's slippery 8x8 lake, 12 to 20 turns in all
-(drawn from its seed) unless its task gives a number. The server keeps one session per rollout,
-found by the header `x-quiesce-rollout`, and is its own codec.
+A rollout plays several episodes in a row on Gymnasium's slippery 8x8 lake. It has 12 to 20 turns in
+total, derived from its seed, unless its task gives a number. The server keeps one session per
+rollout, identified by the header `x-quiesce-rollout`, and is its own codec.
 """
 
 from __future__ import annotations
@@ -32,15 +32,21 @@ CODES = {400: wire.BAD_REQUEST, 404: "no_session", 409: "rollout_over"}
 
 
 def turns_of(seed: int) -> int:
-    """How many turns the rollout with this seed has."""
+    """Return the number of turns of the rollout with this seed."""
     digest = hashlib.sha256(f"turns {seed}".encode()).digest()
     return MIN_TURNS + digest[0] % (MAX_TURNS - MIN_TURNS + 1)
 
 
 @frozen(kw_only=True)
 class State:
-    """A session as JSON. generator: numpy's bit generator state; its integers have 128 bits,
-    which Python's json keeps exact. returns: of the episodes that ended; best: of the current."""
+    """A session in JSON form.
+
+    Attributes:
+        generator: The state of numpy's bit generator. Python's json keeps its 128-bit integers
+            exact.
+        returns: The best progress in each finished episode.
+        best: The best progress in the current episode.
+    """
 
     turns: int = field(validator=[validators.ge(1), validators.le(MAX_TURNS)])
     turn: int = field(validator=validators.ge(0))
@@ -53,7 +59,7 @@ class State:
 
 @define
 class Session:
-    """One rollout's lake. `env` holds position and generator, the rest is counted here."""
+    """One rollout's game. `env` holds the position and the random generator."""
 
     env: Any
     turns: int
@@ -69,7 +75,7 @@ class Session:
         return cls(env, turns)
 
     def step(self, action: str) -> dict[str, Any]:
-        """Apply one action; the next episode starts where one ends."""
+        """Apply one action, and start the next episode if this one ends."""
         position, reward, ended, _, _ = self.env.step(ACTIONS.index(action))
         self.turn += 1
         self.best = max(self.best, _progress(int(position)))
@@ -79,7 +85,7 @@ class Session:
         return self.view(reward=float(reward), episode_over=bool(ended))
 
     def view(self, *, reward: float = 0.0, episode_over: bool = False) -> dict[str, Any]:
-        """What the agent may see."""
+        """Return the agent's observation."""
         return {
             "board": self.board(),
             "reward": reward,
@@ -90,13 +96,13 @@ class Session:
         }
 
     def board(self) -> str:
-        """Eight lines; A is the player, S start, F ice, H hole, G goal."""
+        """Draw the board in eight lines, with A for the player, S start, F ice, H hole, G goal."""
         cells = [bytes(cell).decode() for cell in self.env.desc.flat]
         cells[int(self.env.s)] = "A"
         return "\n".join("".join(cells[row : row + SIDE]) for row in range(0, SIDE * SIDE, SIDE))
 
     def verdict(self) -> dict[str, Any]:
-        """Reward: the mean over all episodes of how near each came to the goal (1: reached)."""
+        """Return the result, whose reward is the mean of each episode's best progress (0 to 1)."""
         played = (*self.returns, self.best)
         reward = round(sum(played) / len(played), 6)
         return {"reward": reward, "episodes": len(played), "turns": self.turn, "token": self.token}
@@ -114,7 +120,7 @@ class Session:
 
     @classmethod
     def of(cls, state: State) -> Session:
-        """The reverse of `state`. Raises ValueError for a generator state that numpy refuses."""
+        """Rebuild a session from its state. Raises ValueError for an invalid generator state."""
         env = _lake()
         env.reset()
         env.s = state.position
@@ -126,9 +132,9 @@ class Session:
 
 
 class Lake:
-    """The server: `app` with POST /seed, /step and /verify, and a codec for its sessions.
+    """The tool server, whose `app` serves POST /seed, /step and /verify, and its session codec.
 
-    effects: the log of what was really applied; it lives outside the sessions on purpose.
+    `effects` is the path of the effect log, which is deliberately not part of any session.
     """
 
     def __init__(self, effects: Path) -> None:
@@ -160,7 +166,7 @@ class Lake:
         if session.turn >= session.turns:
             raise HTTPException(409, f"{_rollout(request)} has played its {session.turns} turns")
         seen = session.step(action)
-        # An error here leaves the session uncertain, and says so (500).
+        # If this fails, the session's state is uncertain, which the 500 response signals.
         session.token = self.log.record("step", request.headers, session.turn, session.token)
         return JSONResponse(seen)
 
@@ -173,15 +179,15 @@ class Lake:
             raise HTTPException(404, f"{rollout} has no session here: POST /seed first")
         return self.sessions[rollout]
 
-    # The codec (`quiesce.gym.SessionCodec`): one synchronous copy (H4).
+    # The methods of `quiesce.gym.SessionCodec`. Each copies its state synchronously (H4).
 
     def export_session(self, rollout_id: str) -> Any:
-        """The state as JSON, or None when there is no such session."""
+        """Return the session's state as JSON, or None if there is no such session."""
         session = self.sessions.get(rollout_id)
         return None if session is None else strict.write(session.state())
 
     def import_session(self, rollout_id: str, state: object) -> None:
-        """Raises `strict.BadInput` naming the rollout; a session that lived here stays then."""
+        """Load a session. Bad state raises `strict.BadInput` and leaves any existing one intact."""
         what = f"FrozenLake session of {rollout_id}"
         known = strict.read(State, state, what)
         try:
@@ -194,12 +200,12 @@ class Lake:
 
 
 def _lake() -> Any:
-    # Unwrapped: no time limit and no order checks, so that (position, generator) is all its state.
+    # Unwrap the time limit and order checks, so that position and generator are the entire state.
     return gymnasium.make("FrozenLake-v1", map_name="8x8", is_slippery=True).unwrapped
 
 
 def _progress(position: int) -> float:
-    """0 at the start, 1 at the goal, by steps still to go."""
+    """Return how close a position is to the goal, from 0 at the start to 1 at the goal."""
     row, column = divmod(position, SIDE)
     return round((row + column) / (2 * (SIDE - 1)), 6)
 

@@ -1,4 +1,4 @@
-"""FrozenLake as an environment of the demo, on servers of its own."""
+"""The demo's FrozenLake environment, which runs on quiesce's own servers."""
 
 from __future__ import annotations
 
@@ -19,8 +19,11 @@ KINDS: dict[str, Kind] = {"agent": "agent", "tools": "resource", "policy": "poli
 
 
 def gym_servers(counts: str) -> dict[str, Kind]:
-    """Names and kinds for `2x3` or `2x3x1`: two agents, three tool servers, one policy server. The
-    only server of a service has its name; several are its replicas."""
+    """Return the kind of each server, by name, for a value of --servers.
+
+    `2x3` and `2x3x1` both mean two agent servers, three tool servers and one policy server. A
+    single server is named after its service, and replicas are named `service/N`.
+    """
     found: dict[str, Kind] = {}
     numbers = [int(count) for count in f"{counts}x1".split("x")]
     for (service, kind), count in zip(KINDS.items(), numbers, strict=False):

@@ -1,4 +1,4 @@
-"""The demo's own Ray cluster: confined to this machine, and patient with a slow start."""
+"""The demo's own Ray cluster, which is confined to this machine and tolerates a slow start."""
 
 from __future__ import annotations
 
@@ -14,7 +14,10 @@ START_TIMEOUT_S = 300
 
 
 def environment() -> dict[str, str]:
-    """Variables for every process that starts or joins the cluster. They share one token."""
+    """Return the variables for every process that starts or joins the cluster.
+
+    Each call generates a new auth token, and all of these processes must share one.
+    """
     return {
         "RAY_USAGE_STATS_ENABLED": "0",
         "RAY_AUTH_MODE": "token",
@@ -29,9 +32,9 @@ def environment() -> dict[str, str]:
 
 
 def private_home(folder: Path) -> dict[str, str]:
-    """Variables that make `folder` Ray's home, with an empty cluster configuration in it.
+    """Write an empty cluster configuration, and return variables that make `folder` Ray's home.
 
-    Without that file Ray queries the cloud metadata services, even with usage statistics off.
+    Without that file, Ray queries the cloud metadata services, even with usage statistics off.
     """
     (folder / "ray_bootstrap_config.yaml").write_text("{}\n", encoding="utf-8")
     return {"PYTHONUSERBASE": site.getuserbase(), "HOME": str(folder)}
@@ -43,7 +46,7 @@ def start(folder: Path) -> None:
     os.environ.update(private_home(folder))
     ray.init(
         address="local",  # never the user's cluster, whatever RAY_ADDRESS says
-        num_cpus=12,  # TransferQueue's actors take a whole CPU each, and wait silently for it
+        num_cpus=12,  # Each TransferQueue actor reserves a CPU, and waits silently if none is free.
         include_dashboard=False,
         log_to_driver=False,
         logging_level=logging.ERROR,

@@ -1,7 +1,7 @@
-"""The agent: an ordinary loop, as people write it. It knows nothing of snapshots.
+"""The demo's agent, an ordinary loop that knows nothing about snapshots.
 
-It asks the model for a move, makes it, and looks again, until the lake says that it is over.
-Deterministic given the answers that it gets, which is all that a replay needs.
+It requests a move from the model, makes it, and repeats until the environment reports that it is
+done. It is deterministic given the responses, which is all that a replay needs.
 """
 
 from __future__ import annotations
@@ -13,8 +13,8 @@ import httpx
 
 MOVES = ("left", "down", "right", "up")
 CHOICE = "left, down, right or up"
-FALLBACK = "down"  # when an answer is no legal move: a weak model costs a turn, not the rollout
-REMEMBERED = 3  # moves in the prompt; short prompts are what makes a small model quick
+FALLBACK = "down"  # replaces an illegal move, so a weak model costs a turn and not the rollout
+REMEMBERED = 3  # recent moves in the prompt, which must be short for a small model to be fast
 SYSTEM = (
     "You walk over a frozen lake from S to G. A is you, F is ice, H is a hole. "
     "Ice is slippery. Answer with one move as JSON."
@@ -28,9 +28,10 @@ SCHEMA = {
 
 
 async def play(task: dict[str, Any], http: httpx.AsyncClient) -> dict[str, Any]:
-    """Play one rollout. Raises httpx.HTTPStatusError when the model or the lake says no.
+    """Play one rollout. Raises httpx.HTTPStatusError if the model or the tool returns an error.
 
-    task: the lake's `seed`, optionally its `turns`, and the rollout's `generation` in its group.
+    `task` holds the lake's `seed`, optionally its `turns`, and the rollout's `generation`, which is
+    its index in its group.
     """
     lake: dict[str, Any] = {key: task[key] for key in ("seed", "turns") if key in task}
     seen = await _post(http, "http://tools/seed", lake)
@@ -61,7 +62,7 @@ async def _ask(http: httpx.AsyncClient, board: str, moves: list[str], sample: in
             "json_schema": {"name": "move", "schema": SCHEMA, "strict": True},
         },
         "max_tokens": 32,
-        "temperature": 1.5,  # at 1 a small model repeats its last move for ever
+        "temperature": 1.5,  # At 1, a small model repeats its last move forever.
         "seed": 1000 * sample + len(moves),
         "logprobs": True,
     }

@@ -1,4 +1,4 @@
-"""`quiesce demo --lose`: single Gym servers are killed, and the job goes on without a restore."""
+"""`quiesce demo --lose`, which kills single Gym servers while the job keeps running."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from quiesce.demo.supervisor import KILLS_WITHIN, Ended, Supervisor
 
 
 class LosingSupervisor(Supervisor):
-    """The trainer has one life. A server with replicas stays dead; any other is started again."""
+    """Kills servers but never the trainer. Only a server without replicas is restarted."""
 
     def _live(self, life: int) -> None:
         self.start(life)
@@ -73,7 +73,7 @@ class LosingSupervisor(Supervisor):
 
 
 def start_overs(effects: Iterable[Effect]) -> list[str]:
-    """A lost server costs no rollout its history."""
+    """Check that no rollout started over because a server was lost."""
     again = sorted({effect.rollout for effect in effects if effect.lineage != "0"})
     return [f"rollout {name} started over because a server was lost" for name in again]
 

@@ -9,7 +9,7 @@ from typing import Any, Literal
 
 from attrs import Attribute, Factory, field, frozen
 
-GENERATIONS = 4  # rollouts of one prompt group
+GENERATIONS = 4  # rollouts per prompt group
 NEMO_GYM, PROGRAMS = "nemo-gym", "programs"
 ENVS = (
     "frozenlake",
@@ -19,10 +19,10 @@ ENVS = (
     PROGRAMS,
 )
 MODEL_SERVERS = ("openai_model", "vllm_model")
-REWIND_LIFE, REWIND_BY = 2, 2  # goes back after the second kill, by two snapshots
+REWIND_LIFE, REWIND_BY = 2, 2  # --rewind goes back two snapshots after the second kill
 LOSSES, ALL = ("agent", "resource", "policy"), "all"
-LOST_AFTER_S = 5.0  # with --lose, a replica that is silent for so long is given up
-MAX_TURNS = 20  # of a FrozenLake rollout
+LOST_AFTER_S = 5.0  # With --lose, a replica that is silent this long is declared lost.
+MAX_TURNS = 20  # per FrozenLake rollout
 
 
 def _whole_groups(_: object, attribute: Attribute[int], value: int) -> None:
@@ -59,7 +59,11 @@ def _no_less_than(least: float) -> Callable[[object, Attribute[Any], float], Non
 
 
 def _default(usual: Any, *, llm: Any = None, programs: Any = None) -> Any:
-    """llm: on FrozenLake, where each LLM turn takes over half a second of CPU."""
+    """Return an attrs default that depends on the other options.
+
+    `llm` applies to the LLM on FrozenLake, where each turn takes over half a second of CPU.
+    `programs` applies to coding agents.
+    """
 
     def choose(options: Options) -> Any:
         if options.env == PROGRAMS and programs:
@@ -89,7 +93,7 @@ class Options:
     concurrency: int = field(default=8, validator=_no_less_than(1))
     drain: Literal["calls", "none"] | None = None
     interval_s: float = field(default=2.0, validator=_no_less_than(0.1))
-    # All coding agents run at once, and must still be at work when the second kill comes.
+    # All coding agents run at once, and must still be working at the second kill.
     delay_s: float = field(default=_default(0.3, programs=0.8), validator=_no_less_than(0))
     deadline_s: float = field(default=900.0, validator=_no_less_than(1))
     sabotage: str | None = None
@@ -136,13 +140,16 @@ class Options:
 
     @property
     def drains(self) -> Literal["calls", "none"]:
-        """The LLM answers one call at a time, so waiting for its queue would prolong pauses.
-        So would the slow replies that coding agents get."""
+        """The drain mode, which defaults to "none" where waiting for calls would prolong pauses.
+
+        That is the case for the LLM, which answers one call at a time, and for coding agents, whose
+        responses are slow.
+        """
         return self.drain or ("none" if self.policy == "llm" or self.env == PROGRAMS else "calls")
 
     @property
     def losses(self) -> tuple[str, ...]:
-        """The kinds of which one server each is killed, in order."""
+        """The kinds of server to kill, one of each, in order."""
         return tuple(kind for kind in LOSSES if self.lose in (kind, ALL))
 
     @property
@@ -151,5 +158,5 @@ class Options:
 
     @property
     def seeds(self) -> list[int]:
-        """One per prompt group."""
+        """One seed per prompt group."""
         return [1000 * (self.seed + 1) + GENERATIONS * group for group in range(self.groups)]

@@ -1,5 +1,8 @@
-"""Starting and killing the demo's processes: only those that it started, found by a mark in
-their environment (a SIGKILL of Ray's driver leaves children behind in groups of their own)."""
+"""Starts and kills the demo's processes, and no others.
+
+They are identified by a marker in their environment, because killing Ray's driver leaves children
+behind in process groups of their own.
+"""
 
 from __future__ import annotations
 
@@ -22,11 +25,11 @@ from quiesce.demo.forkserver import Forked, fork
 
 MARK = "QUIESCE_DEMO_MARK"
 PORTS_EACH = 200
-ENDS = (signal.SIGHUP, signal.SIGINT, signal.SIGTERM)  # ask a process to end
+ENDS = (signal.SIGHUP, signal.SIGINT, signal.SIGTERM)  # termination signals
 
 
 class Group:
-    """Processes that live and die together. Their children inherit the mark."""
+    """Processes that are killed together. Their children inherit the group's marker."""
 
     def __init__(self, logs: Path) -> None:
         self.mark = secrets.token_hex(8)
@@ -43,8 +46,10 @@ class Group:
         python: str = sys.executable,
         pipes: bool = False,
     ) -> subprocess.Popen[bytes]:
-        """`python -m module arguments`, its output appended to `<name>.log`; with pipes its stdin
-        and stdout are the caller's."""
+        """Run `python -m module arguments`, and append its output to `<name>.log`.
+
+        With `pipes`, its stdin and stdout are pipes to the caller instead.
+        """
         with self._log(name).open("ab") as log:
             process = subprocess.Popen(
                 [python, "-m", module, *arguments],
@@ -60,7 +65,7 @@ class Group:
     def start_forkserver(
         self, module: str, imported: Sequence[str], *, env: Mapping[str, str], python: str
     ) -> subprocess.Popen[bytes]:
-        """A process that forks servers; it is of this group, what it forks is of others."""
+        """Start a fork server in this group. The processes that it forks join other groups."""
         served = ("quiesce.demo.forkserver", module, *imported)
         return self.start("forkserver", *served, env=env, python=python, pipes=True)
 
@@ -71,11 +76,11 @@ class Group:
         *arguments: str,
         env: Mapping[str, str],
     ) -> None:
-        """As `start`, of the module that the fork server has imported."""
+        """Start a process like `start`, by forking the module that `forkserver` has imported."""
         self.processes[name] = fork(forkserver, arguments, env, self._log(name))
 
     def exited(self) -> dict[str, int]:
-        """Processes that ended by themselves, with their exit codes."""
+        """Return the exit codes of the processes that have exited on their own, by name."""
         codes = {name: process.poll() for name, process in self.processes.items()}
         return {name: code for name, code in codes.items() if code is not None}
 
@@ -83,13 +88,13 @@ class Group:
         self.processes[name].send_signal(number)
 
     def kill_one(self, name: str) -> None:
-        """SIGKILL one process. It is forgotten, so that another may be started under its name."""
+        """SIGKILL one process and forget it, so that its name can be reused."""
         process = self.processes.pop(name)
         process.kill()
         process.wait(timeout=10)
 
     def kill(self) -> int:
-        """SIGKILL everything that carries the mark, until nothing does. Returns how many."""
+        """SIGKILL the group's processes until none is left, and return how many there were."""
         with undisturbed():
             return self._kill()
 
@@ -112,7 +117,7 @@ class Group:
         return len(killed)
 
     def _forked(self) -> set[int]:
-        """They have the fork server's mark."""
+        """Return the pids of live forked processes, which have the fork server's marker instead."""
         here = (process for process in self.processes.values() if isinstance(process, Forked))
         return {process.pid for process in here if process.poll() is None}
 
@@ -120,7 +125,7 @@ class Group:
         return self._logs / f"{name.replace('/', '-')}.log"
 
     def tail(self, name: str, lines: int = 15) -> str:
-        """The last lines that a process wrote."""
+        """Return the last lines of a process's log."""
         path = self._log(name)
         if not path.is_file():
             return ""
@@ -128,8 +133,11 @@ class Group:
 
 
 def end_once() -> None:
-    """The first signal that asks this process to end is raised here, so that every `finally` is
-    gone through; `timeout`, systemd and people send a second one, which must not cut that short."""
+    """Turn the first termination signal into an exception, and ignore later ones.
+
+    The exception makes every `finally` block run. `timeout`, systemd and users often send a second
+    signal, which must not interrupt that cleanup.
+    """
 
     def end(number: int, _: object) -> None:
         for each in ENDS:
@@ -142,8 +150,9 @@ def end_once() -> None:
 
 @contextlib.contextmanager
 def undisturbed() -> Iterator[None]:
-    """A signal that asks this process to end is heard when the block is over."""
-    if threading.current_thread() is not threading.main_thread():  # no signal is heard there
+    """Defer termination signals until the block ends."""
+    # Only the main thread handles signals.
+    if threading.current_thread() is not threading.main_thread():
         yield
         return
     heard: list[int] = []
@@ -158,7 +167,10 @@ def undisturbed() -> Iterator[None]:
 
 
 def marked(mark: str) -> set[int]:
-    """Pids of living processes with our mark in their environment (zombies have none)."""
+    """Return the pids of live processes with this marker in their environment.
+
+    Zombies have no environment, so they are not included.
+    """
     wanted = f"{MARK}={mark}".encode()
     found = set()
     for entry in Path("/proc").iterdir():
@@ -170,8 +182,11 @@ def marked(mark: str) -> set[int]:
 
 
 def free_ports(count: int) -> list[int]:
-    """Ports that nobody listens on, and that nobody is given before they are used or between two
-    lives of a server. Connections get theirs from 32768 on, Ray's workers from 10002 to 19999."""
+    """Return free ports that will stay free until they are used, and while a server restarts.
+
+    They lie outside the ranges of outgoing connections (from 32768) and Ray's workers (10002 to
+    19999).
+    """
     found: list[int] = []
     for port in itertools.islice(_own_ports(), PORTS_EACH):
         with socket.socket() as probe, contextlib.suppress(OSError):
@@ -184,8 +199,11 @@ def free_ports(count: int) -> list[int]:
 
 @functools.cache
 def _own_ports() -> Iterator[int]:
-    """In turn, and for ever, those that no other process is given here while this one lives: they
-    are its own as long as it has a name in the abstract namespace, which nothing else uses."""
+    """Reserve a block of ports for this process's lifetime, and cycle through it.
+
+    The reservation is a socket name in the abstract namespace, which other callers of this function
+    cannot bind.
+    """
     for first in random.SystemRandom().sample(range(20_000, 32_600, PORTS_EACH), k=63):
         with socket.socket(socket.AF_UNIX) as own, contextlib.suppress(OSError):
             own.bind(f"\0quiesce ports {first}")

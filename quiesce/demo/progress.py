@@ -1,4 +1,4 @@
-"""What is known of a running demo: its event stream (quiesce.demo.events), summed up."""
+"""Aggregates the event stream of a running demo (quiesce.demo.events) into its current state."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ class Rollout:
 
 @frozen
 class Snapshot:
-    """One attempt. phases: seconds by step; pause_s: what the rollouts waited."""
+    """One save. `phases` holds the seconds per step, and `pause_s` is how long rollouts waited."""
 
     outcome: str
     snapshot: str
@@ -29,17 +29,17 @@ class Snapshot:
 
 @define
 class Progress:
-    """Fed with events in order; the display and the tables read it."""
+    """The demo's state, updated from events in order and read by the display and the tables."""
 
     rollouts: dict[str, Rollout] = field(factory=dict)
     snapshots: list[Snapshot] = field(factory=list)
     phase: str = "idle"
-    starts_s: dict[str, list[float]] = field(factory=dict)  # process: seconds of each start
+    starts_s: dict[str, list[float]] = field(factory=dict)  # start-up times by process
     restores_s: list[float] = field(factory=list)
     crashes: list[str] = field(factory=list)  # names of the processes that were killed
     step: int = 0
-    turns: int = 0  # of the whole demo; an estimate on NeMo Gym
-    played: set[tuple[str, int]] = field(factory=set)  # rollout and turn
+    turns: int = 0  # the demo's total, which is an estimate on NeMo Gym
+    played: set[tuple[str, int]] = field(factory=set)  # (rollout, turn)
     starting: bool = False
 
     @property
@@ -52,8 +52,10 @@ class Progress:
         return f"{played}, processes are starting" if self.starting else played
 
     def apply(self, event: Mapping[str, Any]) -> str | None:
-        """Take in one event; returns it as a line for people, or None when it is too small for
-        one. Raises ValueError for a kind of event that nobody defined."""
+        """Apply one event, and return a line that describes it, or None for a minor event.
+
+        Raises ValueError for an unknown kind of event.
+        """
         match event.get("event"):
             case "rollout":
                 name, run, state = event["rollout"], event["run"], event["state"]
@@ -92,7 +94,7 @@ class Progress:
                 raise ValueError(f"no such event: {kind!r} (quiesce.demo.events has a table)")
 
     def counts(self) -> dict[str, int]:
-        """How many rollouts are in each state."""
+        """Return the number of rollouts in each state."""
         return dict(Counter(rollout.state for rollout in self.rollouts.values()))
 
     def _snapshot(self, event: Mapping[str, Any]) -> str:

@@ -1,4 +1,4 @@
-"""The train pump of the small trainer: claims complete groups, "learns", makes steps durable."""
+"""The demo's training loop, which claims complete groups, pretends to learn and checkpoints."""
 
 from __future__ import annotations
 
@@ -16,16 +16,18 @@ from quiesce.participants.controller.training_rows import digest
 
 
 def advantages(rewards: Sequence[float]) -> list[float]:
-    """Group-relative: how far each reward is from its group's mean, in standard deviations."""
+    """Return each reward's distance from its group's mean, in standard deviations."""
     mean, spread = statistics.fmean(rewards), statistics.pstdev(rewards)
     return [0.0 if spread == 0 else (reward - mean) / spread for reward in rewards]
 
 
 class TrainPump:
-    """One optimizer step at a time. The policy version is the step.
+    """Runs one optimizer step at a time. The policy version equals the step number.
 
-    groups_per_step: complete groups that one step uses; the last step takes what is left.
-    notes_chains: a step also keeps how many calls of each row form one prefix chain, for the audit.
+    Args:
+        groups_per_step: How many complete groups a step uses. The last step uses what is left.
+        notes_chains: Whether to record, for the audit, how many calls of each row form one prefix
+            chain.
     """
 
     def __init__(
@@ -42,7 +44,11 @@ class TrainPump:
         self.anchor, self._notes_chains = anchors.newest(), notes_chains
 
     def load(self, anchor: Anchor | None) -> None:
-        """After a restore: go on from the checkpoint that it named (R6). Raises ValueError."""
+        """Continue from the checkpoint that a restore named (R6).
+
+        Raises ValueError if it is missing or damaged, or does not match the anchor or the ledger's
+        step.
+        """
         if anchor is not None:
             self.anchors.load(anchor)
         self.anchor = self.anchors.newest()
@@ -52,7 +58,7 @@ class TrainPump:
             )
 
     async def run(self, steps: int | None = None) -> None:
-        """Until step `steps` is durable, or everything drawn is trained and nothing more comes."""
+        """Train until step `steps` is durable, or until no more groups will arrive."""
         while steps is None or self.rl.step < steps:
             heard = self.rl.bell.heard()
             step, groups = self.rl.step + 1, self._next_groups()
@@ -64,7 +70,7 @@ class TrainPump:
                 await self._train(step)
 
     def _next_groups(self) -> int:
-        """How many groups the next step waits for; 0: there will be none."""
+        """Return how many groups the next step waits for, or 0 if there is no next step."""
         if not self.rl.loader.exhausted:
             return self.groups_per_step
         return min(self.groups_per_step, self.rl.open_groups)
@@ -81,13 +87,13 @@ class TrainPump:
             try:
                 self.anchor = await asyncio.shield(writing)
             finally:
-                await asyncio.wait({writing})  # no step appears after we were cancelled
+                await asyncio.wait({writing})  # No checkpoint may appear after a cancellation.
 
         await self.rl.commit(step, write_anchor)
 
 
 def learn(step: int, rows: Mapping[str, Mapping[str, Any]], before: Anchor) -> dict[str, Any]:
-    """What a step keeps of the rows that it used: enough to count each of them once."""
+    """Build a step's checkpoint, with enough about each row for the audit to count it once."""
     groups: dict[str, list[str]] = {}
     for rollout_id, row in rows.items():
         groups.setdefault(row["group"], []).append(rollout_id)

@@ -1,5 +1,4 @@
-"""The demo's output: lines, a live progress display below them on a terminal, and the tables of
---verbose."""
+"""Prints the demo's lines, the live progress display on a terminal, and the --verbose tables."""
 
 from __future__ import annotations
 
@@ -50,7 +49,7 @@ class Display:
         self._live.stop()
 
     def show(self, events: Iterable[Mapping[str, Any]]) -> None:
-        """Take in a batch of events and draw once."""
+        """Process a batch of events and redraw once."""
         for event in events:
             detail = self.progress.apply(event)
             self.print(self._story.tell(event) if self._story else [detail] if detail else [])
@@ -67,7 +66,7 @@ class Display:
 
 
 def picture(progress: Progress, spinner: Spinner, width: int) -> RenderableType:
-    """One frame: the progress bar, the engine's state and the grid of rollouts."""
+    """Render one frame, with the progress bar, the engine's state and the grid of rollouts."""
     bar = Table.grid(padding=(0, 1))
     played = ProgressBar(progress.turns or None, len(progress.played), BAR_WIDTH)
     bar.add_row(spinner, played, progress.status)
@@ -84,7 +83,7 @@ def picture(progress: Progress, spinner: Spinner, width: int) -> RenderableType:
 
 
 def grid(rollouts: Iterable[Rollout], width: int) -> RenderableType:
-    """Name, run and turn of each rollout; those that still run come first."""
+    """Render each rollout's name, run and turn, with running rollouts first."""
     columns = max(1, width // CELL_WIDTH)
     order = {state: number for number, state in enumerate(STYLES)}
     ranked = sorted(
@@ -100,7 +99,7 @@ def grid(rollouts: Iterable[Rollout], width: int) -> RenderableType:
 def tables(
     progress: Progress, figures: Figures, rows: Mapping[str, Mapping[str, int]]
 ) -> list[Table]:
-    """The tables at the end. rows: how many rows of each kind every rollout has."""
+    """Return the final tables. `rows` holds each rollout's row counts by kind."""
     return [
         per_rollout(progress, rows),
         totals(figures, rows),
@@ -141,8 +140,10 @@ def totals(figures: Figures, rows: Mapping[str, Mapping[str, int]]) -> Table:
 
 
 def pauses(progress: Progress) -> Table:
-    """Milliseconds of each save by phase; `waited` is what rollouts waited. Then the middle and
-    the most of each column."""
+    """Tabulate each save's milliseconds by step, with the median and maximum of each column.
+
+    The `waited` column is how long rollouts were paused.
+    """
     saved = progress.saved
     steps = list(dict.fromkeys(step for snapshot in saved for step in snapshot.phases))
     table = Table("snapshot", title=f"Pause of {len(saved)} snapshots, ms")
@@ -162,7 +163,7 @@ def pauses(progress: Progress) -> Table:
 
 
 def _short(snapshot: str) -> str:
-    """`snapshot_000003-000012` as `3-12`: incarnation and attempt."""
+    """Shorten `snapshot_000003-000012` to `3-12`, its incarnation and sequence."""
     numbers = snapshot.removeprefix("snapshot_").split("-")
     return "-".join(number.lstrip("0") for number in numbers)
 
@@ -172,7 +173,7 @@ def _milliseconds(seconds: float) -> str:
 
 
 def start_up(progress: Progress) -> Table:
-    """What starting took, which is no part of any pause."""
+    """Tabulate start-up and restore times, which are not part of any pause."""
     table = Table("process", title="Starting, apart from the pauses")
     for name in ("times", "p50 s", "max s"):
         table.add_column(name, justify="right")
@@ -194,5 +195,5 @@ def _cell(rollout: Rollout) -> Text:
 
 
 def _by_number(name: str) -> list[tuple[int, str]]:
-    """p2 comes before p10."""
+    """Return a natural sort key, so that p2 comes before p10."""
     return [(int(part), "") if part.isdigit() else (0, part) for part in re.split(r"(\d+)", name)]

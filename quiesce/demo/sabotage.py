@@ -1,7 +1,6 @@
-"""Breaking something on purpose, to show that the audit at the end is not decoration.
+"""Breaks something on purpose, to show that the final audit really detects errors.
 
-Each kind is a function that does the damage, and a row of `KINDS` of the same name that says in
-words what it does, and which words the demo's exit message must then contain.
+Each kind of sabotage is a function that does the damage, and an entry of the same name in `KINDS`.
 """
 
 from __future__ import annotations
@@ -23,7 +22,7 @@ T = TypeVar("T")
 
 @frozen
 class Kind:
-    """words: in the demo's exit message."""
+    """A kind of sabotage. `sentence` describes it, and the exit message must contain `words`."""
 
     sentence: str
     words: tuple[str, ...]
@@ -42,18 +41,19 @@ STRAY = "stray_g0"
 
 
 def told(name: str, done: object) -> str:
+    """Return the line that announces a sabotage and what it damaged."""
     return f"sabotage: {KINDS[name].sentence}: {done}"
 
 
 async def drop_row(plane: DataPlane) -> str:
-    """Clear one training row; returns its key. Raises LookupError when there is none."""
+    """Delete one training row and return its key. Raises LookupError if there is none."""
     key = _first(sorted(await plane.keys(TRAIN)), "training row")
     await plane.clear(TRAIN, [key])
     return key
 
 
 async def stray_row(plane: DataPlane) -> str:
-    """Put a copy of a training row under a key that no ledger names; returns the key."""
+    """Copy a training row to a key that no ledger references, and return that key."""
     tags = await plane.keys(TRAIN)
     key = _first(sorted(tags), "training row")
     row = (await plane.get_rows(TRAIN, [key]))[key]
@@ -74,14 +74,14 @@ def double_rollout(finished: list[T]) -> T:
 
 
 def leave_tmp(root: Path) -> Path:
-    """Make a folder that looks like an unpublished snapshot."""
+    """Create a folder that looks like an unpublished snapshot."""
     folder = root / names.draft_name(Fence("", 999_999, 999_999))
     folder.mkdir()
     return folder
 
 
 def flip_bit(root: Path) -> Path:
-    """Flip one bit in the middle of the largest file of the newest snapshot; returns the file."""
+    """Flip one bit in the largest file of the newest snapshot, and return that file."""
     newest = _first(sorted(root.glob("snapshot_*"), reverse=True), "published snapshot")
     files = [path for path in newest.rglob("*") if path.is_file() and path.name != names.MANIFEST]
     target: Path = _first(sorted(files, key=lambda path: -path.stat().st_size), "file with content")
@@ -94,8 +94,11 @@ def flip_bit(root: Path) -> Path:
 
 
 def double_effect(app: ASGIApp) -> ASGIApp:
-    """The tool server, with the first step that it is asked for applied twice. Only that one: a
-    rollout that is broken at every step would never finish, and be missed instead of audited."""
+    """Wrap a tool server so that it applies its first /step request twice.
+
+    Only the first is doubled, because a rollout that is broken at every step would never finish,
+    and the audit would report it as lost instead.
+    """
     doubled = False
 
     from starlette.requests import Request
@@ -120,7 +123,7 @@ def _again(body: bytes) -> Receive:
 
 
 async def _nowhere(_: Message) -> None:
-    """The reply to the first of the two calls is lost."""
+    """Discard the response to the first of the two calls."""
 
 
 def _first(found: list[T], what: str) -> T:

@@ -1,9 +1,9 @@
-"""A model that costs nothing: an upstream as vLLM's, whose answers follow from what it is asked.
+"""A scripted stand-in for a vLLM server, whose responses depend only on the request.
 
-Where a JSON schema has choices it draws one for each property. A prompt that ends in a JSON list of
-`[tool, arguments]` has these calls made, one a turn. At cards it hits below 17. Otherwise it says
-the last line of the prompt. The same conversation always gets the same answer, so that two runs can
-be compared turn by turn.
+Given a JSON schema with choices, it picks one for each property. If the prompt ends in a JSON list
+of `[tool, arguments]`, it makes these calls, one per turn. At blackjack, it hits below 17.
+Otherwise it repeats the last line of the prompt. The same conversation always gets the same
+response, so that two runs can be compared turn by turn.
 """
 
 from __future__ import annotations
@@ -29,14 +29,18 @@ Body = Mapping[str, Any]
 
 HIT_BELOW = 17
 _HAND = re.compile(r"Your hand: .* = (\d+)")
-_RENDERED = ("role", "content", "tool_calls")  # of a message, into the prompt
+_RENDERED = ("role", "content", "tool_calls")  # the message fields that /tokenize includes
 
 
 class Scripted:
-    """POST /v1/chat/completions, /v1/responses and /tokenize, GET /calls (how many there were) and
-    /health.
+    """The scripted model server, whose ASGI application is `app`.
 
-    seed: another seed is another model. delay_s: how long each answer takes.
+    It serves POST /v1/chat/completions, /v1/responses and /tokenize, GET /calls (the number of
+    model calls so far) and GET /health.
+
+    Args:
+        seed: Varies the choices that the model makes.
+        delay_s: How long each response takes.
     """
 
     def __init__(self, seed: int = 0, *, delay_s: float = 0.0) -> None:
@@ -60,7 +64,8 @@ class Scripted:
         reply = responses.reply(await self._generate(body, body["input"]))
         for item in reply["output"]:
             for part in item.get("content", ()):
-                del part["logprobs"]  # nobody asked for them, and stock agents cannot dump them
+                # They were not requested, and stock agents cannot serialize them.
+                del part["logprobs"]
         return JSONResponse(reply)
 
     async def _generate(self, body: Body, conversation: Sequence[Body]) -> Generation:
@@ -75,7 +80,7 @@ class Scripted:
         return said
 
     def draw(self, body: Body, choices: Mapping[str, Sequence[Any]]) -> str:
-        """The answer to this conversation: one value for each property, as JSON text."""
+        """Pick one value per property, deterministically for this request, as JSON text."""
         said = json.dumps([self.seed, body.get("seed"), body["messages"]], sort_keys=True)
         digest = hashlib.sha256(said.encode()).digest()
         picks = zip(choices.items(), digest, strict=False)
@@ -104,12 +109,12 @@ def completion(generation: Generation) -> dict[str, Any]:
     reply = chat.reply(generation)
     tokens = reply["choices"][0]["logprobs"]["content"]
     for token, number in zip(tokens, generation.ids, strict=True):
-        token["token"] = f"token_id:{number}"  # vLLM, with return_tokens_as_token_ids
+        token["token"] = f"token_id:{number}"  # as vLLM does with return_tokens_as_token_ids
     return reply
 
 
 def answer(conversation: Sequence[Body]) -> ToolCall | str:
-    """What the prompt says."""
+    """Return the text or tool call that the script prescribes for this conversation."""
     prompts = [_text(message) for message in conversation if message.get("role") == "user"]
     if hand := _HAND.search(prompts[-1]):
         return f"<action>{'hit' if int(hand[1]) < HIT_BELOW else 'stand'}</action>"

@@ -1,8 +1,8 @@
-"""The demo's own Gym servers, each a process of its own.
+"""The demo's Gym servers, each of which runs in its own process.
 
     python -m quiesce.demo.servers SPEC NAME
 
-SPEC is the file that all processes of a demo share (quiesce.demo.spec), NAME one of its servers.
+SPEC is the file that a demo's processes share (quiesce.demo.spec), and NAME is a server in it.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from quiesce.participants.gym.servers.serve import serve
 if TYPE_CHECKING:
     from quiesce.demo.spec import Spec
 
-TOKEN = "QUIESCE_TOKEN"  # of the control routes, in the environment of stock servers
+TOKEN = "QUIESCE_TOKEN"  # the variable that gives stock servers the token for the control routes
 
 
 def agent(spec: Spec, name: str) -> ASGIApp:
@@ -45,7 +45,8 @@ def agent(spec: Spec, name: str) -> ASGIApp:
 def policy(spec: Spec, name: str) -> ASGIApp:
     from quiesce.participants.gym.servers.policy.server import PolicyServer
 
-    if spec.options.data_plane == "transfer_queue":  # takes seconds, so do it while Ray starts
+    # The import takes seconds, so do it while Ray starts.
+    if spec.options.data_plane == "transfer_queue":
         importlib.import_module("quiesce.transfer_queue")
     while not spec.places.sink.is_file():
         time.sleep(0.05)
@@ -56,7 +57,7 @@ def policy(spec: Spec, name: str) -> ASGIApp:
 
 
 class Counted(Connections):
-    """To the model, with a log of its generations: also of those that a kill cuts off."""
+    """A transport to the model that logs every request, including those that a kill interrupts."""
 
     def __init__(self, log: Path) -> None:
         super().__init__(retries=2)
@@ -76,14 +77,14 @@ def resource(spec: Spec, name: str) -> ASGIApp:
     from quiesce.participants.gym.servers.resource.server import ResourceServer
 
     lake = Lake(spec.places.effects)
-    # Inside the wrapper, where its record of answered requests can't undo the damage.
+    # Sabotage inside `ResourceServer`, whose record of answered requests would otherwise undo it.
     app = double_effect(lake.app) if spec.options.sabotage == "double_effect" else lake.app
     root, token = spec.places.snapshots, spec.token
     return ResourceServer(name, app, codec=lake, root=root, token=token, reads=["/verify"]).app
 
 
 def sink_at(where: str, token: str) -> CaptureSink:
-    """Where capture rows go: `memory:URL` or `tq:HOST:PORT`. Raises ValueError for others."""
+    """Return the capture sink at `memory:URL` or `tq:HOST:PORT`, or raise ValueError."""
     scheme, _, address = where.partition(":")
     if scheme == "memory" and address:
         from quiesce.gym import HttpSink
@@ -104,8 +105,8 @@ KINDS: dict[str, Callable[[Spec, str], ASGIApp]] = {
 
 
 def main(path: str, name: str) -> None:
-    """Serve until SIGTERM. Ends with one message on stderr when it can't start."""
-    # Here: a stock server of NeMo Gym imports this module where the lake's packages are not.
+    """Serve until SIGTERM. If the server cannot start, print one message to stderr and exit."""
+    # Imported late, because NeMo Gym's servers import this module without FrozenLake's packages.
     from quiesce.demo.spec import Spec
 
     spec = Spec.load(Path(path))

@@ -1,4 +1,4 @@
-"""What the processes of one demo have to agree on: one file, written before each life."""
+"""The settings that a demo's processes share, in one file that is written before each start."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from quiesce.participants.gym.protocol.wire import Kind
 
 
 class Places:
-    """Where things are below the demo's folder."""
+    """The paths below the demo's folder."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
@@ -35,7 +35,7 @@ class Places:
         self.spec = folder / "spec.json"
         self.calls = folder / "calls.jsonl"
         self.repositories = folder / "repositories"
-        # No other demo's has this name, so it identifies the processes of this one's sandboxes.
+        # The name is unique to this demo, so it identifies the processes of its sandboxes.
         self.scratch = folder / f"scratch-{hashlib.sha256(bytes(folder)).hexdigest()[:12]}"
 
     def make(self) -> None:
@@ -44,13 +44,20 @@ class Places:
         self.effects.touch()
 
     def started(self, life: int) -> Path:
+        """Return the file that the trainer creates once it has restored in this start."""
         return self.folder / f"started-{life}"
 
 
 @frozen(kw_only=True)
 class Spec:
-    """ports: by name of process. life: 0 before the first kill. token: of the control routes.
-    run_token: of POST /run."""
+    """The settings that all processes of one demo share.
+
+    Attributes:
+        token: The token for the control routes.
+        run_token: The token for POST /run.
+        ports: Each process's port, by name.
+        life: The index of this start of the job, which is 0 before the first kill.
+    """
 
     options: Options
     folder: str
@@ -70,7 +77,7 @@ class Spec:
 
     @property
     def servers(self) -> dict[str, Kind]:
-        """The Gym servers of this life: name, and kind."""
+        """The kind of each Gym server in this start of the job, by name."""
         return self.env.servers(self.life)
 
     def url(self, name: str) -> str:
@@ -91,7 +98,7 @@ class Spec:
 
     @property
     def turns(self) -> int:
-        """Turns of all rollouts together, played once."""
+        """The total number of turns of all rollouts, without repeats."""
         return GENERATIONS * sum(map(self.env.turns, self.seeds))
 
     def write(self, path: Path) -> None:
@@ -109,8 +116,7 @@ def env_of(options: Options) -> Env:
 
 
 def write_whole(path: Path, text: str) -> None:
-    """Readers see the old content or the new one, never a part; they are processes of one user,
-    and the spec has tokens."""
+    """Replace a file atomically. Only its owner can read it, because the spec holds tokens."""
     unfinished = path.with_name(f".{path.name}.{os.getpid()}")
     unfinished.unlink(missing_ok=True)
     with open(unfinished, "x", encoding="utf-8", opener=partial(os.open, mode=0o600)) as file:

@@ -31,12 +31,16 @@ class Story:
         self._wants_example = False
 
     def tell(self, event: Mapping[str, Any]) -> list[str]:
+        """Return the lines to print for an event, if any."""
         if lines := self._lines(event):
             self._printed_at = self._clock()
         return lines
 
     def waiting(self, *, live: bool) -> list[str]:
-        """Lines that are due because time has passed. live: a progress bar is on the screen."""
+        """Return the lines that are due after a long silence.
+
+        `live` says whether a progress bar is on the screen.
+        """
         now = self._clock()
         if (
             self._progress.starting
@@ -57,7 +61,7 @@ class Story:
         return [f"  ... {self._progress.status}"]
 
     def ending(self, audit: Audit) -> list[str]:
-        """The figures of a clean audit. A failed audit lists its problems instead."""
+        """Return the summary of a clean audit, or nothing if the audit found problems."""
         if audit.problems:
             return []
         lines = self._findings(audit)
@@ -124,7 +128,7 @@ class Story:
         return f"{player} plays {options.rollouts} multi-turn rollouts of {game}."
 
     def _example(self, name: str, run: int, turn: int) -> list[str]:
-        """One continued rollout per restore, as the tool server's own log shows it."""
+        """Report one continued rollout per restore, based on the tool server's own log."""
         is_first = (name, run) not in self._runs
         self._runs.add((name, run))
         if not (self._wants_example and is_first and turn > 1):

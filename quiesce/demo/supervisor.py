@@ -1,5 +1,8 @@
-"""Runs the demo: starts its processes, kills and restarts them, and audits the result. It holds no
-rollout state, so only what is on disk survives a kill."""
+"""Runs the demo by starting, killing and restarting its processes, and audits the result.
+
+The supervisor holds no rollout state, so only what is on disk survives a kill. A `life` is the
+index of one start of the job, and is 0 before the first kill.
+"""
 
 from __future__ import annotations
 
@@ -38,14 +41,14 @@ KILLS_WITHIN = 0.85  # share of all turns; a later kill might find no rollout ru
 
 @frozen
 class Ended:
-    """What a finished demo leaves: the audit, and the rows of each rollout."""
+    """The result of a finished demo, with its audit and each rollout's row counts."""
 
     audit: Audit
     rows: dict[str, dict[str, int]]
 
 
 class Supervisor:
-    """One run of the demo, in `folder`, which is kept."""
+    """One run of the demo. It works in `folder`, which it does not delete."""
 
     def __init__(self, options: Options, folder: Path, display: Display) -> None:
         self.options, self.display = options, display
@@ -64,7 +67,7 @@ class Supervisor:
             run_token=secrets.token_hex(16),
             ports=dict(zip(names, free_ports(len(names)), strict=True)),
         )
-        self._lasting = Group(self.places.logs)  # the model: it stands for the vLLM fleet
+        self._lasting = Group(self.places.logs)  # Survives kills, as a real vLLM fleet would.
         self.mortal = Group(self.places.logs)
         self._forkserver: subprocess.Popen[bytes] | None = None
         self._events = Follow(self.places.events)
@@ -72,10 +75,11 @@ class Supervisor:
         self._effects = Follow(self.places.effects)
         self._deadline = time.monotonic() + options.deadline_s
         self._saved_at_start = 0
-        self._saved_by: list[tuple[str, ...]] = []  # the newest snapshot of each life
+        # The Gym servers that wrote the newest snapshot, for each start of the job.
+        self._saved_by: list[tuple[str, ...]] = []
 
     def run(self) -> Ended:
-        """To the end. Raises DemoFailed; whatever happens, nothing that it started stays."""
+        """Run the demo to the end, or raise `DemoFailed`. All of its processes are stopped."""
         try:
             self.spec.env.prepare(self.spec)
             self.start_model()
@@ -93,9 +97,10 @@ class Supervisor:
             shutil.rmtree(self._ray_folder, ignore_errors=True)
             self.spec.env.clean(self.spec)
 
-    # -- one life ------------------------------------------------------------------------------
+    # -- one start of the job ------------------------------------------------------------------
 
     def _live(self, life: int) -> None:
+        """Start the job and kill it when due, or let it finish if this is the last start."""
         begun = time.monotonic()
         self._saved_at_start = self.saved()
         self.start(life)
@@ -120,7 +125,7 @@ class Supervisor:
         self._look_who_saved()
 
     def start(self, life: int) -> None:
-        """Everything but the model, until the trainer has restored."""
+        """Start everything except the model, and wait until the trainer has restored."""
         begun = time.monotonic()
         self.spec = evolve(self.spec, life=life)
         self.spec.write(self.places.spec)
@@ -130,7 +135,10 @@ class Supervisor:
         self._say("process", process="everything", did="started", took_s=time.monotonic() - begun)
 
     def _start_with_retries(self) -> None:
-        """Some of Ray's start-up timeouts are fixed, and a busy machine can miss them."""
+        """Start the processes, and retry if Ray fails to start.
+
+        Some of Ray's start-up timeouts are fixed, and a busy machine can miss them.
+        """
         for attempt in range(1, RAY_ATTEMPTS + 1):
             try:
                 self._start_processes()
@@ -164,7 +172,8 @@ class Supervisor:
         env = {**self._env, **start.env, "QUIESCE_TOKEN": self.spec.token}
         if self.spec.servers[name] == "agent":
             env |= {"QUIESCE_RUN_TOKEN": self.spec.run_token}
-        if self.spec.servers[name] != "policy":  # the others don't join Ray, and tools run anything
+        # Only policy servers join Ray, and tools can run arbitrary code.
+        if self.spec.servers[name] != "policy":
             env |= {"RAY_AUTH_TOKEN": ""}
         if start.imported:
             forkserver = self._forkserver = self._forkserver or self._lasting.start_forkserver(
@@ -182,13 +191,13 @@ class Supervisor:
         self._say("process", process="model", did="started", took_s=time.monotonic() - begun)
 
     def _ripe(self, life: int) -> bool:
-        """A snapshot of this life is published, and its share of the turns is played."""
+        """Return whether this start has saved a snapshot and played its share of the turns."""
         if "trainer" in self.mortal.exited():
-            return True  # with rollouts missing, that share may never be reached
+            return True  # If rollouts are missing, that share may never be reached.
         if self.saved() <= self._saved_at_start:
             return False
         if self.options.rewind and life + 1 == REWIND_LIFE and self.saved() <= REWIND_BY:
-            return False  # it needs that many to go back by
+            return False  # --rewind needs enough snapshots to go back by.
         return self._played(KILLS_WITHIN * (life + 1) / (self.options.crashes + 1))
 
     def _played(self, share: float) -> bool:
@@ -197,11 +206,10 @@ class Supervisor:
     def saved(self) -> int:
         return len(self.display.progress.saved)
 
-    # -- waiting and telling -------------------------------------------------------------------
+    # -- waiting and reporting -----------------------------------------------------------------
 
     def until(self, reached: Callable[[], bool], what: str) -> None:
-        """Follow the events until `reached()`. Raises DemoFailed when a process died or time ran
-        out."""
+        """Display events until `reached()`. Raises `DemoFailed` on a crash or a timeout."""
         while not reached():
             self.follow()
             for group in (self._lasting, self.mortal):
@@ -217,7 +225,9 @@ class Supervisor:
         self.follow()
 
     def follow(self) -> None:
-        told = self._events.new()  # read first and shown last: an end comes after all effects
+        """Read what is new in the logs and the status file, and display it."""
+        # Read first but shown last, so that a rollout's end follows all of its effects.
+        told = self._events.new()
         events = [_turn(effect) for effect in self._effects.new()]
         events += told
         attempts = [line for line in self._history.new() if line["outcome"] != "restored"]
@@ -232,6 +242,7 @@ class Supervisor:
     # -- the end -------------------------------------------------------------------------------
 
     def audited(self) -> Ended:
+        """Collect the evidence that the finished job left, and audit it."""
         self._sabotage(sabotage.leave_tmp)
         if not self.places.evidence.is_file():
             raise DemoFailed(f"the trainer left no evidence:\n{self.mortal.tail('trainer')}")
@@ -252,11 +263,12 @@ class Supervisor:
         return Ended(self.spec.env.audit(self.spec, evidence, found), found["rows_of"])
 
     def _look_who_saved(self) -> None:
+        """Record which Gym servers wrote the newest snapshot."""
         newest = self.places.snapshots / str(read_catalog(self.places.snapshots).newest)
         self._saved_by.append(tuple(read_manifest(newest).facts["gym"]["servers"]))
 
     def _left_behind(self) -> tuple[str, ...] | None:
-        """Snapshots of the line that was left on purpose; None if the demo does no such thing."""
+        """Return the snapshots that --rewind abandoned, or None without that option."""
         if not self.options.rewind:
             return None
         seen = read_catalog(self.places.snapshots).snapshots
@@ -277,7 +289,7 @@ def _environment() -> dict[str, str]:
 
 
 def _last_error(log: str) -> str:
-    """The last exception in a log without its traceback, or else the last line."""
+    """Return the last exception in a log without its traceback, or else the last line."""
     errors = re.findall(r"^[\w.]*(?:Error|Exception)\b.*", log, re.MULTILINE)
     return (errors or log.strip().splitlines() or ["the trainer exited without a message"])[-1]
 
@@ -292,7 +304,7 @@ def _listens(port: int) -> bool:
 
 
 def _turn(effect: Mapping[str, Any]) -> dict[str, Any]:
-    """Of a running rollout, as the effect log has it."""
+    """Convert an entry of the effect log to a "rollout" event."""
     run = int(effect["run"].partition(".")[2] or 0)
     rollout, turn = effect["rollout"], effect["turn"]
     return {"event": "rollout", "rollout": rollout, "run": run, "turn": turn, "state": "running"}

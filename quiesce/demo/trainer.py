@@ -2,8 +2,9 @@
 
     python -m quiesce.demo.trainer SPEC
 
-It is the smallest honest trainer: an embedding as in examples/embed.py, with real pumps. When all
-rollouts are done it leaves `evidence.json` for the audit and ends.
+It is a minimal but complete trainer, assembled as in examples/embed.py, with real rollout and
+training loops (the pumps). When all rollouts are done, it writes `evidence.json` for the audit and
+exits.
 """
 
 from __future__ import annotations
@@ -61,7 +62,7 @@ class Plane:
 
 
 class Trainer:
-    """One life of the trainer."""
+    """The trainer, from its start until it finishes or is killed."""
 
     def __init__(self, spec: Spec, plane: Plane, events: EventLog) -> None:
         self.spec, self.plane, self.events = spec, plane.plane, events
@@ -80,7 +81,7 @@ class Trainer:
         )
         chains = spec.options.env == PROGRAMS
         self.train = TrainPump(self.rl, self.anchors, groups_per_step=1, notes_chains=chains)
-        # One group may run ahead of training for each that fits into the rollouts in flight.
+        # Training may lag by as many groups as fit into the rollouts in flight, plus two.
         ahead = spec.options.concurrency // GENERATIONS + 2
         self.pump = RolloutPump(
             self.rl, concurrency=spec.options.concurrency, max_open_groups=ahead
@@ -94,7 +95,7 @@ class Trainer:
         )
 
     async def live(self) -> None:
-        """Restore, run to the end, leave the evidence."""
+        """Restore, run to the end, and write the evidence."""
         restored = await self._restore()
         self._tell(restored)
         write_whole(self.spec.places.started(self.spec.life), "")
@@ -105,9 +106,9 @@ class Trainer:
             await training
             async with self.engine.exclusive("the end of the run"):
                 telling.cancel()
-                # The last step may have become durable during an attempt, when nothing is cleared.
+                # The last step may have become durable during a save, when no rows are cleared.
                 await self.rl.tend()
-            # Here the snapshot that the run leaves behind is taken.
+            # Leaving `exclusive` has taken the final snapshot of the run.
         await self._leave_evidence()
         await self.engine.close()
 
@@ -132,7 +133,7 @@ class Trainer:
         return restored
 
     def _chosen(self) -> str | None:
-        """What this life goes back to on purpose, if it does."""
+        """Return the older snapshot that --rewind goes back to in this start, or None."""
         if not self.spec.options.rewind or self.spec.life != REWIND_LIFE:
             return None
         newest, *older = read_catalog(self.spec.places.snapshots).eligible
@@ -141,10 +142,10 @@ class Trainer:
         self.events.write("note", text=text)
         return chosen
 
-    # -- telling -------------------------------------------------------------------------------
+    # -- reporting -----------------------------------------------------------------------------
 
     def _tell(self, restored: Restored) -> None:
-        """What becomes of every rollout that the dead process had begun."""
+        """Report what happens to each rollout that the killed process had begun."""
         decisions = list(restored.facts.get("controller", {}).get("decisions", ()))
         for step, rows in self._steps().items():
             decisions += [f"{name}: trained in step {step}, kept" for name in rows]
@@ -157,6 +158,7 @@ class Trainer:
             self.events.write("detail", text=decision)
 
     async def _tell_states(self) -> None:
+        """Write an event for each rollout state change and training step, until cancelled."""
         told: dict[str, tuple[str, int]] = {}
         step = self.rl.step
         while True:
@@ -166,7 +168,7 @@ class Trainer:
                 if state is not None and told.get(entry.rollout_id) != (state, entry.attempt_index):
                     told[entry.rollout_id] = (state, entry.attempt_index)
                     self._tell_state(entry.rollout_id, entry.attempt_index, state)
-            while step < self.rl.step:  # the ledger forgets what is trained
+            while step < self.rl.step:  # The ledger forgets trained rollouts.
                 step += 1
                 rows = self.anchors.read(step)["rows"]
                 for name in rows:
@@ -180,7 +182,7 @@ class Trainer:
     # -- the end -------------------------------------------------------------------------------
 
     async def _leave_evidence(self) -> None:
-        """Plain data about what is there, for an audit in another process."""
+        """Write the final state as JSON, for the audit in the supervisor's process."""
         await self._sabotage()
         rows = await self.plane.get_rows(TRAIN, await self.plane.keys(TRAIN))
         capture = await self.plane.keys(CAPTURE)
@@ -211,7 +213,7 @@ def _config(options: Options) -> dict[str, Any]:
         "drain": options.drains,
         "lease_s": 30.0,
         "renew_every_s": 5.0,
-        # Going back needs older ones to go back to.
+        # --rewind needs older snapshots.
         "keep_latest": 8 if options.rewind else 2,
     }
 
@@ -227,20 +229,20 @@ def _of_the_actor(spec: Spec) -> dict[str, Any]:
 
 @asynccontextmanager
 async def transfer_queue(spec: Spec) -> AsyncIterator[Plane]:
-    """A local Ray, the real TransferQueue on it, and the NemoGym actor as a Ray actor."""
+    """Start a local Ray with the real TransferQueue, and the NemoGym actor as a Ray actor."""
     import ray
 
     from quiesce.participants.transfer_queue.cluster import start
     from quiesce.participants.transfer_queue.participant import TransferQueue
 
     local_ray.start(Path(spec.ray_folder))
-    # First, so that its process starts while TransferQueue's do.
+    # Start the actor first, so that its process starts in parallel with TransferQueue's.
     actor = start_actor(_servers(spec), spec.token, **_of_the_actor(spec))
     plane = start(2)
     if spec.options.gym_python is None:
         address = ray.get_runtime_context().gcs_address
         yield Plane(plane, TransferQueue(plane), f"tq:{address}", actor)
-    else:  # another Python cannot join this Ray
+    else:  # Servers on another Python cannot join this Ray cluster.
         async with receiving(plane, spec.token, spec.ports["sink"]) as url:
             yield Plane(plane, TransferQueue(plane), f"memory:{url}", actor)
     plane.close()
@@ -249,7 +251,7 @@ async def transfer_queue(spec: Spec) -> AsyncIterator[Plane]:
 
 @asynccontextmanager
 async def memory(spec: Spec) -> AsyncIterator[Plane]:
-    """A data plane in this process; the policy server reaches it over HTTP."""
+    """Start a data plane in this process, which the policy server reaches over HTTP."""
     from quiesce.participants.data_plane.memory import MemoryDataPlane
     from quiesce.participants.data_plane.participant import DataPlanePart
 

@@ -1,4 +1,4 @@
-"""The demo on stock NeMo Gym servers: which environments, their tasks, and a model that plays them.
+"""The demo's environments and tasks for stock NeMo Gym servers.
 
-Only `server` imports nemo_gym: the Gym's servers may run on another Python than the trainer.
+Only `server` imports nemo_gym, because those servers may run on another Python than the trainer.
 """

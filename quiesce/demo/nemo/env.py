@@ -25,13 +25,18 @@ FOLDERS: dict[Kind, str] = {
     "agent": "responses_api_agents",
     "resource": "resources_servers",
 }
-MAX_STEPS = 64  # of gymnasium_agent, whose default is 10
+MAX_STEPS = 64  # for gymnasium_agent, whose default is 10
 
 
 @frozen
 class NemoGym(Env):
-    """stock: what is played. mixed: a second pair of servers plays it, whose sessions cannot be
-    saved. model: the stock model server in front of the model."""
+    """A demo environment that runs on stock NeMo Gym servers.
+
+    Attributes:
+        stock: The NeMo Gym environment to play.
+        mixed: Whether to add a second agent and tool server, whose sessions are not saved.
+        model_server: The stock model server in front of the model.
+    """
 
     stock: Stock
     mixed: bool
@@ -41,7 +46,7 @@ class NemoGym(Env):
 
     @classmethod
     def of(cls, options: Options) -> NemoGym:
-        """`nemo-gym`, or `nemo-gym:<environment>`, or that and `+restart_only`."""
+        """Parse --env, which has the form `nemo-gym[:<environment>[+restart_only]]`."""
         name, _, more = options.env.removeprefix(NEMO_GYM).removeprefix(":").partition("+")
         name = name or ("blackjack" if options.policy == "llm" else "workplace")
         python = options.gym_python or sys.executable
@@ -59,7 +64,7 @@ class NemoGym(Env):
         return self.stock.turns(seed)
 
     def server(self, spec: Spec, name: str) -> Start:
-        """As `gym env start` starts them: the whole configuration, and who of it this one is."""
+        """Configure a server as `gym env start` does, with the full configuration and its name."""
         stock = self._classes[spec.servers[name]]
         own = []
         if name == "policy":
@@ -82,8 +87,8 @@ class NemoGym(Env):
         return {"policy": model, "agent": self.stock.agent, "resource": self.stock.server}
 
     def _configuration(self, spec: Spec) -> dict[str, Any]:
-        """As a Gym reads it from its YAML files, with the ports decided."""
-        head = {"host": "127.0.0.1", "port": spec.ports["upstream"]}  # never asked
+        """Return the configuration that NeMo Gym would read from YAML, with ports assigned."""
+        head = {"host": "127.0.0.1", "port": spec.ports["upstream"]}  # never contacted
         whole: dict[str, Any] = {"head_server": head, "dry_run": False}
         for name, kind in spec.servers.items():
             settings = {"entrypoint": "app.py", "host": "127.0.0.1", "port": spec.ports[name]}
@@ -97,7 +102,8 @@ class NemoGym(Env):
             case "policy", "openai_model":
                 return {"openai_base_url": url, "openai_api_key": "none", "openai_model": "demo"}
             case "policy", _:
-                llm = spec.options.policy == "llm"  # llama.cpp gives no token ids in vLLM's form
+                # llama.cpp does not return token ids in vLLM's format.
+                llm = spec.options.policy == "llm"
                 return {
                     "base_url": url, "api_key": "none", "model": "demo",
                     "return_token_id_information": not llm, "uses_reasoning_parser": False,

@@ -1,4 +1,7 @@
-"""The scripted model under its released name: `python -m quiesce.demo.nemo.model --port N`."""
+"""An alias of the scripted model, for `python -m quiesce.demo.nemo.model --port N`.
+
+This name is retained because it was released.
+"""
 
 from __future__ import annotations
 

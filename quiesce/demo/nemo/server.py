@@ -1,9 +1,9 @@
-"""One stock server of NeMo Gym, checkpointed, as a process of the demo.
+"""Runs one stock NeMo Gym server with checkpointing, as a process of the demo.
 
     python -m quiesce.demo.nemo.server module:Class [--sink SINK] [--effects FILE]
 
-Which server of the Gym it is, and where the others are, it has from the environment, as under
-`gym env start`. No Ray is started: none of these servers uses it.
+It reads its own name and the other servers' addresses from the environment, as under `gym env
+start`. Ray is not started, because none of these servers uses it.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ def main(arguments: list[str] | None = None) -> None:
 
 
 def witnessed(stock: type[Any], effects: Path) -> type[Any]:
-    """A stock class whose effects are written down; its sessions have one thing more."""
+    """Subclass a stock server to log its effects, with each session's last token in `marks`."""
 
     class Witnessed(stock):  # type: ignore[misc]
         marks: dict[str, Mark] = Field(default_factory=dict)

@@ -1,4 +1,4 @@
-"""Stock environments of NeMo Gym that the demo plays: their classes, and tasks of known length."""
+"""The stock NeMo Gym environments that the demo plays, with tasks of known length."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from attrs import frozen
 
 SIMPLE = "responses_api_agents.simple_agent.app:SimpleAgent"
 GYMNASIUM = "responses_api_agents.gymnasium_agent.app:GymnasiumAgent"
-# All that a small LLM may say at cards, as llama.cpp reads it: left alone it only chats.
+# A llama.cpp grammar of the legal blackjack moves. Without it, a small LLM only chats.
 CARD_MOVES = 'root ::= "<action>" ("hit" | "stand") "</action>"'
 MIN_TURNS, MAX_TURNS = 9, 14
 
@@ -20,7 +20,14 @@ Task = dict[str, Any]
 
 @frozen
 class Stock:
-    """server, agent: `module:Class`, of the package. task: from a seed. turns: of its rollouts."""
+    """A stock NeMo Gym environment.
+
+    Attributes:
+        server: Its resources server, as `module:Class`.
+        agent: Its agent, as `module:Class`.
+        task: Builds a task from a seed.
+        turns: Returns the expected number of turns for a seed.
+    """
 
     server: str
     agent: str
@@ -49,7 +56,7 @@ def counter(seed: int) -> Task:
 
 
 def workplace(seed: int) -> Task:
-    """E-mails, and in the end a search for them: what it finds was in the session."""
+    """Build a task that sends emails and then searches for them, which needs the session."""
     subject = f"Minutes {seed}"
     calls: list[tuple[str, dict[str, Any]]] = [
         (

@@ -1,8 +1,8 @@
-"""What tool calls really did, written down from inside a stock resources server.
+"""Logs the effects of tool calls from inside a stock resources server.
 
-The effect log is outside every snapshot (quiesce.demo.effects). The token of a session's last
-effect is in the session, and goes out with the environment's verdict, as `info`: so the audit can
-walk back from each result through every effect that led to it.
+The effect log is outside every snapshot (quiesce.demo.effects). Each session stores the token of
+its last effect, and returns it in the `info` of the environment's result. The audit can thus walk
+back from each result through every effect that led to it.
 """
 
 from __future__ import annotations
@@ -21,11 +21,11 @@ from quiesce.participants.gym.servers.http.asgi import App, body_of, buffered
 
 SEEDS = ("/seed_session", "/reset")
 VERDICTS = ("/verify", "/step")
-Mark = tuple[int, str]  # steps so far, token of the last effect
+Mark = tuple[int, str]  # (steps so far, token of the last effect)
 
 
 class Witness:
-    """ASGI app around a stock one. marks: of each session, by session id."""
+    """ASGI middleware that logs a stock server's effects. `marks` is keyed by session id."""
 
     def __init__(self, app: App, log: EffectLog, marks: MutableMapping[str, Mark]) -> None:
         self._app, self._log, self._marks = app, log, marks

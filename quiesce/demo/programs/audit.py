@@ -1,4 +1,4 @@
-"""What must hold of coding agents besides quiesce.demo.audit, as pure functions over plain data."""
+"""The checks for coding agents, in addition to quiesce.demo.audit, as pure functions."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from quiesce.demo.effects import Effect
 
 @frozen
 class Call:
-    """One that reached the model."""
+    """A call that reached the model. `life` is the index of the job's start that made it."""
 
     rollout: str
     life: int
@@ -23,7 +23,7 @@ class Call:
 
 @frozen
 class Resumed:
-    """What the snapshot that began this life held of a program."""
+    """How many of a program's calls and commands the snapshot restored in start `life` held."""
 
     rollout: str
     life: int
@@ -32,14 +32,20 @@ class Resumed:
 
     @property
     def turns(self) -> int:
-        """Whole ones. A later call proves that a command had ended, even without its record."""
+        """The completed turns. A later call proves that a command ended, even if unrecorded."""
         return max(self.commands, self.calls - 1)
 
 
 @frozen(kw_only=True)
 class ProgramEvidence:
-    """calls: in the order of the model's log. chained: how many calls of each training row form one
-    prefix chain. folders, processes: of sandboxes, after the last rollout."""
+    """The additional input of the audit of coding agents.
+
+    Attributes:
+        calls: The model calls, in the order of the model's log.
+        chained: How many calls of each training row form one prefix chain.
+        folders: The sandbox folders that remain after the last rollout.
+        processes: The sandbox processes that remain after the last rollout.
+    """
 
     crashes: int
     calls: Sequence[Call]
@@ -52,7 +58,7 @@ class ProgramEvidence:
 
 def audit(evidence: Evidence, more: ProgramEvidence) -> Audit:
     common = of_all.audit(evidence)
-    # Without its row nothing is known of a rollout, and the common audit has said so.
+    # Skip rollouts whose row is missing, which the common audit has already reported.
     finished = [finish for finish in evidence.finished if finish.token]
     red = [finish.rollout for finish in finished if more.rewards[finish.rollout] != 1]
     problems = (
@@ -70,8 +76,10 @@ def audit(evidence: Evidence, more: ProgramEvidence) -> Audit:
 def saved_turns(
     resumed: Iterable[Resumed], effects: Sequence[Effect], calls: Iterable[Call]
 ) -> list[str]:
-    """What a snapshot held is not done again in the life that it began. Names the first such
-    command and call of each program."""
+    """Check that no saved command or model call was repeated after the restore.
+
+    Only the first such command and call of each program are reported.
+    """
     saved = {(one.rollout, one.life): one for one in resumed}
     ran, commands, asked = Counter[tuple[str, int]](), dict[str, str](), dict[str, str]()
     for effect in effects:
@@ -88,7 +96,10 @@ def saved_turns(
 
 
 def token_histories(finished: Iterable[Finish], chained: Mapping[str, int]) -> list[str]:
-    """An agent makes one call for each command, and one for its last word."""
+    """Check that each rollout's calls form one prefix chain.
+
+    An agent makes one call per command, and one more for its final message.
+    """
     return [
         f"rollout {finish.rollout}: {calls} of its {finish.turns + 1} calls form one prefix chain"
         for finish in finished
@@ -99,7 +110,7 @@ def token_histories(finished: Iterable[Finish], chained: Mapping[str, int]) -> l
 def calls_redone(
     rollouts: Iterable[str], calls: Iterable[Call], crashes: int
 ) -> dict[str, list[int]]:
-    """For each rollout and kill: the calls before that kill that the model got again after it."""
+    """Count, per rollout and kill, the model calls that were repeated after that kill."""
     redone = {rollout: [0] * crashes for rollout in rollouts}
     asked_in: dict[tuple[str, int], int] = {}
     for call in calls:

@@ -1,7 +1,7 @@
 """The scripted policy of the coding agents: python -m quiesce.demo.programs.model SPEC
 
-It survives the kills, so its log tells which calls were made again. Its token ids are those of a
-chat template: the prompt's are made from the messages that it is really sent.
+It survives the kills, so its log shows which calls were repeated. Like a chat template, it derives
+the prompt's token ids from the messages that it actually receives.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ DONE = "All tests pass now."
 
 
 class Coder(Scripted):
-    """A request's `user` is `<rollout>@<life>`."""
+    """A scripted model that repairs the repositories. A request's `user` is `<rollout>@<life>`."""
 
     def __init__(self, log: EventLog, seed: int = 0, *, delay_s: float = 0.0) -> None:
         super().__init__(seed, delay_s=delay_s)

@@ -14,7 +14,7 @@ TESTS = "python3 -m unittest"
 
 @frozen
 class Bug:
-    """In `function`, the text `wrong` has to become `right`. check: the body of its test."""
+    """A bug in `function`, fixed by replacing `wrong` with `right`. `check` is its test's body."""
 
     function: str
     wrong: str
@@ -47,7 +47,7 @@ class Repository:
         (folder / "CHANGES.md").write_text("# Changes\n", encoding="utf-8")
 
     def repair(self, seed: str) -> list[str]:
-        """One command a turn. The seed decides the order of the bugs."""
+        """Return the commands that fix the bugs, one per turn, in an order set by the seed."""
         commands = ["ls", TESTS, f"cat {self.name}.py"]
         for bug in random.Random(seed).sample(self.bugs, len(self.bugs)):
             edit = shlex.quote(f"s|{_literal(bug.wrong)}|{bug.right}|")
@@ -60,7 +60,7 @@ class Repository:
 
 
 def _literal(text: str) -> str:
-    """As a pattern of sed."""
+    """Escape text for use in a sed pattern."""
     return re.sub(r"[][.*^$\\]", r"\\\g<0>", text)
 
 

@@ -1,4 +1,4 @@
-"""The demo's sandboxes: what they are made of, and what is left of them."""
+"""Configures the demo's sandboxes, and finds and removes their leftovers."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 INSIDE = Path(__file__).resolve().with_name("inside")
 ENV = {
     "PATH": f"{sys.base_prefix}/bin:/usr/bin:/bin",
-    # Python would not notice an edit that keeps a file's size, within a second of its bytecode.
+    # Cached bytecode would hide an edit that keeps a file's size and happens within a second.
     "PYTHONDONTWRITEBYTECODE": "1",
 }
 
@@ -33,8 +33,10 @@ def sandbox(places: Places, ports: Iterable[int] = ()) -> OverlaySandbox:
 
 
 async def try_out(places: Places) -> None:
-    """The tests of each repository must fail in a sandbox. Raises SandboxError if they do not, or
-    if this machine cannot start one."""
+    """Check that each repository's tests fail in a sandbox.
+
+    Raises `SandboxError` if they do not, or if this machine cannot start a sandbox.
+    """
     boxes = sandbox(places)
     for name in REPOSITORIES:
         launch = Launch(
@@ -54,8 +56,11 @@ def folders(places: Places) -> list[str]:
 
 
 def processes(places: Places) -> list[int]:
-    """Sandboxes do not inherit the mark of the demo's processes. But bubblewrap has the scratch
-    folder in its arguments, and every process inside has it in its mounts."""
+    """Return the pids of this demo's sandbox processes.
+
+    Sandboxes do not inherit the demo's marker variable. But the scratch folder appears in
+    bubblewrap's arguments, and in the mounts of every process inside.
+    """
     name, found = f"{places.scratch.name}/".encode(), []
     for process in Path("/proc").glob("[0-9]*"):
         with contextlib.suppress(OSError):
@@ -66,7 +71,7 @@ def processes(places: Places) -> list[int]:
 
 
 def remove(places: Places) -> None:
-    """After the last kill, no server starts that would do it."""
+    """Remove abandoned sandbox folders, since no server starts after the last kill to do it."""
     with contextlib.suppress(OSError, SandboxError):
         scratch = Scratch(places.scratch, "overlay")
         for claim in scratch.abandoned():

@@ -1,4 +1,4 @@
-"""The demo's program server, and the witness of what its agents really run."""
+"""The demo's program server, and a listener that logs the commands its agents really run."""
 
 from __future__ import annotations
 
@@ -22,9 +22,9 @@ from quiesce.participants.sandbox.port import SandboxError
 if TYPE_CHECKING:
     from quiesce.demo.spec import Spec
 
-TOKEN_FILE = "/tmp/witness"  # in a sandbox
+TOKEN_FILE = "/tmp/witness"  # inside the sandbox
 ROLLOUT = "p{group}_g{generation}"  # filled in from the task
-# A replay knows a command by its text, so what differs between lives is in variables.
+# A replay matches commands by their text, so values that change on a restart are in variables.
 REPORT = f'python3 -IS "$INSIDE/report.py" $WITNESS {ROLLOUT} {TOKEN_FILE} || exit'
 LINE_BYTES = 256
 
@@ -34,7 +34,7 @@ def agent(spec: Spec, name: str) -> ASGIApp:
     threading.Thread(target=witness.serve_forever, daemon=True).start()
     port = witness.server_address[1]
     command = ["python3", "-IS", INSIDE / "agent.py", "--user", f"{ROLLOUT}@{spec.life}"]
-    # With this variable, the stand-in for the shell lets commands pass without a record.
+    # With this variable, the shell wrapper runs commands without recording them.
     sabotage = {"QUIESCE_COMMAND": "sabotage"} if spec.options.sabotage == "double_effect" else {}
     server = Witnessed(
         name,
@@ -46,7 +46,7 @@ def agent(spec: Spec, name: str) -> ASGIApp:
         sandbox=sandbox(spec.places, [port]),
         reward=reward,
         env={**ENV, "INSIDE": INSIDE, "WITNESS": port, **sabotage},
-        resume="replay",  # the story says "replayed", so a handoff must not stand in for it
+        resume="replay",  # The demo's output says "replayed", so it must not use a handoff.
         scratch=spec.places.scratch,
     )
     server.witness = witness
@@ -54,8 +54,11 @@ def agent(spec: Spec, name: str) -> ASGIApp:
 
 
 async def reward(finished: Finished) -> dict[str, Any]:
-    """1 if the tests pass. For the audit: the commands in the agent's transcript, and the token of
-    the last one that the sandbox's files have seen."""
+    """Return a reward of 1 if the tests pass, with two more fields for the audit.
+
+    `turns` counts the commands in the agent's transcript, and `token` identifies the last command
+    that the sandbox's files reflect.
+    """
     if finished.code:
         raise SandboxError(f"the agent ended with code {finished.code}: {finished.output[-500:]}")
     tests, token = await finished.run(TESTS), await finished.run(["cat", TOKEN_FILE])
@@ -64,7 +67,7 @@ async def reward(finished: Finished) -> dict[str, Any]:
 
 
 class Witnessed(ProgramServer):
-    """Tells the witness of each run that begins. Only the audit needs that."""
+    """A program server that notifies the `Witness` of each new run, for the audit only."""
 
     witness: Witness
 
@@ -74,8 +77,11 @@ class Witnessed(ProgramServer):
 
 
 class Witness(socketserver.ThreadingTCPServer):
-    """Writes what inside/report.py reports to the effect log. Files in a sandbox could not tell of
-    a command that ran again in a replay: they are put back afterwards."""
+    """A TCP server that writes the reports of inside/report.py to the effect log.
+
+    Files in a sandbox could not reveal a command that ran again during a replay, because they are
+    restored afterwards.
+    """
 
     daemon_threads, request_queue_size = True, 128
 
@@ -96,7 +102,7 @@ class Witness(socketserver.ThreadingTCPServer):
             self._events.write("resumed", **said)
 
     def ran(self, rollout: str, turn: str, parent: str = "") -> str:
-        """Returns the effect's token."""
+        """Log that a command ran, and return the effect's token."""
         run = self._runs[rollout]
         parent = parent or self._effects.record("seed", run, 0, "")
         return self._effects.record("step", run | {wire.REQUEST: turn}, int(turn), parent)

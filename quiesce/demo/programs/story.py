@@ -1,4 +1,4 @@
-"""The demo's story, told of coding agents."""
+"""The demo's default output for coding agents."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Any
 from quiesce.demo.audit import Audit
 from quiesce.demo.story import Story, count
 
-SHOWN = 8  # agents in the table of calls that were made again
+SHOWN = 8  # the most agents to show in the table of repeated calls
 
 
 class ProgramStory(Story):

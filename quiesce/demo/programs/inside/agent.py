@@ -1,5 +1,7 @@
-"""A small coding agent: it asks the model at OPENAI_BASE_URL, and runs the shell commands that it
-gets, until the model answers without one. Commands find the number of their turn in AGENT_TURN."""
+"""A small coding agent that runs the shell commands of the model at OPENAI_BASE_URL.
+
+It stops when the model responds without a command. Each command gets its turn number in AGENT_TURN.
+"""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""`report.py PORT ROLLOUT FILE`: tells the witness outside that a command really runs.
+"""`report.py PORT ROLLOUT FILE` tells a listener outside the sandbox that a command runs.
 
-FILE has the token of the last such report. It is saved with the sandbox, so the tokens form the
-chain of commands that led to these files.
+FILE holds the token of the previous report. It is saved with the sandbox, so the tokens form the
+chain of commands that produced these files.
 """
 
 import os
