@@ -1,11 +1,9 @@
-"""The clock and the randomness that the code of a run sees: the same again when it is replayed.
+"""The clock and randomness that a run's code sees, which a replay reproduces.
 
-Time stands still between two things that a run hears, but for a microsecond a look, so that hardly
-anything has to be recorded; a run that computes for longer than a tick between them sees the clock
-move on, and those ticks are recorded. The calendar goes with that clock: a loop that limits itself
-by `time.time()` must not have aged while it was parked or saved. Randomness is a function of one
-recorded seed.
-`ClockAndRandom` is for one line of execution: a run's event loop, or one of its jobs in a thread.
+Between two events the clock advances only one microsecond per read, so almost nothing has to be
+recorded. If the run computes for `TICK_US` or longer, the clock jumps ahead, and that jump (a tick)
+is recorded. The wall clock follows the same clock, so that a loop with a `time.time()` budget loses
+none of it while it is parked or saved. All randomness derives from one recorded seed.
 """
 
 from __future__ import annotations
@@ -25,57 +23,63 @@ def wall_us() -> int:
 
 
 class ClockAndRandom:
-    """name: of the line of execution. now: the run's clock as it really goes, and its calendar, in
-    microseconds. reads: what the saved run looked at, to be seen again."""
+    """The clock and randomness of one thread of a run, which is its event loop or one of its jobs.
+
+    Args:
+        name: The name of that thread, which is mixed into the seed.
+        now: Returns the run's actual monotonic and wall-clock times, in microseconds.
+        reads: The clock reads of the saved run, which are reproduced first.
+    """
 
     def __init__(
         self, beginning: Beginning, name: str, now: Callable[[], tuple[int, int]], reads: Reads
     ) -> None:
         self._at_us, self._wall_us = beginning.at_us, beginning.wall_us
         self._now, self._saved = now, reads
-        self._looks, self._since = 0, 0  # in all, and since the clock was last set
+        self._looks, self._since = 0, 0  # clock reads in total, and since the clock was last set
         self._ticks: list[tuple[int, int, int]] = []
         self._name, self._seed = name, ""
         self.seed(beginning.seed)
 
     def seed(self, seed: str) -> None:
-        """Randomness goes on from this one, unless it does already."""
+        """Restart the random generators from this seed, unless it is already the current one."""
         if (own := f"{seed}:{self._name}") != self._seed:
             self._seed = own
             self._numpy: Any = None
             self._random: Random | None = None
 
     def reads(self) -> Reads:
-        """To be saved: what was looked at up to now."""
+        """Return the clock reads to save, which are the saved ones until a replay reaches them."""
         if self._looks < self._saved.looks:
             return self._saved
         return Reads(self._looks, tuple(self._ticks))
 
     @property
     def at_us(self) -> int:
-        """The run's clock, without a look at it."""
+        """The monotonic time. Reading this property does not advance the clock."""
         return self._at_us + self._since
 
     @property
     def stands_at(self) -> tuple[int, int]:
-        """And its calendar."""
+        """The monotonic and wall-clock times. Reading this property does not advance them."""
         return self._at_us + self._since, self._wall_us + self._since
 
     def set(self, at_us: int, wall_us: int) -> None:
-        """The run hears something."""
+        """Set the clocks for an event or a tick. The monotonic clock never goes back."""
         self._at_us, self._wall_us, self._since = max(at_us, self.at_us), wall_us, 0
 
     def clock_us(self) -> int:
-        """A look at what never goes back: time.monotonic and its like."""
+        """Read the monotonic clock, as for `time.monotonic` and `time.perf_counter`."""
         self._look()
         return self._at_us + self._since
 
     def calendar_us(self) -> int:
-        """A look at the calendar: time.time, datetime.now."""
+        """Read the wall clock, as for `time.time` and `datetime.now`."""
         self._look()
         return self._wall_us + self._since
 
     def _look(self) -> None:
+        """Count a read and advance the clock, replaying or recording a tick if one is due."""
         self._looks += 1
         self._since += 1
         if self._looks <= self._saved.looks:
@@ -93,14 +97,17 @@ class ClockAndRandom:
 
     @property
     def random(self) -> Random:
-        """In place of the global generator. Its state takes 2.5 kB, and many runs never draw."""
+        """The replacement for the global generator of `random`.
+
+        It is created lazily, because its state takes 2.5 kB and many runs never use it.
+        """
         if self._random is None:
             self._random = Random(self._seed)
         return self._random
 
     @property
     def numpy(self) -> Any:
-        """In place of numpy's global generator."""
+        """The replacement for numpy's global generator."""
         if self._numpy is None:
             from numpy.random import RandomState
 

@@ -1,10 +1,10 @@
-"""Decides when a process with many runs makes a full garbage collection (H19).
+"""Decides when a process with many runs does a full garbage collection (H19).
 
-Python makes one whenever a quarter as many objects as it has have grown old, even if those have
-been freed since. A call that waits for the model grows old, so that happens with every turn, and
-each time every object of every waiting run is visited for nothing. Here the old generation is left
-alone until there is a reason to expect garbage in it. Unlike `gc.freeze`, this hides nothing from
-`gc.collect()`, and does not undo a freeze of the host program.
+Python does one whenever the objects promoted to the oldest generation reach a quarter of its size,
+even if they have been freed since. The objects of a call that waits for the model get promoted, so
+that happens on every turn, and each collection needlessly visits every object of every waiting run.
+This module skips full collections until there is a reason to expect garbage. Unlike `gc.freeze`, it
+hides nothing from `gc.collect()`, and does not undo a freeze by the host program.
 """
 
 from __future__ import annotations
@@ -20,15 +20,18 @@ from typing import Any, NamedTuple
 
 from quiesce.fsm.running import heap
 
-MANY = 256  # runs; with fewer a full collection is short, and Python decides
-TURNOVER = 4  # ended runs for each live one, after which whatever they left is collected
-GROWTH = 1.25  # of memory since the last collection, besides what each live run may add:
+MANY = 256  # live runs; with fewer, a full collection is short and Python schedules it
+TURNOVER = 4  # ended runs per live run that trigger a collection
+GROWTH = 1.25  # memory growth factor that triggers a collection, plus this allowance per run:
 RUN_BLOCKS, RUN_BYTES = 2_000, 1 << 18
-LOOK_EVERY = 512  # ticks; measuring a large heap takes a millisecond
+LOOK_EVERY = 512  # ticks between checks; measuring a large heap takes a millisecond
 
 
 class Size(NamedTuple):
-    """Blocks miss large buffers, and resident memory misses what fills pages that were free."""
+    """Two measures of memory use.
+
+    The block count misses large buffers, and resident memory misses objects that fill free pages.
+    """
 
     blocks: int
     resident_bytes: int
@@ -44,18 +47,18 @@ def size_now() -> Size:
 
 
 def _trim() -> None:
-    """glibc keeps freed pages. They would count as in use, and raise the limit each time."""
+    """Return freed pages from glibc to the OS, or they would count as used and raise the limit."""
     if (trim := getattr(ctypes.CDLL(None), "malloc_trim", None)) is not None:
         trim(ctypes.c_size_t(0))
 
 
 class Collector:
-    """Of the process."""
+    """Schedules the full garbage collections of the process while it has many live runs."""
 
     def __init__(self) -> None:
         self._live = weakref.WeakSet[asyncio.Task[Any]]()
         self._ticks = self._ended = 0
-        self._kept = Size(0, 0)  # the least since the last collection
+        self._kept = Size(0, 0)  # the smallest size seen since the last collection
 
     def add(self, run: asyncio.Task[Any]) -> None:
         """Count this task as a live run until it is done."""
@@ -71,7 +74,7 @@ class Collector:
             heap.go_on(self)
 
     def tick(self) -> None:
-        """A run has worked, and may have left garbage."""
+        """Note that a run did some work, and do a full collection if one is due."""
         self._ticks += 1
         if self._ticks % LOOK_EVERY == 0 and self._may_collect() and self._is_due():
             gc.collect()

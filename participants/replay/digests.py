@@ -1,4 +1,4 @@
-"""Digests of a loop's requests, at a cost that does not grow with the conversation."""
+"""Computes digests of a loop's requests without hashing the whole conversation each time."""
 
 from __future__ import annotations
 
@@ -12,15 +12,21 @@ OVERLAP_BYTES = 64  # longer than the name of any identity field
 
 
 class BodyDigests:
-    """Gives `body_digest`, and skips the blocks that a long body shares with the one before."""
+    """Computes `body_digest`, skipping the leading blocks shared with the previous long body."""
 
     def __init__(self) -> None:
         self._last = memoryview(b"")
-        self._states = [hashlib.sha256()]  # after 0, 1, 2, ... blocks of the last long body
-        self._searched_bytes = 0  # of that body, without finding an identity field
+        # hash states after 0, 1, ... blocks of the last long body
+        self._states = [hashlib.sha256()]
+        self._searched_bytes = 0  # leading bytes of that body known to have no identity field
 
     def digest(self, body: bytes, expected: str = "") -> str:
-        """expected: the recorded digest of a replayed call, which saves a search if it matches."""
+        """Return the digest of a request body.
+
+        Args:
+            expected: The recorded digest of a replayed call. If the plain hash matches it, the body
+                need not be searched for identity fields.
+        """
         if len(body) < 2 * BLOCK_BYTES:
             return body_digest(body)
         plain = self._sha256(body)

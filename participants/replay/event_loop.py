@@ -1,8 +1,8 @@
-"""The event loop of a process in which runs are: it knows what belongs to which run.
+"""An asyncio event loop that knows to which run each task, callback and timer belongs.
 
-The timers that a run's loop sets are heard by it like replies, in an order that is recorded. Parked
-time is invisible to them (H6): people write `asyncio.timeout(60)` around a model call, and a
-rollout must not die of a pause that lasts for minutes.
+An agent loop's timers are delivered like replies, in a recorded order. They do not count the time
+for which the run is parked, because users put `asyncio.timeout(60)` around a model call and a pause
+of several minutes must not fail the rollout (H6).
 """
 
 from __future__ import annotations
@@ -21,12 +21,12 @@ from quiesce.participants.replay.journal import Beginning
 from quiesce.participants.replay.run_clock import RunClock, Timer
 from quiesce.participants.replay.scheduler import Arrival, Scheduler
 
-MAX_THREADS = 4096  # of all runs of a process, started as they are needed
-AT_A_TIME_BYTES = 1 << 14  # of a streamed reply: an SDK works at them for some 20 ms
+MAX_THREADS = 4096  # shared by all runs of a process, and started on demand
+AT_A_TIME_BYTES = 1 << 14  # chunk size of a streamed reply; an SDK parses one in about 20 ms
 
 
 class RunFuture(asyncio.Future[Any]):
-    """Of a run: sets of them have the same order in each life, not that of their addresses."""
+    """A future that hashes by number, not address, so that sets keep their order in a replay."""
 
     number = 0
 
@@ -35,7 +35,7 @@ class RunFuture(asyncio.Future[Any]):
 
 
 class RunTask(asyncio.Task[Any]):
-    """As RunFuture. number: also the name under which it is woken again."""
+    """A task that hashes by number like `RunFuture`. The number also identifies its wake-ups."""
 
     def __init__(self, number: int, coro: Any, **options: Any) -> None:
         self.number = number
@@ -46,7 +46,7 @@ class RunTask(asyncio.Task[Any]):
 
 
 def _own_io(name: str, what: str) -> Any:
-    """A method of the event loop for I/O of a run's own: it works, and such a run is not saved."""
+    """Wrap an event loop I/O method so that it still works, but marks its run as unsaveable."""
 
     async def method(self: Any, *args: Any, **kwargs: Any) -> Any:
         scheduler = CURRENT.get()
@@ -58,17 +58,20 @@ def _own_io(name: str, what: str) -> Any:
 
 
 class ParkingMixin(asyncio.BaseEventLoop):
-    """For an event loop: what it does for a run is up to the run's scheduler."""
+    """An event loop mixin that routes a run's callbacks, timers and threads to its scheduler."""
 
     def beginning(self) -> Beginning:
-        """Of a run that starts now."""
+        """Return the seed and clock values for a run that starts now."""
         return Beginning.now(int(self.real_time() * 1e6), wall_us())
 
     def run_clock(self, begin: Beginning) -> RunClock:
         return RunClock(self, begin)
 
     def next_to_hear(self, arrived: Sequence[Arrival], _: Scheduler) -> Arrival | None:
-        """Of what is there for a run, never empty. None: nothing yet."""
+        """Choose the event to deliver next from a non-empty list. An override may return None.
+
+        None means that nothing is delivered yet.
+        """
         return arrived[0]
 
     def is_this_thread(self) -> bool:
@@ -84,8 +87,11 @@ class ParkingMixin(asyncio.BaseEventLoop):
         return super().call_at(when, callback, *args, context=Context())
 
     async def pause(self, scheduler: Scheduler) -> None:
-        """Of a task of this run, for others than the run: what else it has to do waits, as it does
-        for work in one piece, so that all of it comes in the same order."""
+        """Yield to the event loop, but hold back this run's other ready callbacks meanwhile.
+
+        Only work outside the run proceeds, so the run's callbacks keep the order that they would
+        have if the calling task had not yielded.
+        """
         ready: deque[asyncio.Handle] = self._ready  # type: ignore[attr-defined]
         held = {
             at: handle
@@ -113,7 +119,7 @@ class ParkingMixin(asyncio.BaseEventLoop):
         return self.new_future(scheduler.next_number())
 
     def new_future(self, number: int) -> asyncio.Future[Any]:
-        """Of a run."""
+        """Create a future that belongs to a run."""
         future = RunFuture(loop=self)
         future.number = number
         return future
@@ -125,7 +131,7 @@ class ParkingMixin(asyncio.BaseEventLoop):
             return super().create_task(coro, **options)
         return RunTask(scheduler.next_number(), coro, loop=self, **options)
 
-    def call_at(  # type: ignore[override]  # its callbacks are typed by the one caller
+    def call_at(  # type: ignore[override]  # the callback arguments are untyped
         self, when: float, callback: Any, *args: Any, context: Context | None = None
     ) -> asyncio.TimerHandle:
         scheduler = CURRENT.get()
@@ -175,20 +181,23 @@ class ParkingMixin(asyncio.BaseEventLoop):
 
 @functools.cache
 def _threads_of_runs() -> ThreadPoolExecutor:
-    """Apart from the few of the event loop: a thread that waits for a reply, or stands, is taken.
-    Others would wait for it, and so would the writing of the snapshot that all are parked for."""
+    """Return the thread pool for runs, which is separate from the event loop's small one.
+
+    A job occupies its thread while it waits for a reply or is parked. In the default pool that
+    would block other work, including writing the snapshot for which all runs are parked.
+    """
     return ThreadPoolExecutor(MAX_THREADS, thread_name_prefix="quiesce-run")
 
 
 async def let_others_run() -> None:
-    """For a run in the middle of long work."""
+    """Let other runs proceed while the current run is in the middle of long work."""
     scheduler = CURRENT.get()
     if scheduler is not None and scheduler.loop.is_this_thread():
         await scheduler.loop.pause(scheduler)
 
 
 async def in_good_time(pieces: Iterable[bytes]) -> AsyncIterator[bytes]:
-    """The pieces of a reply that is here as a whole, for a run that works at each of them."""
+    """Yield the pieces of a buffered reply, letting other runs proceed at intervals."""
     given = 0
     for piece in pieces:
         yield piece
@@ -202,13 +211,14 @@ class ParkingLoop(ParkingMixin, asyncio.SelectorEventLoop):
     """The event loop of a Gym server's process."""
 
 
-_KINDS: dict[type, type] = {}  # of event loops: with what runs need
+_KINDS: dict[type, type] = {}  # each event loop class, and its subclass with ParkingMixin
 
 
 def parking(loop: asyncio.AbstractEventLoop) -> ParkingMixin:
-    """The running loop, so that it knows of runs from now on.
+    """Add `ParkingMixin` to a running event loop in place, and return the loop.
 
-    Raises RuntimeError for a loop that is not asyncio's own: its timers could not be replayed.
+    Raises:
+        RuntimeError: The loop is not asyncio's own, so its timers could not be replayed.
     """
     if isinstance(loop, ParkingMixin):
         return loop

@@ -1,7 +1,7 @@
 """Stores what a request or reply repeats of an earlier reply as a reference to that reply.
 
 A request repeats the replies of the turn before it, and a reply with `prompt_token_ids` repeats the
-previous one. An `Excerpt` holds the reply itself, so it stays readable when a journal is cut.
+previous one. An `Excerpt` holds the reply itself, so it stays readable when a journal is truncated.
 """
 
 from __future__ import annotations
@@ -16,8 +16,8 @@ from quiesce.participants.replay.texts import BASES, PROBE_CHARS, Patch, Repeat,
 
 PROMPT_IDS = b'"prompt_token_ids"'
 MIN_REPLY_BYTES = 1024  # shorter replies are stored as they are
-MIN_EXCERPT_BYTES = 256  # of a reply in a reply
-MIN_BYTES_PER_STEP = 64  # of reading a reply; one that takes more steps is stored as it is
+MIN_EXCERPT_BYTES = 256  # the shortest excerpt of one reply in another
+MIN_BYTES_PER_STEP = 64  # a reply that would yield less per step of `_chunks` is stored as it is
 
 
 class Excerpt(Struct, frozen=True, gc=False):
@@ -103,7 +103,7 @@ def _chunks(pieces: Sequence[Piece]) -> Iterator[bytes]:
 
 
 class _Base(NamedTuple):
-    """A reply that later ones may quote. repeated_bytes: how much of it is itself quoted."""
+    """A reply that later ones may quote. `repeated_bytes` of it repeat earlier replies."""
 
     number: int
     reply: Reply
@@ -112,7 +112,7 @@ class _Base(NamedTuple):
 
 
 class ReplyPatcher:
-    """Patches the replies of one server.
+    """Replaces what each reply of one server repeats of its earlier replies with excerpts.
 
     Args:
         earlier: The replies that the journal already has, each with its call's number.
@@ -134,7 +134,8 @@ class ReplyPatcher:
             if sum(1 for _ in _chunks(pieces)) * MIN_BYTES_PER_STEP <= len(body):
                 reply = PatchedReply(reply.status, reply.headers, pieces)
         repeated = [sum(r.size for r in repeats if r.source == at) for at in range(len(bases))]
-        # A reply that quotes more of a base than that one quoted continues its conversation.
+        # Drop the bases that this reply supersedes: it repeats most of the base, or more of it than
+        # the base itself repeated, which means that it continues the same conversation.
         kept = [
             base
             for base, size in zip(bases, repeated, strict=True)
@@ -168,14 +169,18 @@ def with_excerpts(patch: Patch, replies: Iterable[tuple[int, Reply]]) -> Request
 
 
 def without_excerpts(patch: RequestPatch) -> Patch:
-    """The reverse of `with_excerpts`. Raises ValueError for an excerpt that is not text."""
+    """Replace excerpts with their text. Raise `ValueError` if one is not valid UTF-8."""
     return tuple([item.read().decode() if isinstance(item, Excerpt) else item for item in patch])
 
 
 def _spliced(
     text: bytes, repeats: Iterable[Repeat], origins: Sequence[tuple[int, Reply, int]]
 ) -> Iterator[Piece]:
-    """origins: for each source, the call's number, the reply, and the source's offset in it."""
+    """Yield the text as pieces, with an excerpt in place of each repeat.
+
+    Args:
+        origins: For each source, the call's number, the reply, and the source's offset in it.
+    """
     done = 0
     for at, size, source, start in repeats:
         number, reply, offset = origins[source]

@@ -1,8 +1,8 @@
-"""What one rollout asked of the world and was told, in order: the record that a run replays.
+"""The journal, which is the ordered record of a rollout's calls and events that a run replays.
 
-A loop is a function of its task and of what it hears. Running it again, and letting it hear the
-same things in the same order, brings it to where it stood; a call that was not the next one the
-last time is a mismatch (specs/adr/0015).
+An agent loop is a function of its task and of the events that it receives. Running it again and
+delivering the same events in the same order brings it back to the same state. A call that differs
+from the next recorded one is a mismatch (specs/adr/0015).
 """
 
 from __future__ import annotations
@@ -21,23 +21,23 @@ from quiesce.participants.replay.excerpts import ReplyPatcher, RequestPatch, wit
 from quiesce.participants.replay.texts import Patch
 from quiesce.participants.replay.untracked import untrack
 
-STEP = "step"  # the server of entries that are steps: work inside the agent's process
+STEP = "step"  # `Entry.server` of a recorded step, which runs inside the agent's process
 REPLY, TIMER, JOB_EVENT, WAKE_UP = "reply", "timer", "job", "wake_up"  # kinds of events
 SEED_BYTES = 32
-SHARED = "shared-"  # in the key of a row that a fork copied from its parent: `child/shared-3`
-GIVEN = "x-quiesce-given", "yes"  # the header of a reply that was given in place of the model's
-MAX_QUOTED_CALLS = 16  # the latest calls, whose replies a request is compared with
+SHARED = "shared-"  # marks the key of a row that a fork copied from its parent: `child/shared-3`
+GIVEN = "x-quiesce-given", "yes"  # the header of a reply supplied in place of the model's
+MAX_QUOTED_CALLS = 16  # how many recent replies a request is searched for repeats of
 _VERSIONS = itertools.count()
 T = TypeVar("T")
 
 
 class ReplayMismatch(Exception):
-    """The loop did something else than the last time."""
+    """The replayed loop did something different from the saved run."""
 
 
 @frozen
 class Failure:
-    """A call that ended in an exception of httpx: its class and message."""
+    """The class name and message of the exception in which a call or step ended."""
 
     kind: str
     message: str
@@ -46,12 +46,21 @@ class Failure:
 
 @frozen
 class Entry:
-    """One call. route: without the credentials in its query. outcome: None while it is only issued.
-    call: its id among model calls, None for other servers. attempt_index: the run that got the
-    outcome. row, revision: what the reply named. abandoned: the loop stopped waiting for it, and is
-    never told. no_turn: the policy server answered with a good status, and named no row (W35).
-    asked: of a program's model call, what is new in its request. request: of a loop's call, its
-    body for people; empty if it was not recorded."""
+    """One call in a journal.
+
+    Attributes:
+        route: The path and query, with credentials removed from the query.
+        call: The id of a model call, or None for a call to another server.
+        outcome: The reply or failure, or None while there is none yet.
+        attempt_index: The index of the run that received the outcome.
+        row: The key of the token-capture row that the reply named.
+        revision: The session revision that the reply named.
+        abandoned: The loop stopped waiting for the call, and never receives its outcome.
+        no_turn: The policy server returned a success status but named no row (W35).
+        asked: For a program's model call, what is new in its request.
+        request: For a loop's call, the request body as a patch, or empty if it was not recorded. It
+            is stored for reading; replay compares `digest` instead.
+    """
 
     number: int
     server: str
@@ -70,30 +79,37 @@ class Entry:
 
     @property
     def committed(self) -> bool:
-        """A finished model call that generated something: a turn."""
+        """Whether this is a turn, which is a finished model call that generated something."""
         answered = self.call is not None and self.outcome is not None and self.outcome.good
         return answered and not self.no_turn
 
     @property
     def shared(self) -> bool:
-        """A turn of a fork's parent: no policy server knows it under the fork's name."""
+        """Whether a fork inherited this turn, so no policy server knows it by the fork's id."""
         return f"/{SHARED}" in (self.row or "")
 
     @property
     def given(self) -> bool:
-        """The action that a fork was given. It has no tokens, so it is not `committed`."""
+        """Whether this is the action supplied to a fork, which has no tokens and is no turn."""
         return self.no_turn and isinstance(self.outcome, Reply) and GIVEN in self.outcome.headers
 
     def is_kind(self, *kind: str) -> bool:
+        """Return whether the entry has this server, method, route and digest."""
         return kind == (self.server, self.method, self.route, self.digest)
 
 
 @frozen
 class Event:
-    """One thing that the loop heard: the reply to call `number`, the ring of its timer `number`,
-    something from its thread job `number`, or the wake-up of its task `number` by somebody else.
-    issued: how many calls it had made before. at_us, wall_us: of the run's clock and of the
-    calendar's, when it heard it."""
+    """One event that was delivered to the loop.
+
+    Attributes:
+        kind: A call's reply, a timer firing, a message or result from a thread job, or a wake-up of
+            one of the loop's tasks from outside the run.
+        number: The number of that call, timer, job or task.
+        issued: How many calls the loop had made before the event.
+        at_us: The run's monotonic time at delivery.
+        wall_us: The run's wall-clock time at delivery.
+    """
 
     kind: str
     number: int
@@ -108,18 +124,22 @@ class Event:
 
 @frozen
 class Reads:
-    """How often one line of execution of a run looked at its clock, and at which of those looks
-    the clock had moved on by itself: (look, at_us, wall_us)."""
+    """The clock reads of one thread of a run, which is its event loop or one of its jobs.
+
+    Attributes:
+        looks: How many times it read the clock.
+        ticks: The reads at which the clock jumped ahead, each as (read number, at_us, wall_us).
+    """
 
     looks: int = 0
     ticks: tuple[tuple[int, int, int], ...] = ()
 
 
-AllReads = Mapping[str, Reads]  # by line of execution
+AllReads = Mapping[str, Reads]  # by thread: "main", or the name of a job
 
 
 def reads_since(before: AllReads, now: AllReads) -> AllReads | None:
-    """Of what is new or goes on. None: it does not go on from `before`."""
+    """Return the reads added since `before`, or None if `now` does not extend `before`."""
     changed = {name: reads for name, reads in now.items() if reads != before.get(name)}
     for name, reads in changed.items():
         ticks = before.get(name, Reads()).ticks
@@ -130,14 +150,14 @@ def reads_since(before: AllReads, now: AllReads) -> AllReads | None:
 
 
 def reads_then(before: AllReads, more: AllReads) -> AllReads:
-    """The reverse of `reads_since`."""
+    """Append `more` to `before`, reversing `reads_since`."""
     ticks = {name: before.get(name, Reads()).ticks + reads.ticks for name, reads in more.items()}
     return {**before, **{name: Reads(more[name].looks, ticks[name]) for name in more}}
 
 
 @frozen
 class Beginning:
-    """What a run is given at its start. seed: hex, of all its randomness."""
+    """A run's initial clock values, and the hex seed of all its randomness."""
 
     seed: str
     at_us: int
@@ -150,8 +170,11 @@ class Beginning:
 
 @frozen
 class History(Generic[T]):
-    """One copy of what only grows; nothing in it changes (H4). kept: of a part of one, how many
-    entries and events before it count."""
+    """An immutable copy of a growing history, or of a part that continues one (H4).
+
+    Attributes:
+        kept: For a part, how many entries and events of the earlier history precede it.
+    """
 
     beginning: Beginning
     entries: tuple[T, ...] = ()
@@ -160,7 +183,7 @@ class History(Generic[T]):
     kept: tuple[int, int] = (0, 0)
 
     def since(self, before: Self) -> Self | None:
-        """The part that makes this of `before`; None where that was another history."""
+        """Return the part added since `before`, or None if `before` is a different history."""
         reads = reads_since(before.reads, self.reads)
         if reads is None or self.beginning != before.beginning:
             return None
@@ -175,7 +198,7 @@ class History(Generic[T]):
         )
 
     def then(self, part: Self) -> Self:
-        """The reverse: this and the part that follows it."""
+        """Return this history followed by `part`, reversing `since`."""
         entries, events = part.kept
         return evolve(
             self,
@@ -186,8 +209,12 @@ class History(Generic[T]):
 
 
 class Address(NamedTuple):
-    """Where a service was, from run `attempt_index` on. digest: of its URL, whose path may be a
-    secret; path_bytes: the length of that path."""
+    """The address that a service had from run `attempt_index` onwards.
+
+    Attributes:
+        path_bytes: The length of the URL's path.
+        digest: The digest of the URL, which is not stored because its path may be a secret.
+    """
 
     service: str
     attempt_index: int
@@ -196,8 +223,13 @@ class Address(NamedTuple):
 
 
 class Fork(NamedTuple):
-    """Where a history left that of the rollout `parent`: after so many turns. When it hears event
-    number `event` (from 1; 0: when it begins), its randomness goes on from `seed`."""
+    """The point at which a history branched from that of the rollout `parent`.
+
+    Attributes:
+        turns: How many turns precede the branch point.
+        event: The event at which randomness switches to `seed`, counted from 1. If it is 0, the new
+            seed applies from the start.
+    """
 
     parent: str
     turns: int
@@ -206,7 +238,7 @@ class Fork(NamedTuple):
 
 
 class Resumption(NamedTuple):
-    """A run continued the history in this way, such as "restored", after so many turns."""
+    """Records that a run resumed after `turns` turns, with a `kind` such as "restored"."""
 
     kind: str
     turns: int
@@ -214,9 +246,14 @@ class Resumption(NamedTuple):
 
 @frozen
 class Record(History[Entry]):
-    """Of a journal. task: as JSON; empty if it was not recorded, and in every part but the first.
-    forks, resumptions: the oldest first. earlier: of a part, the entries before it, whose replies
-    it may quote."""
+    """An immutable copy of a journal, or of a part of one.
+
+    Attributes:
+        task: The task as JSON. It is empty if it was not recorded, and in every part but the first.
+        forks: The branch points, oldest first.
+        resumptions: The resumptions, oldest first.
+        earlier: For a part, the entries before it, whose replies it may quote.
+    """
 
     addresses: tuple[Address, ...] = ()
     task: str = ""
@@ -243,9 +280,11 @@ class Record(History[Entry]):
 
 
 class Journal:
-    """The calls of one history in the order of their issue, and what the loop heard.
+    """A history's calls in the order they were issued, and the events delivered to its loop.
 
-    version: another one, of all journals, after each change. A run at rest changes nothing.
+    Attributes:
+        version: A number that is unique across all journals and is replaced on every change. It
+            stays the same while the run is idle.
     """
 
     def __init__(self, record: Record) -> None:
@@ -255,15 +294,15 @@ class Journal:
         untrack(*record.entries, *[entry.outcome for entry in record.entries], *record.events)
         self.addresses, self.task, self.forks = record.addresses, record.task, record.forks
         self.resumptions = record.resumptions
-        self.heard = 0  # events that this run has heard again
-        # Entries before the first model call under way, and which of them are finished model calls:
-        # a turn must not look at all those before it.
+        self.heard = 0  # events delivered to this run so far
+        # The number of entries before the first model call in flight, and the turns among them.
+        # They are cached so that each turn does not scan all earlier ones.
         self._looked_at, self._before = 0, list[Entry]()
         self.replayed_turns = 0
         self.revisions: dict[str, int] = {
             entry.server: entry.revision for entry in self._entries if entry.revision is not None
         }
-        self.left = len(self._entries)  # entries that the loop has not asked for again
+        self.left = len(self._entries)  # saved entries that the loop has not yet reissued
         last = next((entry.call for entry in reversed(self._entries) if entry.call), "call-0")
         self._calls = call_number(last)
         self._patchers: dict[str, ReplyPatcher] = {}  # by server
@@ -272,15 +311,17 @@ class Journal:
 
     @property
     def issued(self) -> int:
-        """Calls that this run has made."""
+        """The number of calls that this run has made."""
         return len(self._entries) - self.left
 
     def issue(
         self, server: str, method: str, route: str, digest: str, *, model: bool, request: Patch = ()
     ) -> Entry:
-        """The loop makes a call. While entries are left, it was made before.
+        """Return the entry for the loop's next call, which is a saved one while any are left.
 
-        Raises ReplayMismatch: then it has to be the next one of them.
+        Raises:
+            ReplayMismatch: The call differs from the next saved one, or comes before an event that
+                preceded it in the saved run.
         """
         route = without_credentials(route)
         event = self.next_event()
@@ -308,6 +349,7 @@ class Journal:
                 return
 
     def _claim(self, *kind: str) -> Entry:
+        """Consume the next saved entry, or raise `ReplayMismatch` if the call does not match it."""
         entry = self._entries[self.issued]
         if not entry.is_kind(*kind):
             server, method, route, digest = kind
@@ -332,7 +374,7 @@ class Journal:
         row: str | None = None,
         revision: int | None = None,
     ) -> None:
-        """Record the outcome of a call that was issued. What the loop was told already stays."""
+        """Record a call's outcome. If it already has one, update only its revision."""
         known = self.entry(entry.number)
         if known.outcome is None:
             if isinstance(outcome, Reply):
@@ -353,7 +395,7 @@ class Journal:
         return self._patchers[server]
 
     def abandon(self, entry: Entry) -> None:
-        """The loop stopped waiting for this call."""
+        """Record that the loop stopped waiting for this call."""
         self._put(evolve(self.entry(entry.number), abandoned=True))
 
     def note_address(self, address: Address) -> None:
@@ -366,7 +408,7 @@ class Journal:
         self.version = next(_VERSIONS)
 
     def note_going_back(self, whole: Journal) -> None:
-        """Record that this history is the start of `whole`, and keep what happened to that one."""
+        """Record that this history is a truncation of `whole`, and copy its resumptions."""
         turns = len(self.committed())
         self.resumptions = tuple(
             one._replace(turns=min(one.turns, turns)) for one in whole.resumptions
@@ -380,24 +422,25 @@ class Journal:
         if entry.revision is not None:
             self.revisions[entry.server] = entry.revision
 
-    # -- what was heard ------------------------------------------------------------------------
+    # -- events --------------------------------------------------------------------------------
 
     def next_event(self) -> Event | None:
-        """What the loop heard next the last time; None when all of it was heard again."""
+        """Return the next saved event to replay, or None if all have been replayed."""
         return self._events[self.heard] if self.heard < len(self._events) else None
 
     @property
     def seed(self) -> str:
-        """Of the run's randomness, after what it has heard so far (B5)."""
+        """The random seed that applies after the events delivered so far (B5)."""
         passed = [fork.seed for fork in self.forks if fork.event <= self.heard]
         return passed[-1] if passed else self.beginning.seed
 
     def hear_again(self) -> None:
+        """Advance past the next saved event."""
         self.heard += 1
-        self.version = next(_VERSIONS)  # it looks at its clock again
+        self.version = next(_VERSIONS)  # the loop will read its clock again
 
     def hear(self, event: Event) -> None:
-        """Something new."""
+        """Record a new event."""
         untrack(event)
         self._events.append(event)
         self.heard += 1
@@ -406,7 +449,7 @@ class Journal:
     # -- views ---------------------------------------------------------------------------------
 
     def record(self) -> Record:
-        """A copy; entries never change (H4)."""
+        """Return a copy of the journal, which can share the entries as they are immutable (H4)."""
         entries, events = tuple(self._entries), tuple(self._events)
         return Record(
             self.beginning, entries, events, dict(self.reads),
@@ -415,35 +458,39 @@ class Journal:
         )  # fmt: skip
 
     def committed(self) -> list[Entry]:
-        """Finished model calls, in their order, which is that of the entries."""
+        """Return the turns, which are the model calls that generated something, in issue order."""
         before, later = self._finished()
         return before + later
 
     def is_inherited(self, number: int) -> bool:
-        """Did a fork's parent make this call, before the fork's first own turn?"""
+        """Return whether a fork's parent made this call, before the fork's first own turn."""
         turns = sum(entry.committed or entry.given for entry in self._entries[:number])
         return bool(self.forks) and turns <= self.forks[-1].turns
 
     def rows(self) -> tuple[str, ...]:
+        """Return the keys of the turns' token-capture rows."""
         return tuple([entry.row for entry in self.committed() if entry.row is not None])
 
     def last_call(self) -> Entry | None:
-        """The last finished model call, if a policy server knows it."""
+        """Return the last turn, or None if there is none or a fork inherited it."""
         before, later = self._finished()
         return _last_known(later or before)
 
     def after(self) -> str | None:
-        """The last finished model call before which no call is under way: the policy server may
-        forget replies up to it, and must know it (lineage_lost)."""
+        """Return the call id of the last turn that no model call in flight precedes.
+
+        The policy server may forget replies up to that call, and responds with `lineage_lost` if it
+        does not know the call. Return None if there is no such turn, or a fork inherited it.
+        """
         last = _last_known(self._finished()[0])
         return None if last is None else last.call
 
     def row_of(self, call: str) -> str:
-        """Of a finished model call that `after` has named."""
+        """Return the row key of a turn whose call id `after` has returned."""
         return next(entry.row for entry in reversed(self._before) if entry.call == call) or ""
 
     def _finished(self) -> tuple[list[Entry], list[Entry]]:
-        """Finished model calls: those before the first that is under way, and those after it."""
+        """Return the turns before the first model call in flight, and the turns after it."""
         for entry in self._entries[self._looked_at :]:
             if entry.call is not None and entry.outcome is None and not entry.abandoned:
                 break
@@ -458,4 +505,5 @@ def _replies_of(entries: Iterable[Entry]) -> Iterator[tuple[int, Reply]]:
 
 
 def _last_known(turns: list[Entry]) -> Entry | None:
+    """Return the last turn, unless a fork inherited it and so no policy server knows it."""
     return turns[-1] if turns and not turns[-1].shared else None

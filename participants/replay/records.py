@@ -1,4 +1,7 @@
-"""Journals as records of a snapshot, which has hundreds of thousands of entries."""
+"""Converts journals to and from the JSON records stored in a snapshot.
+
+A snapshot can hold hundreds of thousands of journal entries, so the conversion has to be cheap.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +28,7 @@ from quiesce.participants.replay.journal import (
 )
 
 VERSION = 3
-# Version 1 did not say in which order replies came. Version 2 is version 3 without excerpts.
+# Version 1 did not record the order of replies. Version 2 is version 3 without excerpts.
 READABLE_VERSIONS = (2, VERSION)
 OLDER_FORM = (
     f"this release reads journals of versions 2 to {VERSION}, and this one is of another: "
@@ -35,7 +38,7 @@ _Range = tuple[int, int, int]  # an `Excerpt`: the call's number, start and end
 
 
 def record_of(record: Record) -> dict[str, Any]:
-    """A journal as JSON-able data, for `own_line`."""
+    """Return the journal as JSON-serializable data, to be written with `own_line`."""
     begun, entries = record.beginning, record.earlier + record.entries
     return {
         "version": VERSION,
@@ -51,7 +54,7 @@ def record_of(record: Record) -> dict[str, Any]:
 
 
 def _entry_record(entry: Entry, entries: Sequence[Entry]) -> dict[str, Any]:
-    """Leave out what has its default value. entries: all that an excerpt may refer to."""
+    """Serialize an entry without its default values. Its excerpts may refer to `entries`."""
     record: dict[str, Any] = {
         "server": entry.server,
         "method": entry.method,
@@ -90,22 +93,23 @@ def _outcome_record(outcome: Reply | Failure, entries: Sequence[Entry]) -> dict[
 
 
 def _piece_record(piece: Piece, entries: Sequence[Entry]) -> str | _Range:
+    """Serialize a piece as a byte range of another reply if possible, and otherwise as text."""
     if isinstance(piece, bytes):
         return piece.decode()
     if piece.number <= len(entries) and entries[piece.number - 1].outcome is piece.reply:
         return piece.number, piece.start, piece.end
-    return piece.read().decode()  # the journal was cut, and no longer has that reply
+    return piece.read().decode()  # the journal was truncated and no longer has that reply
 
 
 def journal_of(
     data: Any, kept: tuple[int, int] = (0, 0), earlier: tuple[Entry, ...] = ()
 ) -> Record:
-    """The reverse of `record_of`.
+    """Parse a journal that `record_of` serialized.
 
     Args:
-        data: A journal, or a part of one.
-        kept: For a part, as in `Record`.
-        earlier: For a part, the entries of the parts before it.
+        data: A complete journal, or a part that continues earlier ones.
+        kept: For a part, how many entries and events of the earlier parts precede it.
+        earlier: For a part, the entries of the earlier parts.
 
     Raises:
         ValueError: The data is damaged, or has a version that this release does not read.
@@ -140,7 +144,7 @@ class _Outcomes:
     def __init__(self, earlier: Sequence[Entry], entries: Mapping[int, _Entry]) -> None:
         self._earlier, self._made = earlier, dict[int, Reply | Failure]()
         waiting = {number: entry.outcome for number, entry in entries.items() if entry.outcome}
-        # A reply may quote that of a later call, which was answered first.
+        # A reply may quote the reply to a later call, if that call was answered first.
         while waiting:
             count = len(waiting)
             for number, outcome in list(waiting.items()):
@@ -166,7 +170,7 @@ def _quotes(piece: str | _Range, numbers: Container[int]) -> bool:
 
 
 class _Outcome(Struct, gc=False):
-    """With `error`, a failure; else a reply."""
+    """The stored form of an outcome. It is a failure if `error` is set, and otherwise a reply."""
 
     error: str | None = None
     message: str | None = None
@@ -177,6 +181,7 @@ class _Outcome(Struct, gc=False):
     pieces: list[str | _Range] | None = None
 
     def made(self, outcomes: _Outcomes) -> Reply | Failure:
+        """Build the `Reply` or `Failure`, resolving excerpts against `outcomes`."""
         if self.error is not None and self.message is not None:
             return Failure(self.error, self.message)
         if self.status is None or self.headers is None:
@@ -196,7 +201,7 @@ class _Outcome(Struct, gc=False):
 
 
 class _Entry(Struct, gc=False):
-    """An `Entry`, whose number is its place."""
+    """The stored form of an `Entry`. Its number is implied by its position."""
 
     server: str
     method: str
@@ -213,7 +218,8 @@ class _Entry(Struct, gc=False):
     request: tuple[int | str | _Range, ...] = ()
 
     def made(self, number: int, outcomes: _Outcomes) -> Entry:
-        route = without_credentials(self.route)  # earlier releases kept them
+        """Build the `Entry`, resolving its outcome and excerpts against `outcomes`."""
+        route = without_credentials(self.route)  # earlier releases stored credentials
         request = [outcomes.excerpt(*it) if isinstance(it, tuple) else it for it in self.request]
         return Entry(
             number, self.server, self.method, route, self.digest, self.call, outcomes.get(number),
@@ -223,7 +229,7 @@ class _Entry(Struct, gc=False):
 
 
 class _Journal(Struct, gc=False):
-    """As `record_of` writes it."""
+    """The schema of the data that `record_of` returns."""
 
     beginning: tuple[str, int, int]
     entries: list[_Entry]

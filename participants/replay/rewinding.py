@@ -1,4 +1,4 @@
-"""A journal as it was at an earlier point."""
+"""Truncates a journal to an earlier point in its history."""
 
 from __future__ import annotations
 
@@ -8,8 +8,11 @@ from quiesce.participants.replay.journal import REPLY, Entry, Reads, Record
 
 
 def cut(record: Record, issued: int, heard: int) -> Record:
-    """When its loop had made so many calls, and heard of so many events. A call that it had given
-    up by then, the replay gives up again."""
+    """Return the journal truncated to its first `issued` calls and first `heard` events.
+
+    The `abandoned` flags are cleared, because the replay abandons again any call that the loop had
+    abandoned by that point.
+    """
     reads = record.reads
     if heard < len(record.events):
         at_us = record.events[heard].at_us
@@ -29,8 +32,11 @@ def cut(record: Record, issued: int, heard: int) -> Record:
 
 
 def rewound(record: Record, number: int) -> Record:
-    """Call `number` is open again, and so are later calls to its server that the loop had made by
-    then. A replay ends where the loop waits for it."""
+    """Return the journal as it was just before the loop received the reply to call `number`.
+
+    That call has no outcome in the result, and neither do later calls to the same server that the
+    loop had made by then. A replay therefore ends with the loop waiting for the reply.
+    """
     keys = [event.key for event in record.events]
     if (REPLY, number) in keys:
         heard = keys.index((REPLY, number))

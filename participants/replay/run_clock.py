@@ -1,4 +1,4 @@
-"""The clock of one run as it goes, and the timers that its loop has set."""
+"""The pausable clock of one run, and the timers that its agent loop has set."""
 
 from __future__ import annotations
 
@@ -16,8 +16,11 @@ if TYPE_CHECKING:
 
 
 class Timer(asyncio.TimerHandle):
-    """What `call_at` gives to a loop's code. A timer of the event loop says when it is due, unless
-    it stands still; it rings when the run hears it."""
+    """The handle that `call_at` returns to an agent loop's code.
+
+    While the run's clock is running, a real timer signals when this one is due. The callback runs
+    only when the scheduler delivers that event.
+    """
 
     def __init__(
         self,
@@ -40,16 +43,18 @@ class Timer(asyncio.TimerHandle):
         super().cancel()
 
     def catch_up(self) -> None:
-        """A replay has moved the run's clock, and no real time has passed."""
+        """Recompute the time left, after a replay advanced the run's clock but not real time."""
         self._left_s = self.when() - self._scheduler.time()
 
     def stop(self) -> None:
+        """Pause the timer, remembering the time left."""
         if self._real is not None:
             self._left_s = self._real.when() - self._scheduler.loop.real_time()
             self._real.cancel()
             self._real = None
 
     def go_on(self) -> None:
+        """Resume the timer with the time left, unless it is already due."""
         if not self._due:
             loop = self._scheduler.loop
             self._real = loop.real_call_at(loop.real_time() + self._left_s, self._is_due)
@@ -59,19 +64,20 @@ class Timer(asyncio.TimerHandle):
         self._scheduler.arrive(TIMER, self.number, self.ring, self.cancelled)
 
     def ring(self) -> None:
+        """Run the callback now."""
         self._scheduler.clock.timers.pop(self.number, None)
         run_now(self)
 
 
 class RunClock:
-    """Stands still during a replay, and while the run is parked (H6), and so does its calendar."""
+    """A run's monotonic and wall clocks, which stop during a replay and while it is parked (H6)."""
 
     def __init__(self, loop: Any, begin: Beginning) -> None:
         self.timers: dict[int, Timer] = {}
         self._numbers = itertools.count(1)
         self._loop, self._at_us = loop, begin.at_us
         self._calendar_ahead_us = begin.wall_us - begin.at_us
-        self._went_on_us: int | None = None  # None: it stands still
+        self._went_on_us: int | None = None  # real time of the last start; None while stopped
 
     def elapsed_us(self) -> int:
         if self._went_on_us is None:
@@ -79,24 +85,27 @@ class RunClock:
         return self._at_us + self._now_us() - self._went_on_us
 
     def now(self) -> tuple[int, int]:
-        """And its calendar."""
+        """Return the monotonic time and the wall-clock time, in microseconds."""
         return self._with_calendar(self.elapsed_us())
 
     def stamp(self, _: Timer | None, after_us: int) -> tuple[int, int]:
-        """When the run hears what comes now, if it is a timer, that one: on its own clock, not
-        before after_us, and on its calendar."""
+        """Return the monotonic and wall-clock times for an event that is being delivered now.
+
+        The monotonic time is at least `after_us`. The first argument is the timer, if the event is
+        a timer's.
+        """
         return self._with_calendar(max(self.elapsed_us(), after_us))
 
     def _with_calendar(self, at_us: int) -> tuple[int, int]:
         return at_us, at_us + self._calendar_ahead_us
 
     def put(self, event: Event) -> None:
-        """While it stands still: it stands where this was heard."""
+        """Set the stopped clock to the time at which a saved event was delivered."""
         self._at_us = event.at_us
         self._calendar_ahead_us = event.wall_us - event.at_us
 
     def stop(self) -> bool:
-        """Did it go until now?"""
+        """Stop the clock and its timers, and return whether it was running."""
         if self._went_on_us is None:
             return False
         self._at_us, self._went_on_us = self.elapsed_us(), None
@@ -105,14 +114,14 @@ class RunClock:
         return True
 
     def start(self) -> None:
-        """Each timer goes on with the time that it had left. Safe to repeat."""
+        """Start the clock, and resume each timer with the time that it had left. Safe to repeat."""
         if self._went_on_us is None:
             self._went_on_us = self._now_us()
             for timer in list(self.timers.values()):
                 timer.go_on()
 
     def add(self, timer: Timer) -> int:
-        """Its number: the same in each life."""
+        """Register a timer and return its number, which is the same in a replay."""
         number = next(self._numbers)
         self.timers[number] = timer
         if self._went_on_us is not None:

@@ -1,7 +1,7 @@
-"""What one run is in: a state of the table RUN (specs/run.md), and how it comes to rest.
+"""The state machine of one run (specs/run.md), and the detection of when the run is idle.
 
-A run rests when the event loop has been through everything that was ready, and nothing of this run
-was made ready by that (specs/adr/0015).
+A run is idle, or "at rest", when the event loop has run every ready callback and none of them has
+scheduled another callback of this run (specs/adr/0015).
 """
 
 from __future__ import annotations
@@ -15,20 +15,28 @@ from quiesce.fsm.tables.run import CANCELLED, REST, RUN, STIR
 
 log = logger("quiesce.gym.agent")
 
-MAX_BUSY_ROUNDS = 10_000  # of the event loop, in which a run is never idle: it waits by spinning
+MAX_BUSY_ROUNDS = 10_000  # event loop iterations without going idle that count as busy-waiting
 _OVER = RUN.terminal
-# Each callback of thousands of runs fires an event: that is a look into a dict.
+# Every callback of thousands of runs fires an event, so a transition is a single dict lookup.
 _NEXT = {(row.source, row.event): row.target for row in RUN.rows()}
 
 
 def ignore(*_: object) -> None:
-    """In place of a callback that nobody needs any more."""
+    """Do nothing. This replaces a callback that is no longer needed."""
 
 
 class RunState:
-    """state: its name in the table. unrepeatable: what the run did that no journal can repeat, so
-    that it is not saved. loop: of `event_loop.parking`. on_stir: called whenever the run begins to
-    move; on_rest: whenever it has come to rest."""
+    """Tracks whether a run is replaying, busy, idle or over.
+
+    Args:
+        loop: The event loop, as returned by `event_loop.parking`.
+        on_stir: Called whenever the run becomes active.
+        on_rest: Called whenever the run becomes idle.
+
+    Attributes:
+        state: The name of the current state in the table `RUN`.
+        unrepeatable: What the run did that cannot be replayed, or None. Such a run is not saved.
+    """
 
     def __init__(
         self, loop: Any, *, on_stir: Callable[[], None], on_rest: Callable[[], None]
@@ -36,11 +44,15 @@ class RunState:
         self.loop, self.state = loop, RUN.initial
         self.unrepeatable: str | None = None
         self._on_stir, self._on_rest = on_stir, on_rest
-        self._scheduled = self._seen = 0  # callbacks of the run that were made ready
+        self._scheduled = self._seen = 0  # counts of the run's callbacks, now and at the last check
         self._busy_rounds = 0
 
     def fire(self, event: str) -> bool:
-        """Does this event lead to another state? Raises IllegalEvent where the table has no row."""
+        """Apply an event, and return whether the state changed.
+
+        Raises:
+            IllegalEvent: The table has no transition for this event in the current state.
+        """
         before, after = self.state, _NEXT.get((self.state, event))
         if after is None:
             raise IllegalEvent(RUN.name, before, event)
@@ -49,7 +61,7 @@ class RunState:
 
     @property
     def over(self) -> bool:
-        """Nothing is ordered or recorded any more."""
+        """Whether the run has ended, so that its events are no longer ordered or recorded."""
         return self.state in _OVER
 
     @property
@@ -57,18 +69,18 @@ class RunState:
         return self.state == CANCELLED
 
     def stir(self) -> None:
-        """Something of the run may be ready, or something for it has arrived."""
+        """Mark the run as active, because a callback may be ready or an event has arrived."""
         if self.fire(STIR):
             self._on_stir()
             self.watch()
 
     def watch(self) -> None:
-        """Until the run rests."""
+        """Schedule an idle check, which repeats until the run is idle."""
         self._seen = self._scheduled
         self.loop.real_call_soon(self._look)
 
     def _look(self) -> None:
-        """Runs after everything that was ready when it was put in line."""
+        """Check whether the run is idle, after the callbacks queued before `watch` have run."""
         if self.over:
             return
         if self._scheduled != self._seen and self.unrepeatable is None:
@@ -82,11 +94,11 @@ class RunState:
         self._on_rest()
 
     def release(self) -> None:
-        """The run is over: drop its callbacks."""
+        """Drop the callbacks of a run that is over."""
         self._on_stir = self._on_rest = ignore
 
     def cannot_repeat(self, what: str, advice: str = "") -> None:
-        """Mark the run as unsaveable, because it did something that no journal can repeat.
+        """Mark the run as unsaveable, because it did something that cannot be replayed.
 
         Args:
             what: What it did, worded to follow "an agent loop".

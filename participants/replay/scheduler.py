@@ -1,8 +1,10 @@
-"""Hands a run what comes from the world: one thing at a time, and only when the run is idle.
+"""Delivers outside events to a run one at a time, and only when the run is idle.
 
-So its loop is a function of what it heard, in which order; that is recorded, and a replay hands it
-the same again. A run is idle when the event loop has been through everything that was ready and
-nothing of this run was made ready by that (specs/adr/0015).
+This makes the agent loop a function of its events and their order. The journal records that order,
+and a replay delivers the same events again. A run is idle when the event loop has run every ready
+callback and none of them has scheduled another callback of this run (specs/adr/0015).
+
+In the names below, to "hand over" an event is to deliver it, and to "hear" it is to receive it.
 """
 
 from __future__ import annotations
@@ -35,7 +37,7 @@ from quiesce.participants.replay.run_clock import RunClock
 from quiesce.participants.replay.run_state import RunState, ignore
 from quiesce.participants.replay.thread_jobs import Jobs, run_now
 
-# A replay waits so long for what another task or thread did the last time, and may not do again.
+# How long a replay waits for a recorded wake-up from outside the run, which may never recur.
 WAKE_UP_WAIT_S = 60.0
 MAIN = "main"
 
@@ -44,7 +46,13 @@ Outcome = Reply | Failure | BaseException
 
 @define(eq=False)
 class Arrival:
-    """Something to hand over. key: as of an `Event`. void: nobody waits for it any more."""
+    """An event that is waiting to be delivered to the run.
+
+    Attributes:
+        key: The event's kind and number, as in `Event.key`.
+        hand_over: Delivers the event.
+        void: Returns True if nothing waits for the event any more.
+    """
 
     key: tuple[str, int]
     hand_over: Callable[[], None]
@@ -52,22 +60,27 @@ class Arrival:
 
 
 class Gate(Protocol):
-    """What holds the run back while a snapshot is taken."""
+    """Holds the run back while a snapshot is taken."""
 
     @property
     def still(self) -> bool:
-        """Nothing may move."""
+        """Whether the run must not make any progress."""
 
     async def until(self, ready: Callable[[], bool]) -> None:
-        """Returns once `ready()` is true; it is asked at each change."""
+        """Wait until `ready()` is true. It is checked whenever the gate changes."""
 
 
 class Scheduler(RunState):
-    """Of one run. on_idle: called whenever it has come to rest and heard what there was.
-    on_mismatch: the loop does something else than the last time. sources: whether clocks and
-    randomness are the run's."""
+    """Orders, records and replays the events of one run.
 
-    superseded = False  # once it is over, its history goes on without it
+    Args:
+        on_stir: Called whenever the run becomes active.
+        on_idle: Called whenever the run has become idle, after any pending event is delivered.
+        on_mismatch: Called with a description when the replay diverges from the saved run.
+        sources: Give the run its own replayable clocks and randomness.
+    """
+
+    superseded = False  # set when a successor run takes over this run's history
 
     def __init__(
         self,
@@ -84,10 +97,10 @@ class Scheduler(RunState):
         self.journal, self._gate = journal, gate
         self._on_idle, self._on_mismatch = on_idle, on_mismatch
         self._own_clock_and_random = sources
-        self.transport: Any = None  # of the run, also for clients that its loop makes itself
+        self.transport: Any = None  # the run's transport, also used by the loop's own clients
         self.replayed = asyncio.Event()
-        self._waiting = False  # for the gate's release
-        self._awaited: Event | None = None  # what somebody else has to do again
+        self._waiting = False  # for the gate to be released
+        self._awaited: Event | None = None  # the recorded wake-up that the replay is waiting for
         self._root: asyncio.Task[Any] | None = None
         self._arrived: list[Arrival] = []
         self._replies: dict[int, asyncio.Future[Any]] = {}
@@ -100,7 +113,7 @@ class Scheduler(RunState):
             self._catch_up()
 
     def adopt_this_task(self) -> None:
-        """The current task, and what it starts, are this run."""
+        """Make the current task, and everything that it starts, belong to this run."""
         CURRENT.set(self)
         self._root = asyncio.current_task()
         if self._root is not None:
@@ -110,10 +123,11 @@ class Scheduler(RunState):
     # -- the run's clock -----------------------------------------------------------------------
 
     def time(self) -> float:
-        """The event loop's time, as the run sees it."""
+        """Return the event loop's time as the run sees it."""
         return self._main.at_us / 1e6
 
     def clock_and_random_here(self) -> ClockAndRandom | None:
+        """Return the calling thread's clock and randomness, or None if it gets the real ones."""
         if not self._own_clock_and_random or self.over:
             return None
         if self.loop.is_this_thread():
@@ -122,6 +136,7 @@ class Scheduler(RunState):
         return None if job is None else job.clock_and_random
 
     def clock_and_random_of(self, name: str) -> ClockAndRandom:
+        """Create and register the clock and randomness of the main thread or of a named job."""
         reads = self.journal.reads.get(name, Reads())
         made = ClockAndRandom(self.journal.beginning, name, self.clock.now, reads)
         made.seed(self.journal.seed)
@@ -129,14 +144,15 @@ class Scheduler(RunState):
         return made
 
     def save_reads(self) -> None:
-        """Before the journal is copied."""
+        """Write the clock reads to the journal. Call this before the journal is copied."""
         for name, seen in list(self._clocks_and_random.items()):
             self.journal.reads[name] = seen.reads()
 
     @property
     def at_rest(self) -> bool:
-        """Nothing of it moves by itself, and it has heard everything that it heard before."""
-        # Each job has a clock of its own; most runs have none, and thousands are asked in a pause.
+        """Whether the run is idle, has finished replaying, and has no thread job working."""
+        # Each job has its own clock, so one clock means no jobs. That is the usual case, and a
+        # pause checks thousands of runs.
         return self.state in AT_REST and (
             len(self._clocks_and_random) == 1 or not self.jobs.at_work()
         )
@@ -146,9 +162,10 @@ class Scheduler(RunState):
         self._on_idle()
         COLLECTOR.tick()
 
-    # -- handing over --------------------------------------------------------------------------
+    # -- delivering events ---------------------------------------------------------------------
 
     def _hand_over_next(self) -> None:
+        """Deliver the next saved event or, after the replay, record and deliver a new one."""
         event = self.journal.next_event()
         if event is not None:
             self._hand_over_again(event)
@@ -173,6 +190,7 @@ class Scheduler(RunState):
             self._hand_over(arrival, event)
 
     def _hand_over_again(self, event: Event) -> None:
+        """Deliver a saved event, wait if it may still arrive, or else report a mismatch."""
         stands_there = event.issued == self.journal.issued
         arrival = self._take(event.key) if stands_there else None
         if arrival is not None:
@@ -191,8 +209,10 @@ class Scheduler(RunState):
             )
 
     def pass_over_jobs(self) -> bool:
-        """The saved run heard of jobs here that this one did not need to do: somebody had done
-        them in this process, and what they found out was kept."""
+        """Skip saved events of jobs that this run did not start, and return whether any were.
+
+        A job can be missing because this process has already done its work and cached the result.
+        """
         before = self.journal.next_event()
         while (event := self.journal.next_event()) is not None:
             missing = event.kind == JOB_EVENT and self.jobs.is_missing(event.number)
@@ -204,8 +224,11 @@ class Scheduler(RunState):
         return event is not before
 
     def _hears_new_job(self) -> bool:
-        """The other way round: it waits for a job that the saved run did not need to do. That is
-        heard aside from what is recorded."""
+        """Deliver an event of a job that the saved run did not have, without recording it.
+
+        This is the opposite case to `pass_over_jobs`. Return True if an event was delivered, or if
+        such a job is still working.
+        """
         new = self.jobs.new()
         for arrival in self._arrived:
             if arrival.key in [(JOB_EVENT, job.number) for job in new]:
@@ -215,6 +238,7 @@ class Scheduler(RunState):
         return any(job.working for job in new)
 
     def _take(self, key: tuple[str, int]) -> Arrival | None:
+        """Return the arrival with this key, or None. A pending timer counts even if not yet due."""
         kind, number = key
         if kind == TIMER:
             timer = self.clock.timers.get(number)
@@ -226,6 +250,7 @@ class Scheduler(RunState):
         return None
 
     def _may_still_come(self, event: Event) -> bool:
+        """Return whether a saved event may yet arrive, and start the timeout for a wake-up."""
         if event.kind == JOB_EVENT:
             return self.jobs.may_still_send(event.number)
         if event.kind == WAKE_UP and self._awaited is not event:
@@ -249,7 +274,7 @@ class Scheduler(RunState):
             line.seed(self.journal.seed)
         self.fire(STIR)
         self._on_stir()
-        before = CURRENT.set(self)  # what this makes ready is the run's own doing
+        before = CURRENT.set(self)  # callbacks scheduled by the delivery belong to the run
         try:
             arrival.hand_over()
         finally:
@@ -257,7 +282,7 @@ class Scheduler(RunState):
             self.watch()
 
     def _catch_up(self) -> None:
-        """It stands where the saved run stood."""
+        """End the replay and go live, or report a mismatch if the run is not in the saved state."""
         if self.journal.left:
             self._on_mismatch(f"it stands still, with {self.journal.left} calls not made again")
             return
@@ -267,13 +292,13 @@ class Scheduler(RunState):
                 self._on_mismatch(f"it waits for call {number}, which it had given up")
                 return
         self.fire(CATCH_UP)
-        for timer in self.clock.timers.values():  # H6: a time limit does not begin anew
+        for timer in self.clock.timers.values():  # timeouts keep their remaining time (H6)
             timer.catch_up()
         self.clock.start()
         self.replayed.set()
 
     def _wait_for_release(self) -> None:
-        """Nothing is handed over while nothing may move."""
+        """Defer the pending events until the gate is released."""
         if self._arrived and not self._waiting:
             self._waiting = True
             self.loop.create_task(self._after_release(), context=Context())
@@ -284,8 +309,10 @@ class Scheduler(RunState):
         self.stir()
 
     def end(self, event: str) -> None:
-        """The run is over (event: FINISH or CANCEL): whatever comes is handed over at once, and
-        nothing is recorded. Safe to repeat."""
+        """End the run with the event FINISH or CANCEL. Safe to repeat.
+
+        From now on, events are delivered immediately and are not recorded.
+        """
         self.fire(event)
         self.clock.start()
         for arrival in self._arrived:
@@ -293,8 +320,10 @@ class Scheduler(RunState):
         self._arrived = []
 
     def release(self) -> None:
-        """The run has finished: drop what refers back to it, so that it is freed without the
-        collector (H20). Not for a cancelled run, whose code may still call its transport."""
+        """Break a finished run's reference cycles, to free it without the collector (H20).
+
+        Do not call this for a cancelled run, whose code may still use its transport.
+        """
         super().release()
         self._on_idle = self._on_mismatch = ignore
         self.transport = self._root = None
@@ -303,7 +332,7 @@ class Scheduler(RunState):
     def arrive(
         self, kind: str, number: int, hand_over: Callable[[], None], void: Callable[[], bool]
     ) -> None:
-        """As `Arrival`."""
+        """Queue an `Arrival` for delivery, or deliver it now if the run is over."""
         if self.over:
             hand_over()
         else:
@@ -313,7 +342,7 @@ class Scheduler(RunState):
     # -- replies -------------------------------------------------------------------------------
 
     def wait_for(self, number: int, told: Outcome | None) -> asyncio.Future[Any]:
-        """The outcome of a call of the run. told: what is known already, from the journal."""
+        """Return a future for the outcome of call `number`. `told` is its saved outcome, if any."""
         reply: asyncio.Future[Any] = self.loop.create_future()
         self._replies[number] = reply
         if told is not None:
@@ -321,7 +350,7 @@ class Scheduler(RunState):
         return reply
 
     def tell(self, number: int, outcome: Outcome) -> None:
-        """Hand the outcome of a call over, unless the loop was told of a time-out before."""
+        """Queue a call's outcome for delivery, unless the loop has already seen it time out."""
         reply = self._replies.get(number)
         if reply is None:
             return
@@ -337,24 +366,28 @@ class Scheduler(RunState):
 
         self.arrive(REPLY, number, hand_over, reply.done)
 
-    # -- what others make ready of it ----------------------------------------------------------
+    # -- scheduling the run's callbacks --------------------------------------------------------
 
     def next_number(self) -> int:
-        """For a task or a future that it makes."""
+        """Return the number for the next task or future that the run creates."""
         return next(self._numbers)
 
     def schedules(self, callback: Any) -> bool:
-        """A callback of this run is made ready; False if somebody else does that."""
+        """Note that a callback of this run is being scheduled, and return whether it may be.
+
+        False means that code outside the run is scheduling it, so it must go through `wake_up`.
+        """
         own = self.over or CURRENT.get() is self
-        if not own and _is_cancelled(callback):  # at the end of the process it must not wait
+        if not own and _is_cancelled(callback):  # a cancellation at shutdown must not wait
             self.cannot_repeat("is cancelled by somebody else")
             own = True
         self._scheduled += own
         if own:
-            self.stir()  # a task of somebody else may do this in the run's name, at any time
+            self.stir()  # an outside task may do this in the run's context at any time
         return own
 
     def wake_up(self, callback: Any, handle: asyncio.Handle) -> None:
+        """Queue a callback that was scheduled from outside the run as a wake-up event."""
         task = getattr(callback, "__self__", None)
         number = 0 if task is self._root else getattr(task, "number", None)
         if number is None:

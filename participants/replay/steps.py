@@ -1,9 +1,9 @@
-"""Work inside the agent's process that is done once: its result is in the journal.
+"""Recorded steps, which run once in the agent's process and store their result in the journal.
 
-For what a loop does itself and must not do again when it is replayed: an effect through a library,
-a costly computation, I/O of its own. Not for work that changes memory which the loop looks at
-later: a replay gives the result back and does not do the work, so that memory stays as it was.
-Nor around calls through `http`, which are journaled already.
+Use a step for work that a replay must not repeat, such as a side effect through a library, a costly
+computation or direct I/O. Do not use one to change memory that the loop reads later, because a
+replay returns the result without doing the work. Calls through `http` need no step, because they
+are already journaled.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ T = TypeVar("T")
 class StepFailed(Exception):
     """The function of a `step` raised, or returned a result that is not JSON.
 
-    The journal keeps only the error's text, so the first run and a replay both raise this.
+    The journal stores only the error's text, so the first run and a replay both raise this.
     """
 
 
@@ -45,6 +45,9 @@ def step(work: Callable[P, T]) -> Callable[P, T]:
     Args:
         work: The function, which sees the real clock and real randomness. A coroutine function
             stays one. Any other function blocks the event loop or thread that calls it.
+
+    Returns:
+        A function that takes the same arguments as `work`.
     """
     name = f"{work.__module__}.{getattr(work, '__qualname__', type(work).__name__)}"
 
@@ -70,11 +73,14 @@ def step(work: Callable[P, T]) -> Callable[P, T]:
         return _result(asyncio.run_coroutine_threadsafe(aside, run.loop).result())
 
     made: Any = asynchronous if inspect.iscoroutinefunction(work) else blocking
-    return made  # type: ignore[no-any-return]  # of the same form as the work
+    return made  # type: ignore[no-any-return]  # it has the signature of `work`
 
 
 def _run_here() -> Any:
-    """A step in the `finally` of a run that went back must not undo what its successor needs."""
+    """Return the current run's scheduler, or raise `CancelledError` if the run was superseded.
+
+    A step in a `finally` block of a run that went back must not undo what its successor needs.
+    """
     scheduler = CURRENT.get()
     if scheduler is not None and scheduler.over and scheduler.superseded:
         raise asyncio.CancelledError
@@ -82,7 +88,7 @@ def _run_here() -> Any:
 
 
 def outside() -> Context:
-    """A context as this one, in which nothing is of the run."""
+    """Return a copy of the current context that belongs to no run."""
     context = copy_context()
     context.run(CURRENT.set, None)
     return context
@@ -91,14 +97,14 @@ def outside() -> Context:
 async def _outcome(bound: Callable[[], Any]) -> Reply | Failure:
     try:
         return _reply(await bound())
-    except Exception as error:  # noqa: BLE001  # whatever it is, the loop is told
+    except Exception as error:  # noqa: BLE001  # every error is passed on to the loop
         return _failure(error)
 
 
 def _ran(bound: Callable[[], Any]) -> Reply | Failure:
     try:
         return _reply(bound())
-    except Exception as error:  # noqa: BLE001  # whatever it is, the loop is told
+    except Exception as error:  # noqa: BLE001  # every error is passed on to the loop
         return _failure(error)
 
 
@@ -117,7 +123,7 @@ def _result(outcome: Reply | Failure) -> Any:
 
 
 def _digest(args: Any, kwargs: Any) -> str:
-    """Of the arguments where they are JSON: another call of the same step is noticed."""
+    """Hash a step's arguments so that a replay notices a change. Return "" if they are not JSON."""
     try:
         return hashlib.sha256(json.dumps([args, kwargs], sort_keys=True).encode()).hexdigest()
     except (TypeError, ValueError):

@@ -1,9 +1,9 @@
-"""Long texts that repeat earlier ones, kept as what is new in them.
+"""Delta encoding for long texts that repeat earlier ones.
 
-Each model call sends the whole conversation again, so whole bodies would grow with the square of
-the turns. A `Patch` is the number of an earlier text, or 0, and then its pieces: a string stands
-for itself, and two numbers for that slice of the earlier text. `find_repeats` looks for earlier
-bytes anywhere in a text.
+Each model call sends the whole conversation again, so complete bodies would grow with the square of
+the turns. A `Patch` starts with the number of an earlier text (its base), or 0 for none. Its pieces
+follow: a string stands for itself, and two numbers stand for that slice of the base. `find_repeats`
+looks for earlier bytes anywhere in a text.
 """
 
 from __future__ import annotations
@@ -15,14 +15,16 @@ from typing import NamedTuple
 Patch = tuple[int | str, ...]
 
 PROBE_CHARS = 48  # a shorter match is not worth its two numbers
-SPLITS = 2  # finds what a sliding window kept, and the tools between messages and a changed seed
-BASES = 4  # conversations that a loop can interleave without repeating them
+# The recursion depth. Two levels find what a sliding window retained, and the tool definitions
+# between the messages and a changed seed.
+SPLITS = 2
+BASES = 4  # how many conversations a loop can interleave without each being stored again
 MAX_REPEATS = 64  # in one text; each costs a search through all sources
-PROBE_PLACES = (0.38, 0.62)  # as shares of a range; not its middle, where two equal parts meet
+PROBE_PLACES = (0.38, 0.62)  # fractions of a range, avoiding the middle where equal halves meet
 
 
 class Patcher:
-    """Makes the patches of one series of texts, or reads them in the same order."""
+    """Encodes a series of texts as patches, or decodes those patches in the same order."""
 
     def __init__(self) -> None:
         self._bases: dict[int, str] = {}  # by number, the oldest first
@@ -40,7 +42,7 @@ class Patcher:
         return patch
 
     def text(self, number: int, patch: Patch) -> str:
-        """The reverse. Raises ValueError for a patch that is not of this series."""
+        """Decode a patch. Raise `ValueError` if its base is not in this series."""
         base, *pieces = patch
         if base and base not in self._bases:
             raise ValueError(f"text {number} refers to text {base!r}, which is not at hand")
@@ -50,7 +52,7 @@ class Patcher:
         return text
 
     def _remember(self, number: int, text: str, patch: Patch) -> None:
-        """A text takes the place of one that it mostly repeats; else the shortest goes."""
+        """Store a text as a base, replacing one that it mostly repeats, or the shortest if full."""
         bases, base = self._bases, int(patch[0])
         if base and 4 * (len(text) - _new_chars(patch)) >= 3 * len(bases[base]):
             del bases[base]
@@ -65,7 +67,7 @@ def _new_chars(patch: Patch) -> int:
 
 
 def _pieces(old: str, offset: int, new: str, splits: int) -> Iterator[int | str]:
-    """offset: of `old` in the text that the slices refer to."""
+    """Yield the patch pieces that build `new` from `old`, which is at `offset` in the base."""
     head = _common_head(old, new)
     tail = _common_tail(old[head:], new[head:])
     end = len(old) - tail
@@ -77,7 +79,7 @@ def _pieces(old: str, offset: int, new: str, splits: int) -> Iterator[int | str]
 
 
 def _middle(old: str, offset: int, new: str, splits: int) -> Iterator[int | str]:
-    """Cuts both where the middle of `old` is in `new`."""
+    """Split both texts where the middle of `old` occurs in `new`, and patch each half."""
     at = len(old) // 2
     probe = old[at : at + PROBE_CHARS]
     found = new.find(probe) if splits and len(probe) == PROBE_CHARS else -1
@@ -100,14 +102,17 @@ def _common_tail(one: str, other: str) -> int:
 
 
 def _longest(most: int, alike: Callable[[int, int], bool]) -> int:
-    """As `_match_length`, but 0 for a match that is too short to matter."""
+    """Return the length of a match like `_match_length`, or 0 if it is too short to matter."""
     if most < PROBE_CHARS or not alike(0, PROBE_CHARS):
         return 0
     return _match_length(PROBE_CHARS, most, alike)
 
 
 def _match_length(least: int, most: int, alike: Callable[[int, int], bool]) -> int:
-    """Bisect, so that characters are compared in C. alike: is this range the same?"""
+    """Return the length of a match, where `alike(a, b)` says whether that range is equal.
+
+    It bisects, so that the characters are compared in C.
+    """
     while least < most:
         middle = (least + most + 1) // 2
         least, most = (middle, most) if alike(least, middle) else (least, middle - 1)
@@ -172,7 +177,7 @@ def _longest_repeat(text: bytes, sources: Sequence[bytes], start: int, at: int, 
 def _extended(
     text: bytes, source: memoryview, found: int, gap: tuple[int, int, int]
 ) -> tuple[int, int]:
-    """Return the range of `text` to which a probe extends, which the source has at `found`."""
+    """Return the range of `text` that matches around a probe, which is at `found` in `source`."""
     start, at, end = gap
     first = at - _match_length(
         0,

@@ -1,7 +1,8 @@
-"""The functions that a run has in threads: what they send and their end are things to hear.
+"""Tracks the functions that a run executes in threads, whose callbacks and results are events.
 
-A job goes by the name of its function, not by its place: libraries look things up once in a
-process, in a thread, so that one run has such a job and the next one, or its replay, has not.
+A job is identified by the name of its function, not by its position among all jobs. Libraries do
+some lookups in a thread only once per process, so one run may have a job that the next run, or its
+own replay, does not.
 """
 
 from __future__ import annotations
@@ -24,13 +25,19 @@ from quiesce.participants.replay.journal import JOB_EVENT
 if TYPE_CHECKING:
     from quiesce.participants.replay.scheduler import Scheduler
 
-JOB_OF, BEGAN = "job ", " > "  # in names
+JOB_OF, BEGAN = "job ", " > "  # a job's name is like "job parent 1 > child 2"
 
 
 @define(eq=False)
 class Job:
-    """One function in a thread. name, number: the same in each life. calls: of it, under way: it
-    waits for them, or for the jobs that it began."""
+    """One function call that runs in a thread.
+
+    Attributes:
+        name: The function's name and a counter, which are the same in a replay.
+        number: A hash of the name.
+        calls: How many of its calls are in flight.
+        begun: The jobs that it started.
+    """
 
     name: str
     number: int
@@ -41,26 +48,27 @@ class Job:
 
     @property
     def working(self) -> bool:
+        """Whether the job is unfinished, and waits neither for a call nor for a job it started."""
         return not (self.done or self.calls or any(not job.done for job in self.begun))
 
 
 class Jobs:
-    """Of one run."""
+    """The thread jobs of one run."""
 
     def __init__(self, run: Scheduler) -> None:
         self._run, self._loop = run, run.loop
-        # Number of each job that the saved run had, and the name of the one that began it.
+        # Maps the number of each job of the saved run to the name of the job that started it.
         self._saved = {
             _number_of(name): name.rpartition(BEGAN)[0]
             for name in run.journal.reads
             if name.startswith(JOB_OF)
         }
         self._jobs: dict[int, Job] = {}
-        self._open: dict[int, Job] = {}  # those that are not known to be done
+        self._open: dict[int, Job] = {}  # jobs that are not yet known to be done
         self._names = Counter[str]()
 
     def at_work(self) -> list[Job]:
-        """Those that do not only wait for a call."""
+        """Return the jobs that are working, as opposed to done or waiting."""
         for job in list(self._open.values()):
             if job.done:
                 self._open.pop(job.number, None)
@@ -68,15 +76,15 @@ class Jobs:
 
     @property
     def any(self) -> bool:
-        """Has it ever had one?"""
+        """Whether the run has ever started a job."""
         return bool(self._jobs)
 
     def new(self) -> list[Job]:
-        """Those that the saved run did not have."""
+        """Return the jobs that the saved run did not have."""
         return [job for job in list(self._jobs.values()) if job.number not in self._saved]
 
     def may_still_send(self, number: int) -> bool:
-        """It is under way, or one that may begin it is."""
+        """Return whether the job is running, or may yet be started by a running job."""
         job = self._jobs.get(number)
         if job is None:
             parent = self._saved.get(number, "")
@@ -84,17 +92,17 @@ class Jobs:
         return not job.done
 
     def is_missing(self, number: int) -> bool:
-        """The saved run had it, and this one goes on without."""
+        """Return whether the saved run had this job, but this run continues without it."""
         unknown = number in self._saved and number not in self._jobs
         return unknown and not self.may_still_send(number)
 
     def here(self) -> Job | None:
-        """The one that the current thread works on."""
+        """Return this run's job that the current thread is executing, if any."""
         job = HERE.job
         return job if isinstance(job, Job) and self._jobs.get(job.number) is job else None
 
     def start(self, submit: Callable[[Any], Any], work: Callable[[], Any]) -> Any:
-        """run_in_executor for the run."""
+        """Implement `run_in_executor` for the run, and return the future of the result."""
         job = self._new(_name_of(work))
         outer = self._loop.new_future(job.number)
         in_its_name = functools.partial(copy_context().run, _do, job, work)
@@ -104,10 +112,10 @@ class Jobs:
         return outer
 
     def adopt(self, work: Callable[..., Any]) -> Callable[..., Any]:
-        """The work as a job, for a thread that somebody else starts and waits for."""
+        """Wrap `work` as a job, for a thread that other code starts and waits for."""
         parent = self.here()
         if parent is None and not self._loop.is_this_thread():
-            return work  # nobody knows who started this thread
+            return work  # the origin of this thread is unknown
         job = self._new(_name_of(work), parent)
 
         def adopted(*args: Any, **kwargs: Any) -> Any:
@@ -132,6 +140,8 @@ class Jobs:
         return job
 
     def _ended(self, job: Job, inner: Any, outer: Any) -> None:
+        """Queue an event that copies the result of the executor's future `inner` to `outer`."""
+
         def hand_over() -> None:
             job.done = True
             if outer.done():
@@ -150,7 +160,7 @@ class Jobs:
             self._run.arrive(JOB_EVENT, job.number, hand_over, outer.done)
 
     def sends(self, callback: Any, args: tuple[Any, ...], send: Callable[..., Any]) -> Any:
-        """call_soon_threadsafe by a thread of the run."""
+        """Implement `call_soon_threadsafe` for the run's threads. The callback becomes an event."""
         job, context = self.here(), copy_context()
         context.run(JOB.set, job)
         handle = asyncio.Handle(callback, args, self._loop, context)
@@ -177,7 +187,7 @@ def _do(job: Job, work: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
 
 
 def _name_of(work: Any) -> str:
-    """Of the function itself: `asyncio.to_thread` and others run it in a context."""
+    """Return the function's name, unwrapping partials and the `Context.run` of `to_thread`."""
     while isinstance(work, functools.partial):
         in_context = isinstance(getattr(work.func, "__self__", None), Context)
         work = work.args[0] if in_context and work.args else work.func
@@ -186,4 +196,4 @@ def _name_of(work: Any) -> str:
 
 def run_now(handle: asyncio.Handle) -> None:
     if not handle.cancelled():
-        handle._run()  # in its own context, errors to the loop's handler
+        handle._run()  # uses the handle's context, and reports errors to the loop's handler

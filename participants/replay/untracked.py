@@ -1,4 +1,4 @@
-"""Takes records out of the garbage collector's lists, as Python does for tuples of plain values.
+"""Removes records from garbage collector tracking, as Python does for tuples of plain values.
 
 Journals grow with every turn, and Python would visit each of their records in every collection.
 """
@@ -12,7 +12,10 @@ _untrack = ctypes.PYFUNCTYPE(None, ctypes.py_object)(("PyObject_GC_UnTrack", cty
 
 
 def untrack(*records: object) -> None:
-    """Only for frozen records of plain values, which no cycle can pass through. They are still
-    freed with their last reference. Safe to repeat."""
-    for record in filter(gc.is_tracked, records):  # others, such as None, may have no header for it
+    """Stop the garbage collector from tracking these records. Safe to repeat.
+
+    Pass only frozen records of plain values, which cannot be part of a cycle. Reference counting
+    still frees them.
+    """
+    for record in filter(gc.is_tracked, records):  # others, such as None, may have no GC header
         _untrack(record)

@@ -1,8 +1,7 @@
-"""aiohttp sessions that a loop makes itself, or its framework does: they come through the run's
-transport too, like httpx clients.
+"""Routes the aiohttp sessions that a loop or its framework creates through the run's transport.
 
-They are led there at `connector.connect()`: what aiohttp makes of a request before that, and of a
-reply after it (cookies, redirects, time-outs, encodings), is aiohttp's own.
+Requests are intercepted at `connector.connect()`. aiohttp still builds the request and processes
+the response itself, including cookies, redirects, timeouts and encodings.
 """
 
 from __future__ import annotations
@@ -26,7 +25,7 @@ T = TypeVar("T")
 
 
 def install() -> None:
-    """Safe to repeat."""
+    """Patch aiohttp's connector. Safe to repeat."""
     replace((BaseConnector, "connect", _connect))
 
 
@@ -35,7 +34,7 @@ def _connect(real: Any) -> Any:
         scheduler, guard, url = calling_run(), GUARD.get(), httpx.URL(str(req.url))
         try:
             if scheduler is not None and scheduler.transport.knows(url):
-                if scheduler.cancelled:  # NeMo Gym repeats a call for ever after any other error
+                if scheduler.cancelled:  # NeMo Gym retries forever after any other error
                     await asyncio.sleep(0)
                     raise asyncio.CancelledError
                 answer = await scheduler.transport.handle_async_request(await _request(req, url))
@@ -58,21 +57,21 @@ async def _request(req: Any, url: httpx.URL) -> httpx.Request:
 
 
 def _as_sent(answer: httpx.Response, content: bytes) -> bytes:
-    """The reply as it would come over a connection."""
+    """Serialize a response as HTTP/1.1 bytes."""
     headers = ("content-length", str(len(content))), *headers_of(answer.headers.raw)
     lines = f"HTTP/1.1 {answer.status_code} {answer.reason_phrase}", *map(": ".join, headers)
     return "\r\n".join(lines).encode("latin-1") + b"\r\n\r\n" + content
 
 
 class _Answered(Connection):
-    """A connection with one answer on it, and nobody at its other end. Never in a pool."""
+    """A fake connection that is preloaded with one response. It is never pooled."""
 
     def __init__(self, connector: BaseConnector, req: Any, answer: bytes) -> None:
         loop = asyncio.get_running_loop()
         protocol = _Protocol(loop)
         protocol.connection_made(_Nowhere())
         super().__init__(connector, req.connection_key, protocol, loop)
-        protocol.data_received(answer)  # kept until aiohttp is ready to read it
+        protocol.data_received(answer)  # buffered until aiohttp is ready to read it
 
     def close(self) -> None:
         self._notify_release()
@@ -92,8 +91,10 @@ class _Protocol(ResponseHandler):
 
 
 class _Unhurried(StreamReader):
-    """The content of a reply that is here as a whole: a loop may read it for long, without ever
-    waiting."""
+    """A reader for a buffered response that lets other runs proceed at intervals.
+
+    Its reads never have to wait, so a long response would otherwise block the event loop.
+    """
 
     __slots__ = ()
 
@@ -118,7 +119,7 @@ class _Unhurried(StreamReader):
 
 
 class _Nowhere(asyncio.Transport):
-    """The request went another way."""
+    """A transport that discards writes, because the run's transport has handled the request."""
 
     _closing = False
 

@@ -1,6 +1,6 @@
-"""The standard ways to look at a clock and to draw at random, made to ask the run that asks.
+"""Patches the standard clock and random functions to use those of the calling run.
 
-`datetime` is patched in place, because its classes must stay the same classes for everybody.
+`datetime` is patched in place, because its classes must keep their identity for all code.
 """
 
 from __future__ import annotations
@@ -28,9 +28,9 @@ from quiesce.participants.replay.context import CURRENT, SESSION
 from quiesce.participants.replay.patches.replacing import Wrap, replace
 
 US = 1_000_000
-# Microseconds from 1582, where the time stamps of a uuid begin, to 1970.
+# Microseconds from 1582, the epoch of UUID timestamps, to 1970.
 UUID_EPOCH_US = 12_219_292_800 * US
-# Clocks of a function are either of the calendar or such that never go back.
+# Each function of `time` reads either the run's wall clock or its monotonic clock.
 _CLOCKS: dict[str, Callable[[ClockAndRandom], Any]] = {
     "time": lambda own: own.calendar_us() / US,
     "time_ns": lambda own: own.calendar_us() * 1000,
@@ -40,11 +40,11 @@ _CLOCKS: dict[str, Callable[[ClockAndRandom], Any]] = {
     "perf_counter_ns": lambda own: own.clock_us() * 1000,
 }
 _lock = threading.Lock()
-_collecting: set[int] = set()  # threads in which the garbage collector is at work
+_collecting: set[int] = set()  # threads in which the garbage collector is running
 
 
 def here() -> ClockAndRandom | None:
-    """What the code that executes now sees; None outside of runs and of recorded requests."""
+    """Return the calling code's clock and randomness, or None outside runs and logged requests."""
     whose = CURRENT.get() or SESSION.get()
     if whose is None or threading.get_ident() in _collecting:
         return None
@@ -53,7 +53,11 @@ def here() -> ClockAndRandom | None:
 
 
 def _collection_begins(phase: str, _: Any) -> None:
-    """Garbage of anybody is finalized in the context of whoever happens to run: not as that run."""
+    """Give this thread the real clock and randomness during a garbage collection.
+
+    Finalizers of unrelated objects run in the context of whichever run is executing, and must not
+    count as that run.
+    """
     if phase == "start":
         _collecting.add(threading.get_ident())
 
@@ -64,7 +68,7 @@ def _collection_ends(phase: str, _: Any) -> None:
 
 
 def _set_aside_collections() -> None:
-    """Other callbacks of the collector look at clocks, too: ours are around them."""
+    """Put our GC callbacks first and last, because other GC callbacks read clocks too."""
     if gc.callbacks[:1] != [_collection_begins] or gc.callbacks[-1] is not _collection_ends:
         ours = (_collection_begins, _collection_ends)
         others = [callback for callback in gc.callbacks if callback not in ours]
@@ -72,16 +76,16 @@ def _set_aside_collections() -> None:
 
 
 def install() -> None:
-    """Safe to repeat; cheap if nothing is to be done."""
+    """Patch the clock and random functions. Safe and cheap to repeat."""
     with _lock:
         if not hasattr(time.time, "of_a_run"):
-            # The event loop's timers and the times in logs are not the run's.
+            # The event loop's timers and log timestamps keep the real time.
             real = types.SimpleNamespace(**vars(time))
             asyncio.base_events.time = logging.time = real  # type: ignore[attr-defined]
             _patch_datetime()
             replace(*_standard())
         if "numpy" in sys.modules:
-            # numpy imports it when it is first used. `default_rng()` asks `secrets` for its seed.
+            # numpy imports this lazily. `default_rng()` gets its seed from `secrets`.
             module = importlib.import_module("numpy.random")
             replace(*_drawn_from(module, module.mtrand._rand, lambda own: own.numpy))
         _set_aside_collections()
@@ -97,14 +101,17 @@ def _standard() -> Iterator[tuple[Any, str, Wrap]]:
     yield random.Random, "seed", _seed
     drawn = _of_the_run(lambda own, size, /: own.random.randbytes(size))
     yield os, "urandom", drawn
-    yield random, "_urandom", drawn  # SystemRandom's and secrets'
+    yield random, "_urandom", drawn  # used by SystemRandom and secrets
     yield uuid, "uuid1", _of_the_run(_uuid1)
     yield asyncio.tasks, "as_completed", _as_completed
     yield asyncio, "as_completed", _as_completed
 
 
 def _of_the_run(inside: Callable[..., Any]) -> Wrap:
-    """`inside`, with what the code of a run sees as its first argument; the real one for others."""
+    """Return a patch that calls `inside` within a run, and the real function elsewhere.
+
+    `inside` receives the run's `ClockAndRandom` as its first argument.
+    """
 
     def wrap(real: Any) -> Any:
         def function(*args: Any, **kwargs: Any) -> Any:
@@ -120,7 +127,7 @@ def _of_the_run(inside: Callable[..., Any]) -> Wrap:
 
 
 def _of_now(real: Any) -> Any:
-    """gmtime and its like: of now, if they are not told of when."""
+    """Make `gmtime`, `localtime` or `ctime` default to the patched `time.time()`."""
     return lambda seconds=None: real(time.time() if seconds is None else seconds)
 
 
@@ -132,10 +139,10 @@ def _patch_datetime() -> None:
     methods: tuple[tuple[type, str, Callable[..., Any]], ...] = (
         (datetime.datetime, "now", _now),
         (datetime.datetime, "utcnow", _utcnow),
-        (datetime.date, "today", _today),  # and of datetime, which inherits it
+        (datetime.date, "today", _today),  # datetime inherits this too
     )
     for kind, name, method in methods:
-        # Attributes of types that are written in C can be set in no other way.
+        # This is the only way to set attributes of types implemented in C.
         namespace = gc.get_referents(kind.__dict__)[0]
         namespace[name] = classmethod(_of_the_run(method)(_unbound(namespace[name])))
         ctypes.pythonapi.PyType_Modified(ctypes.py_object(kind))
@@ -158,7 +165,7 @@ def _today(own: ClockAndRandom, cls: Any) -> Any:
 
 
 def _as_completed(real: Any) -> Any:
-    """It makes tasks in the order in which coroutines lie in memory; here in the given one."""
+    """Make `as_completed` create a run's tasks in the given order, not by memory address."""
 
     def as_completed(fs: Any, *, timeout: float | None = None) -> Any:
         if CURRENT.get() is not None:
@@ -174,7 +181,7 @@ def _as_completed(real: Any) -> Any:
 def _drawn_from(
     module: Any, generator: Any, of_the_run: Callable[[ClockAndRandom], Any]
 ) -> Iterator[tuple[Any, str, Wrap]]:
-    """The functions of a module that are methods of its global generator."""
+    """Yield patches for a module's functions that are methods of its global generator."""
     for name in module.__all__:
         if getattr(getattr(module, name), "__self__", None) is generator:
             yield module, name, _of_the_run(_method(of_the_run, name))
@@ -185,7 +192,7 @@ def _method(generator: Callable[[ClockAndRandom], Any], name: str) -> Callable[.
 
 
 def _seed(real: Any) -> Any:
-    """`random.Random()` without a seed takes one from the run."""
+    """Make an unseeded `random.Random()` take its seed from the run."""
 
     def seed(self: Any, a: Any = None, version: int = 2) -> None:
         own = here() if a is None else None
@@ -197,7 +204,7 @@ def _seed(real: Any) -> Any:
 def _uuid1(own: ClockAndRandom, node: int | None = None, clock_seq: int | None = None) -> uuid.UUID:
     if clock_seq is None:
         clock_seq = own.random.getrandbits(14)
-    if node is None:  # of no machine: the replay may be on another one
+    if node is None:  # random, because the replay may run on another machine
         node = own.random.getrandbits(48) | (1 << 40)
     stamp = (own.calendar_us() + UUID_EPOCH_US) * 10
     fields = (

@@ -1,6 +1,8 @@
-"""The HTTP clients that a loop may make itself. For another library: a module like these two, which
-leads what a run asks to `calling_run().transport`, asks `GUARD` about the rest, and has its
-`install` here."""
+"""Installs the patches for the HTTP clients that a loop may create itself.
+
+To support another library, add a module that sends a run's requests to `calling_run().transport`
+and checks all other requests with `GUARD`, and call its `install` here.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +12,10 @@ from quiesce.participants.replay.patches import httpx_clients, httpx_responses
 
 
 def install() -> None:
-    """Safe to repeat, and cheap: aiohttp is slow to import, and may be imported late."""
+    """Patch httpx, and aiohttp if it has been imported. Safe and cheap to repeat.
+
+    aiohttp is slow to import, so it is not imported here. Call this again to catch a late import.
+    """
     httpx_clients.install()
     httpx_responses.install()
     if "aiohttp" in sys.modules:

@@ -1,8 +1,9 @@
-"""httpx clients that a loop makes itself: they come through the run's transport too.
+"""Routes the httpx clients that a loop creates through the run's transport.
 
-Where a client chooses its transport is the one place that all of them pass, those with a transport
-of another library as well (litellm has aiohttp's). httpx2 has the interface of httpx and other
-classes (the openai SDK from 3.0 on, pydantic-ai): their requests and replies are translated.
+The patch is on the method in which a client chooses its transport. Every request passes through it,
+even if the transport is from another library (litellm uses aiohttp's). httpx2, which the openai SDK
+from 3.0 and pydantic-ai use, has the interface of httpx but different classes, so its requests and
+responses are translated.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ LIBRARIES = ("httpx", "httpx2")
 
 
 def install() -> None:
-    """Safe to repeat."""
+    """Patch the clients of httpx and httpx2, where installed. Safe to repeat."""
     for name in LIBRARIES:
         if importlib.util.find_spec(name) is not None:
             library = importlib.import_module(name)
@@ -36,7 +37,7 @@ def install() -> None:
 
 
 def _chosen(library: Any, real: Any) -> Any:
-    """The transport of a client for a URL: the run's, if that knows the server."""
+    """Make a client choose the run's transport for the URLs of configured servers."""
 
     def transport_for_url(self: Any, url: Any) -> Any:
         transport, scheduler, guard = real(self, url), calling_run(), GUARD.get()
@@ -46,7 +47,7 @@ def _chosen(library: Any, real: Any) -> Any:
             if scheduler.transport.knows(httpx.URL(str(url))):
                 return _RunTransport(scheduler, library)
         if not isinstance(transport, library.HTTPTransport | library.AsyncHTTPTransport):
-            return transport  # others say themselves what they do, or do nothing outside
+            return transport  # any other transport is caught by another patch, or does no I/O
         if scheduler is not None:
             report_unknown_address(scheduler, url.scheme, url.host, url.port)
         if guard is not None and guard.may_be_control(httpx.URL(str(url))):
@@ -58,7 +59,7 @@ def _chosen(library: Any, real: Any) -> Any:
 
 @frozen
 class _Guarded:
-    """A client's own transport, for URLs to which no loop may send everything."""
+    """Wraps a client's own transport, and rejects control messages."""
 
     transport: Any
     guard: Any
@@ -83,7 +84,7 @@ class _Guarded:
 
 @frozen
 class _RunTransport:
-    """The run's transport in the classes of the library."""
+    """Adapts the run's transport to the request, response and error classes of `library`."""
 
     scheduler: Scheduler
     library: Any
@@ -93,7 +94,7 @@ class _RunTransport:
         return await self._through(request, in_pieces=True)
 
     def handle_request(self, request: Any) -> Any:
-        """In a thread. On the event loop's own it would wait for itself."""
+        """Send a blocking request from a worker thread. On the loop's thread it would deadlock."""
         if self.scheduler.loop.is_this_thread():
             raise self.library.ConnectError(
                 f"a blocking {self.library.__name__} client on the event loop's thread: use an "
@@ -136,7 +137,7 @@ def _error_of(library: Any, error: httpx.TransportError, request: Any) -> Any:
 @functools.cache
 def _long_stream(library: Any) -> Any:
     class LongStream(library.AsyncByteStream):  # type: ignore[misc]  # the library's own class
-        """A long streamed reply, so that the loop does not work at all of it at once."""
+        """A long streamed reply that is read in chunks, letting other runs proceed in between."""
 
         def __init__(self, content: bytes) -> None:
             self._content = content

@@ -1,7 +1,7 @@
 """Makes the httpx responses of a run cheap, and frees them without the garbage collector (H20).
 
 An httpx client gives each response a stream that refers back to it, to set `elapsed` when it is
-closed. That cycle also keeps the request, whose body is the whole conversation so far.
+closed. That cycle also keeps the request alive, whose body is the whole conversation so far.
 """
 
 from __future__ import annotations
@@ -18,14 +18,14 @@ from quiesce.participants.replay.patches.replacing import replace
 
 
 def install() -> None:
-    """Safe to repeat."""
+    """Patch httpx's response stream and cookie extraction. Safe to repeat."""
     if (stream := getattr(httpx._client, "BoundAsyncStream", None)) is not None:
         replace((stream, "__init__", _init), (stream, "aclose", _aclose))
     replace((httpx.Cookies, "extract_cookies", _extract_cookies))
 
 
 def _extract_cookies(real: Any) -> Any:
-    """Looking for cookies in a response that has none takes a fifth of a replayed call."""
+    """Skip cookie extraction for a response without cookies, saving a fifth of a replayed call."""
 
     def extract_cookies(self: httpx.Cookies, response: httpx.Response) -> None:
         has_cookies = any(
@@ -34,7 +34,9 @@ def _extract_cookies(real: Any) -> Any:
         if has_cookies or type(self.jar) is not CookieJar or calling_run() is None:
             real(self, response)
         else:
-            time.time()  # as the jar does: a run's clock moves with each look, also in old journals
+            # The cookie jar reads the clock once. Each read advances a run's clock, and old
+            # journals include this one.
+            time.time()
 
     return extract_cookies
 

@@ -1,5 +1,7 @@
-"""Puts functions that ask whose code calls them in place of the real ones, once in a process and
-for good. Outside of runs they do what the real ones do."""
+"""Permanently replaces functions, process-wide, with wrappers that check which run calls them.
+
+Outside a run, the wrappers behave like the real functions.
+"""
 
 from __future__ import annotations
 
@@ -9,12 +11,12 @@ import types
 from collections.abc import Callable
 from typing import Any
 
-Wrap = Callable[[Any], Any]  # makes the new function of the real one
+Wrap = Callable[[Any], Any]  # takes the real function and returns its replacement
 _LEFT_ALONE = (sys.stdlib_module_names - {"__main__"}) | {__name__.partition(".")[0]}
 
 
 def replace(*functions: tuple[Any, str, Wrap]) -> None:
-    """functions: each by the module or class that has it, and its name there. Safe to repeat."""
+    """Patch functions, each given as (module or class, name, wrapper factory). Safe to repeat."""
     by_name: dict[int, Any] = {}
     for owner, name, wrap in functions:
         real = getattr(owner, name)
@@ -30,8 +32,11 @@ def replace(*functions: tuple[Any, str, Wrap]) -> None:
 
 
 def _replace_by_name(new: dict[int, Any]) -> None:
-    """In modules that have it by `from time import time`. The standard library's own clocks are
-    of locks, queues and sockets: they stay real."""
+    """Also replace the references that modules hold through `from time import time` and the like.
+
+    quiesce and the standard library are skipped. The latter needs real clocks for its locks, queues
+    and sockets.
+    """
     for name, module in list(sys.modules.items()):
         if name.partition(".")[0] in _LEFT_ALONE:
             continue

@@ -1,7 +1,7 @@
-"""Connections that a loop has past httpx: of `requests` in a thread, of a pool that other runs
-filled, of a database's driver. They work; a run that uses one is not saved.
+"""Detects network connections that bypass the journal, and marks their run as unsaveable.
 
-What a step does is no part of the run, and is not looked at.
+Examples are `requests` in a thread, a pooled connection that another run opened, and a database
+driver. The connections still work. A recorded step runs outside its run, so it is not checked.
 """
 
 from __future__ import annotations
@@ -14,7 +14,8 @@ from quiesce.participants.replay.context import CURRENT
 from quiesce.participants.replay.patches.replacing import replace
 from quiesce.participants.replay.patches.unrecorded import host_and_port
 
-_NETWORKS = (socket.AF_INET, socket.AF_INET6)  # the event loop wakes itself by a socket of its own
+# not AF_UNIX, which the event loop uses to wake itself
+_NETWORKS = (socket.AF_INET, socket.AF_INET6)
 _ADVICE = (
     "Only calls that httpx or aiohttp make to the job's model or tools are recorded. Use one of "
     "these clients, or make the call a `quiesce.gym.step`."
@@ -22,7 +23,7 @@ _ADVICE = (
 
 
 def install() -> None:
-    """Safe to repeat."""
+    """Patch the socket methods that connect and send. Safe to repeat."""
     for kind in (socket.socket, ssl.SSLSocket):
         replace(*((kind, name, _seen) for name in ("connect", "send", "sendall")))
 
@@ -44,6 +45,6 @@ def _peer(connection: socket.socket, args: tuple[Any, ...]) -> str:
         host, port, *_ = (
             args[0] if args and isinstance(args[0], tuple) else connection.getpeername()
         )
-    except (OSError, ValueError):  # the real method reports that
+    except (OSError, ValueError):  # the real method reports the error
         return "an unknown address"
     return host_and_port(str(host), port)

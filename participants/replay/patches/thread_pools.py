@@ -1,7 +1,9 @@
-"""Threads that others start on behalf of a run: of anyio's pool (pydantic-ai's tools), and of pools
-that frameworks have themselves (langgraph's blocking `invoke`). What they do is the run's.
+"""Attributes the work that a run submits to thread pools to that run.
 
-In a resource server, what a call has begun in pools: it goes on when the call is cancelled."""
+This covers anyio's pool (pydantic-ai's tools) and frameworks' own pools (langgraph's blocking
+`invoke`). In a resource server it also tracks the work that each call submits, because that work
+continues when the call is cancelled.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +17,7 @@ from quiesce.participants.replay.patches.replacing import replace
 
 
 def install() -> None:
-    """Safe to repeat."""
+    """Patch `ThreadPoolExecutor` and anyio's thread pool. Safe to repeat."""
     replace((ThreadPoolExecutor, "submit", _submit), (anyio.to_thread, "run_sync", _run_sync))
 
 
@@ -38,7 +40,7 @@ def _run_sync(real: Any) -> Any:
 
 
 def _of_the_run(work: Any) -> Any:
-    """The work as a job of the run, whether or not its thread gets the context of the caller."""
+    """Wrap `work` as a job of the calling run, even if its thread does not inherit the context."""
     scheduler = calling_run()
     if scheduler is None:
         return work

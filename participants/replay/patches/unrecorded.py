@@ -17,6 +17,9 @@ def host_and_port(host: str, port: int | None) -> str:
 
 
 def report_unknown_address(run: RunState, scheme: str, host: str, port: int | None) -> None:
-    """Name only the host and port, because the rest of a URL may hold a key or a prompt."""
+    """Mark the run as unsaveable because it called an address that is not a configured server.
+
+    The warning names only the host and port, because the rest of a URL may hold a key or a prompt.
+    """
     address = host_and_port(host, port or _DEFAULT_PORTS.get(scheme))
     run.cannot_repeat(f"calls {address}, which is not a server of this job", USE_A_KNOWN_ADDRESS)
