@@ -1,5 +1,8 @@
-"""Addresses belong to one life. A restored loop hears those of earlier ones again, in links and
-redirects, and its calls to them go to where those servers are now (W38)."""
+"""Redirects calls from a server's former addresses to its current one (W38).
+
+Addresses can change with each restart, and a restored loop still sees the old ones in replayed
+links and redirects.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +18,7 @@ from quiesce.participants.replay.journal import Address, Entry
 
 
 class Addresses:
-    """Of one run, whose journal learns where its servers are in this life."""
+    """Resolves URLs to services for one run, and records their current addresses in its journal."""
 
     def __init__(self, run: LoopRun, neighbours: Neighbours) -> None:
         self._journal, self._neighbours = run.journal, neighbours
@@ -33,7 +36,7 @@ class Addresses:
         ]
 
     def find(self, url: httpx.URL) -> tuple[str, bytes] | None:
-        """As `Neighbours.find`, also by an address of an earlier life."""
+        """Return a URL's service and route like `Neighbours.find`, also for a former address."""
         now = self._neighbours.find(url)
         if not self._earlier or url.host in self._neighbours.services:
             return now
@@ -45,8 +48,11 @@ class Addresses:
         return now or next(iter(routes.items()), None)
 
     def _meant(self, url: httpx.URL) -> str | None:
-        """One service has the port that another had. A call that is replayed goes where it went,
-        a new one to whoever had the address when a reply named it last."""
+        """Choose the service for an address that more than one service has had.
+
+        A replayed call goes where it went before. A new call goes to the service that had the
+        address when a reply last mentioned it.
+        """
         journal = self._journal
         if journal.left:
             return journal.entry(journal.issued + 1).server
@@ -57,6 +63,7 @@ class Addresses:
         return None
 
     def _in_run(self, attempt_index: int) -> dict[str, Address]:
+        """Return the address that each service had in the run with this index."""
         return {a.service: a for a in self._journal.addresses if a.attempt_index <= attempt_index}
 
 
@@ -72,14 +79,17 @@ def _digest(url: httpx.URL, path_bytes: int) -> str:
 
 
 def _route(url: httpx.URL, address: Address) -> bytes | None:
-    """Below this address; None for a URL that is not there."""
+    """Return the route of the URL below this address, or None if the URL is not below it."""
     route = url.raw_path[address.path_bytes :]
     is_there = route.startswith(b"/") and _digest(url, address.path_bytes) == address.digest
     return route if is_there else None
 
 
 def _names(entry: Entry, netloc: bytes) -> bool:
-    """A model only repeats what it was told, in whichever life."""
+    """Return whether the reply of a tool or step mentions this host and port.
+
+    Model replies do not count, because a model only repeats addresses from any earlier run.
+    """
     reply = entry.outcome
     if entry.call is not None or not isinstance(reply, Reply):
         return False

@@ -1,4 +1,7 @@
-"""A run whose journal was cut short puts its sessions where that journal ends (B3)."""
+"""Describes a branch, which is a run that starts from a truncated journal.
+
+A branch must first align its sessions, that is, bring them to where that journal ends (B3).
+"""
 
 from __future__ import annotations
 
@@ -10,8 +13,13 @@ from quiesce.participants.replay.journal import Journal
 
 @frozen
 class Branch:
-    """Why a run begins with a journal that its sessions do not match. servers: whose sessions.
-    went_back: how often its replay has diverged."""
+    """Why a run starts with a journal that its sessions do not match.
+
+    Attributes:
+        is_fork: The run is a fork, and not only a run that went back after diverging.
+        servers: The servers whose sessions have to be aligned.
+        went_back: How many times its replay has diverged.
+    """
 
     is_fork: bool
     servers: frozenset[str]
@@ -19,7 +27,7 @@ class Branch:
 
     @property
     def code(self) -> str:
-        """Of the refusal, if it cannot get there."""
+        """The error code for a branch that diverges or cannot align its sessions."""
         return branching.NOT_FORKABLE if self.is_fork else wire.REPLAY_MISMATCH
 
     @classmethod
@@ -27,6 +35,7 @@ class Branch:
         return cls(True, frozenset(_mutated(journal)))
 
     def back(self, whole: Journal, agreed: Journal) -> Branch:
+        """Return the branch that results from truncating the journal `whole` to `agreed`."""
         kept = _mutated(agreed)
         ahead = {name for name, revision in _mutated(whole).items() if revision != kept.get(name)}
         return Branch(self.is_fork, self.servers | ahead, self.went_back + 1)
@@ -36,4 +45,5 @@ NO_BRANCH = Branch(False, frozenset())
 
 
 def _mutated(journal: Journal) -> dict[str, int]:
+    """Return the revision of each server whose session the journal has changed."""
     return {server: revision for server, revision in journal.revisions.items() if revision}

@@ -1,7 +1,7 @@
-"""The calls of one run on their way: sent, parked at the gate, repeated, settled in the journal.
+"""Sends a run's outgoing calls, parks them at the gate, retries them and records their outcomes.
 
-Nothing here runs as part of the run: its clock, its time-outs and its cancellations do not reach
-it. What became of a call the run's loop hears from its scheduler.
+This code runs outside the run's context, so the run's clock, timeouts and cancellations do not
+affect it. The loop receives each outcome through its scheduler.
 """
 
 from __future__ import annotations
@@ -49,14 +49,14 @@ Told = Outcome | httpx.TransportError
 
 
 class OutgoingCalls(Calls):
-    """Of one loop."""
+    """The model calls, tool calls and steps of one agent loop."""
 
     _run: LoopRun
 
     def __init__(self, run: LoopRun, gate: GateView, neighbours: Neighbours) -> None:
         super().__init__(run, gate, neighbours)
         self._tasks: dict[int, asyncio.Task[None]] = {}
-        self._sent: set[int] = set()  # calls to resource servers of which something was sent
+        self._sent: set[int] = set()  # steps and resource server calls that may have had an effect
         self._stateless: set[int] = set()  # calls in flight to stateless servers
         self._locks = defaultdict[str, asyncio.Lock](asyncio.Lock)  # by resource server
         self._rebuilding = Rebuilding(run, self._until_known) if run.recovering else None
@@ -67,19 +67,19 @@ class OutgoingCalls(Calls):
             self._tasks[ALIGNING] = aligning
 
     def remember(self, entry: Entry, url: httpx.URL, request: httpx.Request, body: bytes) -> None:
-        """Every call, also one that is replayed: a recovered run may have to make it again."""
+        """Store a tool request, even a replayed one, as a recovered run may have to resend it."""
         if self._rebuilding is not None and entry.call is None:
             self._rebuilding.requests[entry.number] = outgoing = _outgoing(url, request, body)
             outgoing.extensions.pop("timeout", None)
 
     def begin(self, entry: Entry, url: httpx.URL, request: httpx.Request, body: bytes) -> None:
-        """Send the call to `url`; its outcome goes to the scheduler."""
+        """Start sending the call to `url`. Its outcome goes to the scheduler."""
         self._detach(entry, partial(self._call, entry, url, request, body), Context())
 
     def begin_step(
         self, entry: Entry, work: Callable[[], Awaitable[Outcome]], context: Context
     ) -> None:
-        """Do the work of a step; its outcome goes to the scheduler."""
+        """Start the work of a step. Its outcome goes to the scheduler."""
         self._sent.add(entry.number)
         self._detach(entry, partial(self._step, entry, work), context)
 
@@ -91,11 +91,14 @@ class OutgoingCalls(Calls):
         task.add_done_callback(lambda _: self._tasks.pop(entry.number), context=Context())
 
     def give_up(self, entry: Entry) -> None:
-        """The loop does not wait for it any more. What a resource server may have applied goes on
-        until that is known; everything else is cut off."""
+        """Abandon a call that the loop no longer waits for.
+
+        A step, or a call that a resource server may have applied, continues until its outcome is
+        known. Any other call is cancelled.
+        """
         journal = self._run.journal
         is_open = journal.entry(entry.number).outcome is None and not self._run.over
-        if is_open and entry.number in self._delayed:  # it would not have run out of time (W50)
+        if is_open and entry.number in self._delayed:  # a server failure caused the timeout (W50)
             self.settle(entry, Failure(DELAYED, ""))
         journal.abandon(entry)
         task = self._tasks.get(entry.number)
@@ -103,15 +106,17 @@ class OutgoingCalls(Calls):
             task.cancel()
 
     def close(self) -> None:
-        """The run is over."""
+        """Cancel all calls in flight, because the run is over."""
         for task in self._tasks.values():
             task.cancel()
         if not self._run.aligned:
             self._run.leave(ALIGNING)
 
     async def _align(self, branch: Branch) -> None:
-        """B3: before anything new is sent, so that a fork that cannot be made costs no
-        generation."""
+        """Bring a branch's sessions to where its journal ends, once the replay is over (B3).
+
+        This happens before any new call is sent, so that an impossible fork costs no generation.
+        """
         run = self._run
         assert self._rebuilding is not None
         await run.scheduler.replayed.wait()
@@ -137,16 +142,17 @@ class OutgoingCalls(Calls):
     async def _to_its_end(
         self, entry: Entry, work: Callable[[], Awaitable[Told]], *, in_replay: bool
     ) -> None:
+        """Do a call's work once the replay is over, and pass its outcome to the scheduler."""
         run = self._run
         try:
             if in_replay and self._live.is_set():
                 await asyncio.sleep(0)  # calls keep their order: those that waited go first
-            await self._live.wait()  # it may turn out that the loop went another way
+            await self._live.wait()  # until then, the replay may still diverge
             outcome = await work()
         except asyncio.CancelledError:
             if not run.scheduler.over:
                 raise
-            # A thread that the loop has left behind may still wait for it.
+            # A thread that the loop left running may still be waiting for the outcome.
             outcome = httpx.TransportError(f"{run.rollout_id}: the run that made this call is over")
         finally:
             run.leave(entry.number)
@@ -168,7 +174,7 @@ class OutgoingCalls(Calls):
         try:
             return await live(entry, outgoing)
         except Exception as error:
-            if not isinstance(error, Refused):  # a bug, and nobody knows what became of the call
+            if not isinstance(error, Refused):  # a bug, so the call's outcome is unknown
                 log.exception("a call of %s", self._run.rollout_id)
                 error = self._run.cancel(wire.UNCERTAIN, repr(error))
             return httpx.TransportError(str(error), request=request)
@@ -211,8 +217,8 @@ class OutgoingCalls(Calls):
     async def _stateless_call(self, entry: Entry, request: httpx.Request) -> Outcome:
         """Make a call that no hold waits for, because it may be waiting for a held rollout (H21).
 
-        It begins and ends only while the gate is open. So the siblings that one judge answers
-        together are all saved before the call, or all after it.
+        It begins and ends only while the gate is open. So if one judge answers several siblings
+        together, they are all saved before the call, or all after it.
         """
         await self._wait_at_gate(entry, lambda: not self._gate.closed)
         self._stateless.add(entry.number)
@@ -229,21 +235,27 @@ class OutgoingCalls(Calls):
         super()._move(entry, STATELESS if entry.number in self._stateless else place)
 
     async def _on_its_session(self, entry: Entry, request: httpx.Request) -> Outcome:
+        """Send a call to its session, which a recovered run rebuilds first if necessary."""
         if self._rebuilding is None:
             return await self._until_known(entry, request, {})
         try:
             return await self._rebuilding.outcome_of(entry, request)
-        except AnsweredOtherwise as other:  # L5: the loop goes back, and hears the new answer
+        except AnsweredOtherwise as other:  # go back, so that the loop gets the new response (L5)
             code, number = wire.REVISION_MISMATCH, other.entry.number
-            if self._run.journal.is_inherited(number):  # B5: it would no longer be that fork
+            if self._run.journal.is_inherited(number):  # it would no longer be the same fork (B5)
                 raise self._run.cancel(code, str(other)) from None
             raise await self._run.suspend(code, str(other), before=number) from None
 
     @contextlib.asynccontextmanager
     async def _in_turn(self, entry: Entry, request: httpx.Request) -> AsyncIterator[None]:
-        """One at a time to each server: the expected revision is that of the call before. Behind
-        a call that the loop gave up it waits as for a connection, no longer than the loop's own
-        time-out for that. Raises TimeoutError."""
+        """Serialize calls to a server, because each expects the revision that the last one left.
+
+        Waiting behind a call that the loop abandoned counts as waiting for a connection, so it is
+        limited by the request's pool timeout.
+
+        Raises:
+            TimeoutError: The pool timeout expired.
+        """
         lock = self._locks[entry.server]
         limits = request.extensions.get("timeout", {}) if self._lingers(entry.server) else {}
         async with asyncio.timeout(limits.get("pool")):
@@ -254,7 +266,7 @@ class OutgoingCalls(Calls):
             lock.release()
 
     def _lingers(self, server: str) -> bool:
-        """Is a call under way that the loop gave up, or was told a time-out of?"""
+        """Return whether an abandoned or timed-out call to `server` is still in flight."""
         sent = [self._run.journal.entry(number) for number in self._sent & self._tasks.keys()]
         told = [entry for entry in sent if entry.abandoned or entry.outcome is not None]
         return any(entry.server == server for entry in told)
@@ -262,10 +274,14 @@ class OutgoingCalls(Calls):
     async def _until_known(
         self, entry: Entry, request: httpx.Request, more: Mapping[str, str]
     ) -> Outcome:
-        """Repeats a call whose connection broke, with the same request id: a server that applied
-        it gives the recorded answer. If it stays unknown whether it was applied, start over."""
+        """Send a call with the extra headers `more`, and retry it if the connection fails.
+
+        Retries have the same request id, so a server that already applied the call returns its
+        recorded response. If it remains unknown whether the call was applied, the run is cancelled
+        and the rollout starts over.
+        """
         maybe_applied, kind = False, ""
-        if entry.number == ALIGNING:  # a hold does not wait for hundreds of such calls
+        if entry.number == ALIGNING:  # park here, so a hold does not wait for hundreds of these
             await self._wait_at_gate(entry, lambda: not self._gate.closed)
         for pause_s in RETRY_PAUSES_S:
             outcome, _, never_sent = await self._send(entry, RESOURCE, request, more)
@@ -285,8 +301,10 @@ class OutgoingCalls(Calls):
         return outcome
 
     def _tell_of_time_out(self, entry: Entry, request: httpx.Request, failure: Failure) -> None:
-        """The loop set this time-out, and goes on. What became of its call is asked for without
-        one (H5)."""
+        """Deliver the loop's own timeout to it, and remove the timeout from the request.
+
+        The loop continues, while retries find out whether the call was applied (H5).
+        """
         request.extensions.pop("timeout", None)
         self.settle(entry, failure)
         self._run.scheduler.tell(entry.number, failure)

@@ -1,5 +1,8 @@
-"""What no loop may send (W32): its URLs and bodies may be a model's, and a control message concerns
-every rollout. Servers without a token would obey it."""
+"""Stops agent loops from sending control messages (W32).
+
+A model may have written a loop's URLs and bodies. A control message affects every rollout, and a
+server without a token would obey it.
+"""
 
 from __future__ import annotations
 
@@ -14,12 +17,12 @@ from quiesce.participants.gym.servers.http.asgi import message_of
 
 
 def may_be_control(url: httpx.URL) -> bool:
-    """Is it a control route, or may it be an agent server's /run? Environments have one, too."""
+    """Return whether the URL is a control route or a /run, which environments may have too."""
     return paths.is_control(url.raw_path) or _is_run(url)
 
 
 def check(request: httpx.Request) -> None:
-    """Raises httpx.ConnectError for a control message, wherever it goes. request: read."""
+    """Raise `httpx.ConnectError` if this fully read request is a control message to any host."""
     starts_rollout = _is_run(request.url) and _is_run_request(request.content)
     if starts_rollout or paths.is_control(request.url.raw_path):
         what = f"{request.method} {redacted_url(str(request.url))[:200]}"
@@ -35,7 +38,7 @@ def _is_run(url: httpx.URL) -> bool:
 
 def _is_run_request(body: bytes) -> bool:
     if "rollout_id" not in mapping(json_of(body)):
-        return False  # as for most calls to a tool's /run; finding all that is wrong is slow
+        return False  # the usual case for a tool's /run, where full validation would be slow
     try:
         message_of(wire.RunRequest, body, "")
     except Refused:

@@ -1,7 +1,7 @@
-"""Makes a session again on a resource server that lacks it, or is ahead of its run (L5).
+"""Rebuilds a session that a resource server has lost, or that is ahead of its run (L5).
 
-A journal has no headers of what was asked. A recovered run or a branch has replayed its loop, and
-so has seen each request once more.
+The journal stores no request headers. A recovered run or a branch can still resend its requests,
+because replaying its loop has produced each of them again.
 """
 
 from __future__ import annotations
@@ -23,12 +23,12 @@ from quiesce.participants.gym.servers.runs.calls import (
 )
 from quiesce.participants.replay.journal import Entry, Failure
 
-# Sends a call, with these headers above its own, until its outcome is known.
+# Sends a call with extra headers, which override its own, and retries until its outcome is known.
 Send = Callable[[Entry, httpx.Request, Mapping[str, str]], Awaitable[Outcome]]
 
 
 class AnsweredOtherwise(Exception):
-    """A call that was made again got another answer than the loop has heard."""
+    """A resent call got a different response from the one that the loop received."""
 
     def __init__(self, entry: Entry) -> None:
         path = entry.route.partition("?")[0]  # a query may hold a prompt (W29)
@@ -39,11 +39,11 @@ class AnsweredOtherwise(Exception):
 
 
 class CannotAlign(Exception):
-    """Why a session cannot be put where the journal of a branch ends."""
+    """A session cannot be brought to the state at which a branch's journal ends."""
 
 
 class Rebuilding:
-    """Of one recovered run. requests: by the number of their calls."""
+    """Rebuilds the sessions of one recovered run. `requests` holds its requests by call number."""
 
     def __init__(self, run: LoopRun, send: Send) -> None:
         self._journal, self._lineage, self._send = run.journal, run.lineage, send
@@ -51,17 +51,22 @@ class Rebuilding:
         self.requests: dict[int, httpx.Request] = {}
 
     async def outcome_of(self, entry: Entry, request: httpx.Request) -> Outcome:
-        """Of this call, on a session that is where the journal says. Raises AnsweredOtherwise."""
+        """Send a call, and rebuild the session if it does not match the journal.
+
+        Raises:
+            AnsweredOtherwise: An earlier call got a different response when it was resent.
+        """
         outcome = await self._send(entry, request, {})
         if code_of(outcome) != wire.REVISION_MISMATCH:
             return outcome
-        self._clock.stop()  # the loop's time-outs allow for one call
+        self._clock.stop()  # the loop's timeouts allow for one call, not for a rebuild
         try:
             return await self._rebuilt(entry, request, outcome)
         finally:
             self._clock.start()
 
     async def _rebuilt(self, entry: Entry, request: httpx.Request, outcome: Outcome) -> Outcome:
+        """Rewind the session ever further and resend the calls since, until `entry` is accepted."""
         limit = self._journal.revisions.get(entry.server, 0)
         while code_of(outcome) == wire.REVISION_MISMATCH and limit >= 0:
             outcome = await self._send(entry, request, {recovery.REWIND: str(limit)})
@@ -70,12 +75,19 @@ class Rebuilding:
                 break
             if await self._ask_again(entry, revision):
                 outcome = await self._send(entry, request, {})
-            limit = min(limit, revision) - 1  # that state was of another history
+            limit = min(limit, revision) - 1  # that state belonged to a different history
         return outcome
 
     async def align(self, server: str, url: httpx.URL) -> None:
-        """B3: from the state that the server was offered, if that is on this history, or else from
-        nothing. Raises CannotAlign, or Refused if another run may succeed."""
+        """Bring a branch's session to the state at which its journal ends (B3).
+
+        Calls are resent from the state that the server was offered if that is part of this history,
+        and otherwise from an empty session.
+
+        Raises:
+            CannotAlign: The session cannot be rebuilt.
+            Refused: This attempt failed, but another run may succeed.
+        """
         carrier = Entry(ALIGNING, server, "POST", "/", "")
         entries = [entry for entry, _, _ in self._mutations(server)]
         chains = dict(enumerate((chain_of(entry.outcome) for entry in entries), start=1))
@@ -100,7 +112,10 @@ class Rebuilding:
             self._clock.start()
 
     async def _ask_again(self, waiting: Entry, since: int) -> bool:
-        """On behalf of the call that waits. False: the session is of another history."""
+        """Resend the mutations from revision `since` onwards, on behalf of the call `waiting`.
+
+        Return False if the session belongs to a different history.
+        """
         for entry, revision, chain in self._mutations(waiting.server):
             if revision >= since:
                 as_then = {
@@ -116,7 +131,7 @@ class Rebuilding:
         return True
 
     def _mutations(self, server: str) -> Iterator[tuple[Entry, int, str]]:
-        """Each with the revision and the chain before it."""
+        """Yield each call that changed the session, with the revision and chain before it."""
         revision, chain = 0, ""
         for entry in map(self._journal.entry, range(1, self._journal.issued + 1)):
             if entry.server == server and (entry.revision or 0) > revision:
@@ -137,8 +152,9 @@ def _why_not(outcome: Outcome) -> str:
 
 
 def _is_as_heard(now: Outcome, then: Outcome | None) -> bool:
+    """Return whether a resent call's outcome agrees with the one that the loop received."""
     if not (isinstance(now, Reply) and isinstance(then, Reply)):
-        return True  # the loop heard of a time-out, and never of the answer
+        return True  # the loop received a timeout, so there is no response to compare
     return (now.status, now.body) == (then.status, then.body) and (
         chain_of(then) in ("", chain_of(now))
     )

@@ -1,4 +1,4 @@
-"""One run of a loop: its scheduler, and whether it is parked."""
+"""One run of an agent loop, with its scheduler and the rules for when it is parked."""
 
 from __future__ import annotations
 
@@ -19,14 +19,21 @@ from quiesce.participants.replay.event_loop import parking
 from quiesce.participants.replay.journal import Entry, Journal, Record
 from quiesce.participants.replay.scheduler import Scheduler
 
-ALIGNING = -1  # the number of no call: a branch is under way until its sessions match it
+ALIGNING = -1  # a pseudo call number, in flight until a branch's sessions match its journal
 PARKED_AT = (GATE, STATELESS)
 REST_PAUSES_S = (0.0, *[0.01] * 100, *[1.0] * 30)
 
 
 class LoopRun(Run):
-    """record: of the saved run that it continues. branch: where that was cut short. go_back: called
-    if its replay diverges, to put another run in its place."""
+    """A run of an agent loop.
+
+    Args:
+        record: The journal of the saved run to continue, or None for a new rollout.
+        branch: Set if that journal was truncated, so that sessions have to be aligned with it.
+
+    Attributes:
+        go_back: If set, it is called when the replay diverges, to replace this run with another.
+    """
 
     scheduler_class = Scheduler
 
@@ -44,8 +51,8 @@ class LoopRun(Run):
         loop = parking(asyncio.get_running_loop())
         super().__init__(request, Journal(record or Record(loop.beginning())), stir)
         self._gate, self.ahead = gate, ahead
-        self._since_s: dict[int, float] = {}  # when each call under way left the gate
-        self.left_out = False  # a straggler: not in the present snapshot
+        self._since_s: dict[int, float] = {}  # when each call in flight left the gate
+        self.left_out = False  # a straggler that is left out of the current snapshot
         self.branch, self.aligned = branch, branch is None
         self.go_back: Callable[[LoopRun, str], object] | None = None
         if branch is not None:
@@ -85,10 +92,13 @@ class LoopRun(Run):
         super().leave(number)
 
     async def _comes_to_rest(self) -> bool:
-        """Only then is its journal whole. A step that is not waited for would be done twice."""
+        """Wait a limited time for the run to be idle with no step running; return if it is idle.
+
+        Only an idle run's journal is complete, and a step that is still running would run twice.
+        """
         if not self.aligned:
             return False
-        for pause_s in REST_PAUSES_S:  # by the clock: threads stir nobody
+        for pause_s in REST_PAUSES_S:  # poll, because threads send no notification
             if self.over or (self.scheduler.at_rest and STEP not in self.under_way.values()):
                 break
             await asyncio.sleep(pause_s)
@@ -103,11 +113,15 @@ class LoopRun(Run):
         return super().record()
 
     def parked(self, *, replies_held: bool) -> bool:
-        """Can nothing of it move? It stands at its calls, at its own timers or with its result.
-        replies_held: a model call under way is not handed on (H5)."""
+        """Return whether the run is idle, waiting only at parked calls, timers or its result.
+
+        Args:
+            replies_held: Model replies are being held back, so a model call in flight also counts
+                as parked (H5).
+        """
         if self.kept is not None:
             return True
-        for place in self.under_way.values():  # asked of thousands in the pause: no generator
+        for place in self.under_way.values():  # no generator: a pause checks thousands of runs
             if place not in PARKED_AT and not (replies_held and place == MODEL):
                 return False
         return self.scheduler.at_rest and bool(self.under_way or self.scheduler.clock.timers)
@@ -121,8 +135,10 @@ class LoopRun(Run):
         return STATELESS in self.under_way.values()
 
     def longest_call(self, *, replies_held: bool) -> tuple[Entry, str, float] | None:
-        """Of those that keep it from being parked: the call, where it is, and for how many seconds.
-        None: its loop is at work."""
+        """Return the oldest call that keeps the run from parking, its place and its age in seconds.
+
+        Return None if there is no such call, which means that the loop itself is busy.
+        """
         moving = [
             (since_s, number)
             for number, since_s in self._since_s.items()
@@ -136,7 +152,7 @@ class LoopRun(Run):
         return self.journal.entry(number), self.under_way[number], took_s
 
     def stand_still_if_parked(self) -> None:
-        """H6: its clock does not go while it is parked."""
+        """Stop the run's clock until the gate opens, if a hold has parked the run (H6)."""
         gate = self._gate
         parked = gate.closed and self.parked(replies_held=gate.holds_replies)
         if parked and self.scheduler.clock.stop():
@@ -161,7 +177,7 @@ class LoopRun(Run):
 
 
 def error_of(kind: str, message: str, request: httpx.Request) -> httpx.TransportError:
-    """The httpx error that a journal names, for the loop to see again."""
+    """Rebuild the httpx error that a journal recorded, so that the loop can receive it."""
     found = getattr(httpx, kind, httpx.TransportError)
     if not (isinstance(found, type) and issubclass(found, httpx.TransportError)):
         found = httpx.TransportError

@@ -1,4 +1,4 @@
-"""The agent server: runs loops written by other people, and can stop, save and continue them."""
+"""The agent server, which runs user-written agent loops and can pause, save and resume them."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ from quiesce.participants.replay.rewinding import cut
 
 log = logger("quiesce.gym.agent")
 
-MAX_GO_BACKS = 3  # a loop that does not even agree with itself starts over
+MAX_GO_BACKS = 3  # a loop whose replay keeps diverging starts over
 Loop = Callable[[dict[str, Any], httpx.AsyncClient], Awaitable[Any]]
 
 
@@ -110,7 +110,14 @@ class AgentServer(Rollouts):
         sockets.install()
 
     def waits_for(self, blocker: str) -> str:
-        """Not this server is to blame for a call that hangs, but the one that it went to."""
+        """Describe what keeps a rollout from parking, naming the server of a call that hangs.
+
+        Args:
+            blocker: The id of a rollout that a save is waiting for.
+
+        Returns:
+            A description for error messages and logs.
+        """
         run = self._known.entries.get(blocker)
         if not isinstance(run, LoopRun):
             return blocker
@@ -133,11 +140,14 @@ class AgentServer(Rollouts):
             await self._pass_on(self._app, request, send)
 
     async def _pass_on(self, app: App, request: Request, send: Any) -> None:
-        """To the agent's own server, for callers that know nothing of us. What such a call starts
-        is not saved: no hold concerns it (H7)."""
+        """Forward a request without quiesce's headers to the agent's own app.
+
+        The work that such a request starts is not saved, and holds do not affect it (H7).
+        """
         if request.method == "POST":
             try:
-                self._run_admission.check(request, NO_RUN_TOKEN)  # W13
+                # a POST may start work, so it needs the run token (W13)
+                self._run_admission.check(request, NO_RUN_TOKEN)
             except Refused as refusal:
                 await error_answer(refusal)(request.scope, request.receive, send)
                 return
@@ -159,7 +169,7 @@ class AgentServer(Rollouts):
     def _run_of(
         self, request: wire.RunRequest, record: Record | None, branch: Branch | None
     ) -> LoopRun:
-        http_clients.install()  # again for each run: what is patched may be imported late
+        http_clients.install()  # repeated for each run, because a library may be imported late
         if self._sources:
             clocks.install()
         run = LoopRun(
@@ -167,15 +177,18 @@ class AgentServer(Rollouts):
             sources=self._sources, ahead=self._ahead, branch=branch,
         )  # fmt: skip
         if request.go_back and record and (branch or NO_BRANCH).went_back < MAX_GO_BACKS:
-            # The next run has neither this one's context, nor what its loop does to the task.
+            # The successor must not inherit this run's context, or its loop's changes to the task.
             again = evolve(request, task=deepcopy(request.task))
             context = copy_context()
             run.go_back = lambda diverged, why: context.run(self._go_back, again, diverged, why)
         return run
 
     def _go_back(self, request: wire.RunRequest, run: LoopRun, detail: str) -> None:
-        """B2: at one instant, so that no snapshot misses the rollout. The diverged run has sent
-        nothing, so the next one takes its number, and answers its caller."""
+        """Replace a diverged run with one that has only the matching part of its journal (B2).
+
+        The swap is atomic, so no snapshot misses the rollout. The diverged run has sent nothing, so
+        its successor takes its run number and responds to its caller.
+        """
         whole = run.journal
         agreed = cut(run.record(), whole.issued, whole.heard)
         branch = (run.branch or NO_BRANCH).back(whole, Journal(agreed))
@@ -189,12 +202,12 @@ class AgentServer(Rollouts):
         log.info("%s goes back from turn %d to turn %d: %s", run.rollout_id, *turns, detail)
 
     async def _play(self, run: LoopRun) -> tuple[Any, str | None]:
-        """An outage outweighs whatever the loop made of it (W50)."""
+        """Run the loop and return its result and error. An outage overrides its outcome (W50)."""
         result, error = await self._call_loop(run)
         return result, outages.verdict(run.journal.record(), error)
 
     async def _call_loop(self, run: LoopRun) -> tuple[Any, str | None]:
-        """The loop's result, or what it raised. A loop that cancels itself has failed too."""
+        """Call the loop, and return its result and error. Cancelling itself counts as an error."""
         transport = self._transport_of(run, self._neighbours)
         transport.records_requests = self._records_requests
         run.scheduler.transport = transport
@@ -205,7 +218,7 @@ class AgentServer(Rollouts):
                 return await self._loop(run.task, http), None
         except asyncio.CancelledError:
             return None, "CancelledError"
-        except Exception as error:  # noqa: BLE001  a loop is somebody's code
+        except Exception as error:  # noqa: BLE001  # the loop is user code
             if not run.scheduler.over:
                 log_raised(log, f"the loop of {run.rollout_id}", error)
             return None, outages.raised(error) or f"{type(error).__name__}: {error}"

@@ -1,5 +1,8 @@
-"""Streamed replies on the agent server's side: the loop hears them when they are whole. Streams
-without an end, to hear of what a server will say some day, are not given (W21)."""
+"""Turns journaled replies, including streamed ones, into the responses that a loop receives.
+
+A loop receives a stream only once it is complete. Endless streams, which subscribe to a server's
+future messages, are refused (W21).
+"""
 
 from __future__ import annotations
 
@@ -17,7 +20,7 @@ _DECODING_HEADERS = frozenset({"content-encoding", "content-length", "transfer-e
 
 
 class Replayed(httpx.AsyncByteStream):
-    """A stream that is here as a whole, event by event: the loop may stop reading anywhere."""
+    """A buffered event stream that yields one event at a time, so the loop can stop anywhere."""
 
     def __init__(self, body: bytes) -> None:
         self._body = body
@@ -34,13 +37,13 @@ NO_SUBSCRIPTION = Reply(
 
 
 def response_of(reply: Reply) -> httpx.Response:
-    """What the loop gets of a reply."""
+    """Build the httpx response that the loop receives for a reply."""
     headers, body, named = encoded(reply.headers), reply.body, dict(reply.headers[::-1])
     if is_stream(named):
         return httpx.Response(reply.status, headers=headers, stream=Replayed(body))
     if not _DECODING_HEADERS.isdisjoint(named):
         return httpx.Response(reply.status, headers=headers, content=body)
-    # The same result, without the decoders that httpx would send the body through.
+    # This builds the same response faster, by skipping httpx's decoders.
     if body:
         headers.append((b"Content-Length", b"%d" % len(body)))
     response = httpx.Response(reply.status, headers=headers, stream=httpx.ByteStream(body))

@@ -1,8 +1,8 @@
-"""A loop's only way to the world: an httpx transport that journals and replays.
+"""The httpx transport that records and replays all calls of an agent loop.
 
-The loop sees a plain `httpx.AsyncClient`. `http://policy/...` and `http://tools/...` are the
-services that the agent server was configured with, by name. Clients that a loop makes itself come
-here too.
+The loop sees a plain `httpx.AsyncClient`. URLs such as `http://policy/...` and `http://tools/...`
+address the agent server's configured services by name. Clients that a loop creates itself are
+routed here too.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ from quiesce.participants.replay.texts import Patch, Patcher
 
 
 class JournalTransport(httpx.AsyncBaseTransport):
-    """One per run."""
+    """The transport of one run, which answers calls from the journal or else sends them."""
 
     records_requests = True
 
@@ -44,13 +44,14 @@ class JournalTransport(httpx.AsyncBaseTransport):
         self.calls = OutgoingCalls(run, gate, neighbours)
 
     def knows(self, url: httpx.URL) -> bool:
+        """Return whether the URL belongs to a configured service."""
         return self._addresses.find(url) is not None
 
     async def handle_async_request(self, request: httpx.Request) -> httpx.Response:
         loop = self._run.scheduler.loop
         if asyncio.get_running_loop() is loop:
             return await self._handle(request)
-        # A thread of the run has an event loop of its own.
+        # The request comes from a thread of the run that has its own event loop.
         await request.aread()
         elsewhere = asyncio.run_coroutine_threadsafe(self._handle(request), loop)
         return await asyncio.wrap_future(elsewhere)
@@ -71,7 +72,7 @@ class JournalTransport(httpx.AsyncBaseTransport):
         outcome = await self._outcome_of(entry, begin)
         if isinstance(outcome, Failure):
             raise error_of(outcome.kind, outcome.message, request)
-        if request.url.host == server:  # by its name, and not by its real address
+        if request.url.host == server:  # addressed by service name, not by real address
             outcome = for_service_name(
                 outcome, self._neighbours.url_for(server, self._run.rollout_id, b"/")
             )
@@ -105,7 +106,10 @@ class JournalTransport(httpx.AsyncBaseTransport):
             raise httpx.TransportError(str(refusal), request=request) from None
 
     def _patch_of(self, body: bytes) -> Patch:
-        """Return the patch of a new call. A replayed call has one, on which later ones build."""
+        """Return the patch that records a new call's body, or nothing for a replayed call.
+
+        A replayed call's saved patch is decoded instead, because later patches build on it.
+        """
         journal = self._run.journal
         number = journal.issued + 1
         if not journal.left:
@@ -119,7 +123,7 @@ class JournalTransport(httpx.AsyncBaseTransport):
     async def step(
         self, name: str, digest: str, work: Callable[[], Awaitable[Reply | Failure]]
     ) -> Reply | Failure:
-        """Work inside the process, done once."""
+        """Return a step's saved outcome, or run `work` outside the run and record its outcome."""
         entry = self._issue_step(name, digest)
         context = outside()
         return await self._outcome_of(entry, lambda: self.calls.begin_step(entry, work, context))
@@ -127,7 +131,7 @@ class JournalTransport(httpx.AsyncBaseTransport):
     def step_now(
         self, name: str, digest: str, work: Callable[[], Reply | Failure]
     ) -> Reply | Failure:
-        """As `step`, for work that holds up the event loop."""
+        """Do the same as `step` for synchronous work, which blocks the event loop."""
         entry = self._issue_step(name, digest)
         if entry.outcome is None:
             outcome = outside().run(work)
@@ -143,6 +147,7 @@ class JournalTransport(httpx.AsyncBaseTransport):
             raise self._run.diverge(str(mismatch)) from None
 
     async def _outcome_of(self, entry: Entry, begin: Callable[[], None]) -> Reply | Failure:
+        """Wait for a call's outcome, first calling `begin` if the call has to be made."""
         job = JOB.get()
         reply = self._run.scheduler.wait_for(
             entry.number, None if entry.abandoned else entry.outcome

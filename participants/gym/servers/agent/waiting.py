@@ -1,4 +1,4 @@
-"""Keeps the time that a loop is held out of the timeouts of its calls (U7, H21)."""
+"""Excludes the time for which a run is held from the timeouts of its calls (U7, H21)."""
 
 from __future__ import annotations
 
@@ -13,12 +13,15 @@ from quiesce.participants.gym.servers.runs.calls import Outcome
 from quiesce.participants.replay.journal import Failure
 
 Asked = tuple[Outcome, str | None]
-SLACK_S = 0.01  # two clocks are not read at one instant
+SLACK_S = 0.01  # tolerance, because the two clocks are not read at the same instant
 
 
 async def stand_still(gate: Gate, runs: Iterable[LoopRun]) -> None:
-    """Stop the clocks of those that are parked, until the gate opens. Others stop their own when
-    they park; a save is too short to be worth a look at every run."""
+    """Stop the clocks of the parked runs until the gate opens.
+
+    Runs that park later stop their own clocks. A save skips this, because it is too short to
+    justify visiting every run.
+    """
     replies_held = gate.holds_replies
     clocks = (run.scheduler.clock for run in runs if run.parked(replies_held=replies_held))
     stopped = [clock for clock in clocks if clock.stop()]
@@ -33,8 +36,10 @@ async def in_own_time(
     at_gate: Callable[[], Awaitable[None]],
     ask: Callable[[], Awaitable[Asked]],
 ) -> Asked:
-    """Ask again after a read time-out, until the silence has lasted that long on the run's own
-    clock. The policy server joins a repeat to the generation under way."""
+    """Call `ask`, and retry after a read timeout until the run's own clock has used it up.
+
+    The policy server attaches a retry to the generation that is already in flight.
+    """
     limit_s = request.extensions.get("timeout", {}).get("read")
     if limit_s is None:
         return await ask()
@@ -46,7 +51,7 @@ async def in_own_time(
 
     silent_s = 0.0
     while True:
-        await at_gate()  # no time-out runs there, so that is no excuse for one
+        await at_gate()  # no timeout runs at the gate, so that wait must not extend one
         before_s = stood_s()
         outcome, row = await ask()
         silent_s += max(0.0, limit_s - (stood_s() - before_s))
