@@ -1,1 +1,1 @@
-"""Rollouts that a trainer plays in its own processes, with their environments and no servers."""
+"""Saves and replays the rollouts and environments that a trainer runs in its own processes."""

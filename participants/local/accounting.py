@@ -18,17 +18,21 @@ SAME_NUMBER = (
 
 
 class CallAccounts:
-    """The engine sets the two callbacks, which take a cause and a number of recorded calls."""
+    """Counts the recorded calls that are unsaved or lost, and warns of inconsistent step numbers.
+
+    The engine sets the callbacks `on_redone` and `on_start_over`, which take a cause and a number
+    of recorded calls.
+    """
 
     def __init__(self) -> None:
         self.on_redone: Callable[[str, int], None] = lambda *_: None
         self.on_start_over: Callable[[str, int], None] = lambda *_: None
-        # Numbers of calls, by rollout.
+        # Each of these holds a number of calls per rollout.
         self._at_cut: dict[str, int] = {}
         self._in_snapshot: dict[str, int] = {}
         self._discarded: dict[str, int] = {}
         self._checkpoint: int | None = None  # the step of the last saved()
-        self._begun_since_checkpoint = set[str]()  # groups
+        self._begun_since_checkpoint = set[str]()  # group names
         self._warned = set[str]()
 
     # -- snapshots -----------------------------------------------------------------------------
@@ -59,7 +63,7 @@ class CallAccounts:
     # -- the trainer ---------------------------------------------------------------------------
 
     def checkpointed(self, step: int, discarded: Iterable[History]) -> None:
-        """discarded: the restored histories that go with this checkpoint, without being played."""
+        """Note a checkpoint, and the restored but unplayed histories that it discards."""
         if step != self._checkpoint:
             self._checkpoint, self._begun_since_checkpoint, self._discarded = step, set(), {}
         if counts := _call_counts(discarded):

@@ -39,11 +39,11 @@ def pickle_shared_parts(holder: Holder) -> dict[str, bytes]:
 def reconnect(
     holder: Holder, before: dict[str, Any], reply: Any, untouched: Collection[str]
 ) -> str:
-    """After a restore, give the holder back the equal attributes that other code refers to.
+    """After a restore, put back the unchanged attributes that other code also refers to.
 
     Args:
         before: The attributes that the restore has replaced with copies.
-        reply: It hands the loop the new copies that it contains.
+        reply: The call's reply. Attributes in it are skipped, since it gives the loop the copies.
         untouched: Attributes that only the loop changes, such as its timings. They may differ.
 
     Returns:
@@ -56,7 +56,7 @@ def reconnect(
         if not pickles.are_equal(before[name], after[name], holder.outside()):
             if name not in untouched:
                 return name
-        elif sys.getrefcount(after[name]) <= _UNSHARED_REFERENCES + 1:  # the holder has it too
+        elif sys.getrefcount(after[name]) <= _UNSHARED_REFERENCES + 1:  # 1 for the holder
             holder.set_parts(after := after | {name: before[name]})
     return ""
 
@@ -110,7 +110,7 @@ def _shared_names(before: dict[str, Any], after: dict[str, Any], holder: object)
 
 
 def _count_references(roots: list[Any], holder: object) -> Counter[int]:
-    """Count, by id, the references among the objects that these roots lead to."""
+    """Count the references to each object, by id, among the objects reachable from `roots`."""
     counts, pending = Counter[int](), list({id(root): root for root in roots}.values())
     visited = {id(holder), *map(id, roots)}
     while pending:

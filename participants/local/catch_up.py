@@ -1,7 +1,8 @@
-"""From the trainer's checkpoint back to where the snapshot was taken (E5 to E7).
+"""Orders rollouts while a restored trainer repeats the steps since its checkpoint (E5 to E7).
 
-A replayed rollout is over at once. Left alone, an asynchronous trainer would fill its repeated
-steps with whichever came first, and continue unfinished ones on the checkpoint's older weights.
+A replayed rollout finishes immediately. Without this ordering, an asynchronous trainer would fill
+its repeated steps with whichever rollouts came first, and would continue unfinished ones on the
+checkpoint's older weights.
 """
 
 from __future__ import annotations
@@ -16,16 +17,23 @@ from attrs import field, frozen
 from quiesce.fsm.ports.logs import logger
 
 log = logger("quiesce.local")
-# For a rollout that is due. If it never comes, the GPUs are idle for all of this time.
+# How long to wait for a rollout that is due. If it never comes, the GPUs idle for all this time.
 ROLLOUT_TIMEOUT_S = 300.0
 
 
 @frozen
 class Schedule:
-    """consumed: by group, the step that took it. finished: rollouts in the order of their ends.
-    unfinished: those that wait until the trainer has caught up. step, saved_step: the trainer's
-    last step, and that of its last checkpoint. sets_versions, versions: `is_set` and `by_step` of
-    `PolicyVersions`."""
+    """The trainer's progress at a snapshot, from which the catch-up is planned.
+
+    Attributes:
+        consumed: The step that consumed each group.
+        finished: The finished rollouts, in the order in which they ended.
+        unfinished: The rollouts that must wait until the trainer has caught up.
+        step: The trainer's last step.
+        saved_step: The step of the trainer's last checkpoint.
+        sets_versions: The value of `PolicyVersions.is_set`.
+        versions: The value of `PolicyVersions.by_step`, with the steps as strings.
+    """
 
     consumed: dict[str, int] = field(factory=dict)
     finished: tuple[str, ...] = ()
@@ -41,7 +49,7 @@ def group_of(name: str) -> str:
 
 
 class CatchUp:
-    """What is left of a schedule. It is given up when nothing of it happens for `timeout_s`."""
+    """Tracks what remains of a schedule, and abandons it after `timeout_s` without progress."""
 
     def __init__(self, schedule: Schedule, timeout_s: float) -> None:
         self.consumed, self.last_step = dict(schedule.consumed), schedule.step
@@ -56,20 +64,23 @@ class CatchUp:
         self._advance()
 
     def holds(self, name: str) -> bool:
+        """Return whether this rollout must wait until the catch-up is over."""
         return name in self.unfinished
 
     def begins(self, name: str, *, known: bool) -> None:
+        """Note that a rollout begins. One that the snapshot lacks may abandon the catch-up."""
         if not known and self.consumed:
             self._give_up(f"the trainer plays {name}, which the snapshot lacks")
         elif not self.over.is_set():
             self._wait_anew()
 
     async def until_due(self, name: str) -> None:
+        """Wait until it is this finished rollout's turn to be returned to the trainer."""
         if name in self.finished:
             await self._turns[name].wait()
 
     def release(self, names: Iterable[str]) -> None:
-        """These are over, or will not come."""
+        """Stop waiting for these rollouts, which have ended or will not be played."""
         for name in names:
             self.unfinished.discard(name)
             self.finished.pop(name, None)
@@ -84,7 +95,10 @@ class CatchUp:
         self.release([name for name in names if group_of(name) in groups])
 
     def reached(self, step: int) -> None:
-        """The trainer has the weights of this step. Past the saved steps nothing is to repeat."""
+        """Note that the trainer has this step's weights, and release the groups consumed so far.
+
+        Past the last saved step there is nothing to repeat, so all finished rollouts are released.
+        """
         self.release_groups({group for group, at in self.consumed.items() if at <= step})
         if step > self.last_step:
             self.release(list(self.finished))
@@ -93,6 +107,7 @@ class CatchUp:
         return self.consumed.get(group_of(name), inf)
 
     def _due(self) -> str | None:
+        """Return the next finished rollout, if the trainer has repeated the steps before it."""
         head = next(iter(self.finished), None)
         return head if head is not None and self._step_of(head) <= self._step else None
 
@@ -107,6 +122,7 @@ class CatchUp:
             self._wait_anew()
 
     def _wait_anew(self) -> None:
+        """Restart the timer that abandons the catch-up."""
         if self._timer is not None:
             self._timer.cancel()
         if not self.over.is_set():

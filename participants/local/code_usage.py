@@ -15,7 +15,7 @@ from attrs import field, frozen
 
 from quiesce.participants.local import libraries
 
-# "effect" is a statement such as `log.append(line)`, from which the method learns nothing.
+# "effect" is a statement such as `log.append(line)`, whose result the method does not use.
 Access = Literal["read", "assign", "effect"]
 Name = tuple[str, ...]  # a dotted name
 _SEEDING = ("seed", "manual_seed")
@@ -38,13 +38,14 @@ class Variable:
 
 
 class Usage:
-    """What some methods of a class use, with the code of the same package that they call.
+    """What some methods of a class use, including through code of the same package that they call.
 
     Attributes:
-        reads, assigns: Variables outside of the instance.
+        reads: Variables outside the instance that the methods read.
+        assigns: Variables outside the instance that the methods assign.
         attributes: Names that the methods read on their instance.
         external: Functions and classes whose results come from another process.
-        seeds: Functions that seed a random generator outside of the instance.
+        seeds: Functions that seed a random generator outside the instance.
     """
 
     def __init__(self, kind: type, methods: Iterable[str] | None) -> None:
@@ -123,7 +124,7 @@ class Usage:
     def _use_foreign(
         self, value: Any, module: str, name: list[str], access: Access, user: FunctionType
     ) -> None:
-        """Note a use of another package, whose code is not read."""
+        """Note a use of another package, whose code is not analysed."""
         if inspect.ismodule(value) and name[1:] and name[1] in vars(value):
             is_known = libraries.is_library(value) or libraries.is_within(
                 module, libraries.EXTERNAL
@@ -149,7 +150,7 @@ class Usage:
             self.assigns.add(variable)
 
 
-# Returns what these methods of a class use, or all of its methods for None.
+# Returns what these methods of a class use. Pass None for all of its methods.
 usage_of: Callable[[type, tuple[str, ...] | None], Usage] = lru_cache(1024)(Usage)
 
 
@@ -165,7 +166,7 @@ def _function_of(member: Any) -> FunctionType | None:
 
 
 def _is_code(value: Any) -> bool:
-    """Return whether it is a function in C or a library's bound method, like `random.seed`."""
+    """Return whether a value is a C function or a library's bound method, like `random.seed`."""
     return inspect.isroutine(value) and hasattr(value, "__name__") and libraries.is_library(value)
 
 
@@ -189,6 +190,7 @@ def _names_in(code: CodeType) -> tuple[set[tuple[Name, Access]], dict[str, str]]
 
 
 def _accesses(node: ast.AST, access: Access) -> Iterator[tuple[Name, Access]]:
+    """Yield each dotted name in a syntax tree, with how it is accessed."""
     if isinstance(getattr(node, "ctx", None), ast.Store | ast.Del):
         access = "assign"
     if name := _dotted(node):

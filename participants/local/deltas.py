@@ -1,7 +1,7 @@
-"""A reply as its difference from the one before.
+"""Binary delta encoding, which stores a pickle as its difference from an earlier one.
 
-Many environments return the whole conversation with each turn. Kept as they are, their replies
-would grow with the square of the turns.
+Many environments return the whole conversation with each turn. Stored in full, their replies would
+grow with the square of the turns.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ Piece = bytes | tuple[int, int]  # new bytes, or a range of the old ones
 
 
 def encode(new: bytes, old: bytes) -> bytes:
+    """Return the delta that turns `old` into `new`, as a MessagePack list of pieces."""
     pieces: list[Piece] = []
     at, expected, stride = 0, 0, SAMPLE_BYTES
     while at < len(new) and len(pieces) < MAX_PIECES:
@@ -21,7 +22,7 @@ def encode(new: bytes, old: bytes) -> bytes:
             start = old.find(sample, 0, expected + SAMPLE_BYTES)
         if start < 0:
             pieces.append(new[at : at + stride])
-            at, stride = at + stride, stride * 2  # unlike replies cost few searches
+            at, stride = at + stride, stride * 2  # so dissimilar data costs few searches
         else:
             if pieces and isinstance(skipped := pieces[-1], bytes):
                 # A long stride may have passed the place where the match begins.
@@ -30,7 +31,8 @@ def encode(new: bytes, old: bytes) -> bytes:
                 pieces[-1], at, start = skipped[: len(skipped) - extra], at - extra, start - extra
             expected = start + _shared(new, at, old, start)
             at += expected - start
-            # Most matches end at a length or a frame header. A search for that would read all.
+            # Most matches end at a length field or a frame header. Copy those bytes, because
+            # searching for them would scan all of `old`.
             pieces += [(start, expected), new[at : at + GAP_BYTES]]
             at, stride = at + GAP_BYTES, SAMPLE_BYTES
     return msgspec.msgpack.encode([piece for piece in (*pieces, new[at:]) if piece])
@@ -42,7 +44,7 @@ def decode(delta: bytes, old: bytes) -> bytes:
 
 
 def _shared(new: bytes, at: int, old: bytes, start: int) -> int:
-    """How many bytes are equal from these places on."""
+    """Return the length of the common prefix of `new[at:]` and `old[start:]`."""
     low, high, view = 0, min(len(new) - at, len(old) - start), memoryview(new)
     while low < high:
         middle = (low + high + 1) // 2

@@ -19,7 +19,7 @@ from quiesce.participants.local import libraries
 
 SCALARS = frozenset({str, bytes, int, float, complex, bool, NoneType})
 MAX_OBJECTS = 20_000  # bounds the time that one call of a session spends here
-_SCALARS_PER_OBJECT, _BYTES_PER_OBJECT = 16, 512  # these take about as long as one object
+_SCALARS_PER_OBJECT, _BYTES_PER_OBJECT = 16, 512  # each costs about as much time as one object
 _MARSHAL_VERSION = 2  # later versions depend on reference counts and interning
 _CONTAINERS = (dict, MappingProxyType, list, tuple, set, frozenset)
 
@@ -32,7 +32,7 @@ def attributes(thing: Any) -> dict[str, Any]:
 
 
 def sorted_attributes(thing: Any, leave_out: Collection[str] = ()) -> dict[str, Any]:
-    """For a digest, because `__setstate__` may assign them in another order."""
+    """Return the attributes sorted by name, since `__setstate__` may assign them in any order."""
     return {name: part for name, part in sorted(attributes(thing).items()) if name not in leave_out}
 
 
@@ -40,13 +40,13 @@ class Fingerprint:
     """The digest of everything that a value refers to.
 
     Args:
-        named: Objects that count by their name and are not entered.
-        max_objects: How much to read. The digest covers only what fits.
+        named: Objects that are hashed by name, without reading their content.
+        max_objects: The most objects to read. The digest covers only what fits.
 
     Attributes:
         unreadable: Describes the first part that the digest does not cover, if there is one.
         handle: Describes the first process, connection or open file, if there is one.
-        classes: Those of the instances that were read.
+        classes: The classes of the instances that were read.
     """
 
     def __init__(
@@ -64,7 +64,7 @@ class Fingerprint:
             thing = stack.pop()
             try:
                 stack += self._visit(thing)
-            except Exception:  # noqa: BLE001  whatever its class raises
+            except Exception:  # noqa: BLE001  user classes may raise anything
                 self._cannot_read(thing)
         self.digest = self._hash.hexdigest()[:32]
 
@@ -131,7 +131,7 @@ class Fingerprint:
         return []
 
     def _elements(self, array: Any) -> list[Any]:
-        """The pickle of an array or a tensor also depends on its layout and its address."""
+        """Read an array or tensor by content, since its pickle depends on layout and address."""
         self._add([str(array.dtype), tuple(array.shape)])
         if not self._spend(array.nbytes // _BYTES_PER_OBJECT):
             return []
@@ -142,6 +142,7 @@ class Fingerprint:
         self._hash.update(marshal.dumps(plain, _MARSHAL_VERSION))
 
     def _spend(self, objects: int) -> bool:
+        """Deduct from the budget of objects, or mark the value unreadable and return False."""
         if objects > self._budget:
             self.unreadable = self.unreadable or "more data than can be compared after each call"
             return False

@@ -1,4 +1,4 @@
-"""What is kept of one rollout: the replies that it got, and the states of its sessions."""
+"""The saved history of one local rollout: the replies it received and its sessions' states."""
 
 from __future__ import annotations
 
@@ -29,12 +29,12 @@ class State:
 
 @frozen
 class Session:
-    """The calls of one environment.
+    """The saved calls and states of one environment.
 
     Attributes:
-        replies: Each call and its pickled reply as a delta, in the order in which they began.
+        replies: Each call's signature and its pickled reply as a delta, in the order of the calls.
         arguments: For each call, the digest of its arguments that are data but not JSON.
-        rerun: Why no state can be trusted, so that a restore makes the calls again, or "".
+        rerun: Why the states cannot be trusted, so that a restore makes the calls again, or "".
     """
 
     replies: tuple[tuple[str, bytes], ...] = ()
@@ -63,7 +63,7 @@ class Label:
     """Where the reply of a recorded call came from (E13, E14).
 
     Attributes:
-        restores: How often the rollout had been restored when the call was made.
+        restores: How many times the rollout had been restored when the call was made.
     """
 
     policy_version: int = UNKNOWN_VERSION
@@ -73,7 +73,7 @@ class Label:
 
 @frozen
 class Called:
-    """A recorded call and its reply."""
+    """A change that adds a recorded call and its reply to a history."""
 
     call: str
     reply: Reply
@@ -81,7 +81,7 @@ class Called:
 
 @frozen
 class Moved:
-    """A session has these further replies and states. None: it is dropped."""
+    """A change that appends replies and states to a session, or drops it if `session` is None."""
 
     name: str
     session: Session | None
@@ -92,7 +92,7 @@ Event = Literal["started_over", "sessions_rerun", "calls_repeated"]
 
 @frozen
 class Counted:
-    """Something happened that `LocalRollouts.counts` reports. It changes no history."""
+    """An event for `LocalRollouts.counts`. It does not change the history."""
 
     event: Event
 
@@ -102,11 +102,13 @@ Change = Called | Moved | Counted
 
 @frozen
 class History:
-    """Never changed in place, so a snapshot can write it while its rollout goes on (E2).
+    """One rollout's history. It is immutable, so it can be saved while the rollout runs (E2).
 
     Attributes:
+        task: The digest of the task.
         calls: The id of each recorded call's reply.
-        replies: By id. One that no call has any more stays, because it may be the base of others.
+        replies: The replies by id. One that no call refers to any more is retained, because it may
+            be the base of other replies' deltas.
         started_over: Why an earlier history of this rollout was last dropped, or "".
     """
 
@@ -131,11 +133,12 @@ class History:
         return evolve(self, labels={**self.labels, **labels})
 
     def asking(self, call: str, label: Label) -> History:
-        """A call is about to be made. A reply that it had before does not fit the new label."""
+        """Label a call that is about to be made, and drop any reply saved under its old label."""
         calls = {other: reply for other, reply in self.calls.items() if other != call}
         return evolve(self.labelled({call: label}), calls=calls)
 
     def after(self, changes: Iterable[Change]) -> History:
+        """Return the history with these changes applied."""
         calls, replies, sessions = dict(self.calls), dict(self.replies), dict(self.sessions)
         for change in changes:
             if isinstance(change, Called):
@@ -148,7 +151,7 @@ class History:
         return evolve(self, calls=calls, replies=replies, sessions=sessions)
 
     def since(self, before: History) -> History | None:
-        """Return what `before` must be followed by to equal this history, or None if nothing is."""
+        """Return what was added since `before`, or None if this history does not extend it."""
         gained = evolve(
             self,
             calls=_new_items(self.calls, before.calls),

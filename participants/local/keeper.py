@@ -1,4 +1,4 @@
-"""The histories of a job, from a rollout's first call until a checkpoint contains it."""
+"""Stores each local rollout's history, from its first call until a checkpoint contains it."""
 
 from __future__ import annotations
 
@@ -29,31 +29,35 @@ log = logger("quiesce.local")
 
 
 class Keeper:
-    """For one event loop. The trainer calls `consumed`, `saved` and `forget`; the coroutines are
-    for `play`, which may call them through Ray."""
+    """The in-memory store of a job's local rollout histories. Use it from one event loop.
+
+    The trainer calls `consumed`, `saved` and `forget`. The coroutine methods are for `play`, which
+    may call them through Ray.
+    """
 
     def __init__(self, catch_up_timeout_s: float) -> None:
         self._catch_up_timeout_s = catch_up_timeout_s
         self.accounts = CallAccounts()
-        self._playing: dict[str, Counter[str]] = {}  # with their recorded calls in flight
+        self._playing: dict[str, Counter[str]] = {}  # running rollouts and their calls in flight
         self._overlapping: set[tuple[str, str]] = set()  # calls in flight in the current pause
         self._events = Counter[str]()
         self._open, self._answered = asyncio.Event(), asyncio.Event()
         self._open.set()
         self._log: WriteAhead | None = None
-        self._logged: dict[str, History] = {}  # as the log has them
+        self._logged: dict[str, History] = {}  # the histories as last written to the log
         self._take((), Schedule(sets_versions=False))
 
     def _take(self, histories: Iterable[History], schedule: Schedule) -> None:
+        """Replace all state with these restored histories and their schedule."""
         self._histories = {history.name: history for history in histories}
-        self._is_untouched = True  # since the restore
+        self._is_untouched = True  # nothing has changed since the restore
         self._has_unlogged_failure = False
         self.accounts.restored(self._histories.values())
         self._unclaimed = set(self._histories)
         self._consumed: dict[str, int] = {}
-        # In the order of their ends, each with the recorded calls that returned a reply.
+        # Finished rollouts in the order they ended, each with its calls that returned a reply.
         self._finished: dict[str, Sequence[str]] = {}
-        self._failed: set[str] = set()  # groups
+        self._failed: set[str] = set()  # groups in which a rollout raised or was cancelled
         self._played = self._is_repeating = False
         self._policy = PolicyVersions(schedule)
         self._step, self._saved_step = schedule.step, schedule.saved_step
@@ -64,7 +68,11 @@ class Keeper:
         self._note_rollouts([history.name])
 
     def _schedule(self) -> Schedule:
-        """A group with a failure may go another way next time, so nobody waits for it (E7)."""
+        """Return the schedule to save.
+
+        A group with a failed rollout may behave differently next time, so the catch-up does not
+        wait for it (E7).
+        """
         left = self._catch_up
         consumed = left.consumed | self._consumed
         finished = dict.fromkeys([*self._finished, *left.finished])
@@ -83,6 +91,7 @@ class Keeper:
     # -- the write-ahead log -------------------------------------------------------------------
 
     def _changing(self) -> Unlogged:
+        """Return the object in which to note a change for the write-ahead log."""
         self._is_untouched = False
         return Unlogged() if self._log is None else self._log.changing()
 
@@ -99,12 +108,13 @@ class Keeper:
             await self._log.written()
 
     def _entry(self, changed: Unlogged) -> Entry:
+        """Build the log entry that describes these changes."""
         schedule = self._schedule() if changed.has_schedule else None
         entry = Entry(sorted(changed.forgotten), sorted(changed.dropped), schedule=schedule)
         for name in changed.dropped:
             self._logged.pop(name, None)
         for name in filter(self._histories.__contains__, changed.rollouts):
-            # After a crash in the middle of a pause, nobody can tell whether the weights changed.
+            # After a crash during a pause, it is unknown whether the weights changed.
             history, before = self._without_certainty(self._histories[name]), self._logged.get(name)
             if before is None or (gained := history.since(before)) is None:
                 entry.replaced.append(history)
@@ -122,7 +132,11 @@ class Keeper:
     # -- policy versions -----------------------------------------------------------------------
 
     def _set_version(self, version: int) -> None:
-        """A trainer that has begun to repeat steps is past its checkpoint's version (E14)."""
+        """Set the policy version, and relabel the calls that it rolls back or overlaps.
+
+        A trainer that has begun to repeat steps is already past its checkpoint's version, so that
+        version decides which calls were rolled back (E14).
+        """
         if self._is_repeating:
             self._mark_rollback(min(version, self._policy.of_checkpoint(self._saved_step)))
         self._mark_rollback(version)
@@ -135,6 +149,7 @@ class Keeper:
             self._policy.note_step(self._saved_step)
 
     def _mark_rollback(self, checkpoint_version: int) -> None:
+        """Mark the restored calls that are newer than this version, once per restore."""
         if self._policy.is_rollback_pending:
             self._policy.is_rollback_pending = False
             for history in list(self._histories.values()):
@@ -142,7 +157,7 @@ class Keeper:
                     self._put(marked)
 
     def _without_certainty(self, history: History) -> History:
-        """A call that overlaps a weight update has no certain version (E13)."""
+        """Return the history with an unknown version for calls that overlap the pause (E13)."""
         if not self._overlapping:
             return history
         return history.labelled(
@@ -154,7 +169,7 @@ class Keeper:
         )
 
     def unsaved_calls(self) -> int:
-        """Return how many recorded calls the newest snapshot and the write-ahead log lack."""
+        """Return how many recorded calls are in neither the newest snapshot nor the log."""
         if self._log is not None and self._log.is_current:
             self.accounts.logged(self._histories.values())
         return self.accounts.unsaved_calls(self._histories)
@@ -166,6 +181,13 @@ class Keeper:
 
         Call it once the model serves that step's weights. A group keeps the first step that named
         it, so you may pass a running total.
+
+        Args:
+            step: The number of the step, counted from 1.
+            groups: The group names that were passed to `play`.
+
+        Raises:
+            ValueError: `step` is not an int, or `groups` is not a collection of strings.
         """
         self._reach(step)
         names = _checked(groups)
@@ -182,6 +204,13 @@ class Keeper:
 
         The groups consumed up to this step are dropped. Call it inside `Engine.exclusive`, and set
         the anchor there too (E8).
+
+        Args:
+            step: The checkpoint's step, numbered as in `consumed`.
+
+        Raises:
+            ValueError: `step` is not an int, or is earlier than the checkpoint that the rollouts
+                belong to.
         """
         last_step = self._step
         self._reach(step)
@@ -211,7 +240,14 @@ class Keeper:
             self._drop(set(self._unclaimed))
 
     def forget(self, groups: Iterable[str]) -> None:
-        """Drop these groups, which the trainer will not play again."""
+        """Drop the histories of groups that the trainer will not play again.
+
+        Args:
+            groups: The group names that were passed to `play`.
+
+        Raises:
+            ValueError: `groups` is not a collection of strings.
+        """
         gone = _checked(groups)
         self._consumed = {g: step for g, step in self._consumed.items() if g not in gone}
         self._failed -= gone
@@ -224,6 +260,10 @@ class Keeper:
         """Return the policy versions and restores of a rollout.
 
         Call it after `play` has returned, and before `saved` or `forget` drops the group.
+
+        Args:
+            group: The group name that was passed to `play`.
+            member: The number of the rollout in its group.
 
         Raises:
             ValueError: The rollout has not finished, or has been dropped.
@@ -239,10 +279,11 @@ class Keeper:
         return self._policy.provenance(history, self._finished[name])
 
     def counts(self) -> dict[str, int]:
-        """Return what had to be done again since this object was created.
+        """Return how much work had to be repeated since this object was created.
 
-        `started_over` counts rollouts whose saved calls were dropped, `sessions_rerun` environments
-        whose saved calls were made again, and `calls_repeated` replies that `repeat_if` rejected.
+        `started_over` counts rollouts whose saved calls were dropped, `sessions_rerun` counts
+        environments whose saved calls were made again, and `calls_repeated` counts replies that
+        `repeat_if` rejected.
         """
         return {event: self._events[event] for event in get_args(Event)}
 
@@ -259,7 +300,7 @@ class Keeper:
         self._changing().dropped |= names
         self._catch_up.release(names)
 
-    # -- a rollout -----------------------------------------------------------------------------
+    # -- called by `play`, with the changes since its last call --------------------------------
 
     async def begin(self, empty: History) -> History:
         name = empty.name
@@ -294,7 +335,18 @@ class Keeper:
             self._put(self._histories[name].after(changes))
 
     async def ask(self, name: str, changes: Sequence[Change], call: str = "") -> bool:
-        """May a call go out now? If not, wait with `until_open` and ask again."""
+        """Apply a rollout's changes, and admit a recorded call unless the job is paused.
+
+        This is for `play`, not for the trainer.
+
+        Args:
+            name: The rollout, as "group/member".
+            changes: What to add to its history.
+            call: The key of the recorded call.
+
+        Returns:
+            Whether the call may be made now. If not, wait with `until_open` and try again.
+        """
         await self.add(name, changes)
         if not self._open.is_set():
             return False
@@ -306,7 +358,7 @@ class Keeper:
             )
         if (history := self._histories.get(name)) is not None:
             label = Label(self._policy.current, restores=history.restores)
-            self._histories[name] = history.asking(call, label)  # the log gets it with the reply
+            self._histories[name] = history.asking(call, label)  # logged later, with the reply
         try:
             await self._until_logged()
         except asyncio.CancelledError:
@@ -342,12 +394,18 @@ class Keeper:
         await self._until_logged()
 
     async def leave(self, name: str) -> None:
-        """It raised or was cancelled. Its history stays, for whoever plays it again."""
+        """Note that a rollout raised or was cancelled, retaining its history for another attempt.
+
+        This is for `play`, not for the trainer.
+
+        Args:
+            name: The rollout, as "group/member".
+        """
         self._finished.pop(name, None)
         if name in self._histories:
             self._failed.add(group_of(name))
-            # A trainer that is dying cancels all rollouts, and they must still wait for the next
-            # catch-up. So the log gets the failure only when the trainer moves on (E16).
+            # A dying trainer cancels all rollouts, and they must still wait for the next catch-up.
+            # So the failure is logged only once the trainer continues (E16).
             self._has_unlogged_failure = True
         self._leave(name)
 

@@ -1,4 +1,4 @@
-"""What quiesce knows about other packages' classes, by module name, without importing them."""
+"""Classifies the classes of other packages by module name, without importing those packages."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ from logging import Logger
 from types import MemberDescriptorType, NoneType
 from typing import Any
 
-# Their objects and functions reach state in another process.
+# Modules whose objects and functions access state in another process.
 EXTERNAL = (
     "_socket", "aiohttp", "asyncio.subprocess", "dbm", "docker", "grpc", "http.client", "httpx",
     "httpx2", "mcp", "multiprocessing", "pexpect", "psycopg", "psycopg2", "pymongo", "ray", "redis",
     "requests", "shelve", "socket", "sqlalchemy", "sqlite3", "_sqlite3", "subprocess",
     "urllib.request", "urllib3", "websockets", "xmlrpc", "zmq",
 )  # fmt: skip
-# Any instance is as good as another: tokenizers, clients of model APIs, loggers, locks and pools.
+# Classes with interchangeable instances: tokenizers, model API clients, loggers, locks and pools.
 STATELESS = {
     "_thread": ("lock", "RLock"),
     "anthropic": ("BaseClient",),
@@ -37,7 +37,7 @@ STATELESS = {
     "transformers": ("PreTrainedTokenizerBase", "ProcessorMixin"),
     "verifiers": ("Client",),
 }
-# Their own pickles are complete.
+# Packages whose own classes are known to pickle completely.
 DATA = sys.stdlib_module_names | {
     "PIL", "attr", "msgspec", "numpy", "pandas", "pyarrow", "pydantic", "pydantic_core", "scipy",
     "torch",
@@ -47,7 +47,7 @@ _POINTER_BYTES = struct.calcsize("P")
 
 
 def _cached(test: Callable[[Any], bool]) -> Callable[[Any], bool]:
-    return lru_cache(4096)(test)  # bounded, because some programs make a class for each rollout
+    return lru_cache(4096)(test)  # bounded, because some programs create a class per rollout
 
 
 def module_of(thing: Any) -> str:
@@ -69,11 +69,16 @@ def package_of(thing: Any) -> str:
 
 
 def is_library(thing: Any) -> bool:
+    """Return whether it comes from the standard library or another package listed in `DATA`."""
     return package_of(thing) in DATA
 
 
 def is_constant(value: Any) -> bool:
-    """What is hashed by its value does not change, and the rest of these is pickled by name."""
+    """Return whether a value can be treated as immutable.
+
+    A value that hashes by content does not change, and the other accepted kinds are pickled by
+    name.
+    """
     kind: Any = type(value)
     by_value = kind.__hash__ not in (None, object.__hash__)
     return by_value or isinstance(value, NoneType | type | Logger) or inspect.isroutine(value)
@@ -95,7 +100,7 @@ def is_handle(kind: type) -> bool:
 
 @_cached
 def is_native(kind: type) -> bool:
-    """Return whether instances have fields in C, which their attributes do not show."""
+    """Return whether instances have C-level fields, which their attributes do not show."""
     slots = sum(
         isinstance(member, MemberDescriptorType)
         for base in kind.__mro__
@@ -109,6 +114,7 @@ def is_native(kind: type) -> bool:
 
 @_cached
 def has_custom_pickling(kind: type) -> bool:
+    """Return whether the class has a pickling hook from outside the packages in `DATA`."""
     hooks = [getattr(kind, name, None) for name in _HOOKS] + [copyreg.dispatch_table.get(kind)]
     return not all(is_library(hook) for hook in hooks if hook is not None)
 

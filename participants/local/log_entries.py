@@ -1,4 +1,4 @@
-"""The entries of the write-ahead log. Each leads from one cut of the rollouts to the next (E16)."""
+"""The entries of the write-ahead log, each leading from one consistent cut to the next (E16)."""
 
 from __future__ import annotations
 
@@ -21,10 +21,10 @@ class Entry:
     """The changes since the previous entry, which apply in the order of these attributes.
 
     Attributes:
-        forgotten: Groups that leave the schedule.
-        dropped: Rollouts that leave the histories and the schedule.
-        replaced: Complete histories.
-        continued: What other histories have gained.
+        forgotten: Groups to remove from the schedule.
+        dropped: Rollouts to remove from the histories and the schedule.
+        replaced: Complete histories, which replace any earlier ones.
+        continued: Additions to existing histories.
         unfinished: Rollouts that are being played.
         finished: Rollouts that have ended, in order.
         schedule: The complete schedule. It is long, so most entries only amend it.
@@ -41,7 +41,7 @@ class Entry:
 
 @frozen
 class Cut:
-    """All that a snapshot would have had at one position of the log."""
+    """Everything that a snapshot taken at one position of the log would contain."""
 
     histories: list[History]
     schedule: Schedule
@@ -69,6 +69,8 @@ def replay(access: LogAccess, start: Cut, since: Fence | None) -> list[Cut]:
 
 
 class _State:
+    """The histories and schedule that result from applying log entries to a cut."""
+
     def __init__(self, start: Cut) -> None:
         self._histories = {history.name: history for history in start.histories}
         self._set(start.schedule)

@@ -1,11 +1,11 @@
-"""The files of the write-ahead log: a chain of authenticated records (E17).
+"""The files of the write-ahead log, which form a chain of authenticated records (E17).
 
     journals/local_rollouts/<incarnation>-<sequence>_<position>.log
 
-A record is its length, its payload, and an HMAC of the payload and the previous record's HMAC. That
-HMAC is the position after the record. Each restore and each snapshot begins a file, which is named
-after its fence and the position that it continues from. No file is ever reopened, so a torn record
-is always the end of its file.
+A record consists of its length, its payload, and an HMAC of the payload and the previous record's
+HMAC. That HMAC is the position after the record. Each restore and each snapshot starts a file,
+which is named after its fence and the position that it continues from. No file is ever reopened, so
+a torn record is always the end of its file.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ def _position_after(access: LogAccess, position: bytes, payload: bytes) -> bytes
 
 
 class LogFile:
-    """A file that is created by its first `write`.
+    """One file of the log, which is created by its first `write`.
 
     Attributes:
         position: The position after the last record that was framed.
@@ -60,7 +60,7 @@ class LogFile:
         durable.write_all(self._fd, record, self._name)
 
     def sync(self) -> None:
-        """Make what was written survive a power cut. It may run beside `write`."""
+        """Fsync the file and, the first time, its folders. It may run concurrently with `write`."""
         assert self._fd is not None, "only a file that was written to is synced"
         durable.fsync_and_close(durable.opened_again(self._fd, self._name), self._name)
         if not self._is_name_durable:
@@ -88,7 +88,7 @@ def read(access: LogAccess, position: bytes, since: Fence | None) -> Iterator[tu
     newest_at = {file.start: file for file in files}
     current, rest = None, memoryview(b"")
     while True:
-        # A later process may have continued from the middle of a file, and abandoned its rest.
+        # A later process may have continued from the middle of a file, abandoning the rest.
         if (file := newest_at.pop(position, None)) and (current is None or file > current):
             current, rest = file, memoryview(_content(access.root, file.name))
         end = LENGTH_BYTES + int.from_bytes(rest[:LENGTH_BYTES])

@@ -1,4 +1,4 @@
-"""Finds state of a session that no pickle of it has: in variables, files and processes (E10)."""
+"""Finds session state that lives in variables, files or processes, outside its pickle (E10)."""
 
 from __future__ import annotations
 
@@ -15,8 +15,8 @@ from quiesce.participants.local import libraries
 from quiesce.participants.local.code_usage import Variable, usage_of
 from quiesce.participants.local.fingerprints import Fingerprint
 
-MAX_OBJECTS = 200  # of one variable; a large constant must not slow down every call
-MAX_FILES = 64  # of one session, for the same reason
+MAX_OBJECTS = 200  # per variable; a large constant must not slow down every call
+MAX_FILES = 64  # per session, for the same reason
 _CLOCK_TICK_S = 0.02  # file times come from a coarser clock
 
 
@@ -60,7 +60,7 @@ class OutsideState:
         return self._reason or next((f"it names {path}, which changes" for path in written), "")
 
     def find_possible_change(self, paths: Iterable[str]) -> str:
-        """Like `find_change`, for a state that was saved while nothing was watched."""
+        """Describe outside state that may have changed, for a state saved without watching it."""
         for variable in self._digests:
             if variable in self._assigned or not libraries.is_constant(variable.value()):
                 return f"it reads {variable.name!r}, which is outside of the session"
@@ -69,10 +69,13 @@ class OutsideState:
     def _watch(
         self, kind: type, methods: tuple[str, ...] | None, codec: tuple[str, ...]
     ) -> set[str]:
-        """Returns the attributes that the methods read. What the codec reads is in the pickle."""
+        """Watch what these methods use, and return the instance attributes that they read.
+
+        Whatever the `codec` methods read is exempt, because it ends up in the pickle.
+        """
         try:
             usage, saved = usage_of(kind, methods), usage_of(kind, codec)
-        except Exception as error:  # noqa: BLE001  its code may name objects of any kind
+        except Exception as error:  # noqa: BLE001  user code may refer to any kind of object
             self._reason = f"the code of {kind.__qualname__} cannot be analysed ({error!r})"
             return set()
         if usage.external and not saved.external:
@@ -96,7 +99,10 @@ def _fingerprint(variable: Variable) -> Fingerprint:
 
 
 def _is_random_generator(value: Any) -> bool:
-    """Draws from a shared generator are as good after a restore as before, unless it is seeded."""
+    """Return whether a value is a random generator, whose state need not be watched.
+
+    Unless it is seeded, a shared generator's draws are as valid after a restore as before.
+    """
     return isinstance(value, random.Random) or libraries.module_of(value).startswith("numpy.random")
 
 

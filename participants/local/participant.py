@@ -1,4 +1,7 @@
-"""Local rollouts as a participant. A save holds nobody: any instant's histories are a cut (E2)."""
+"""The participant that saves and restores local rollouts.
+
+A save pauses no rollout, because the histories are consistent at every instant (E2).
+"""
 
 from __future__ import annotations
 
@@ -22,12 +25,12 @@ from quiesce.participants.local.log_entries import Cut
 from quiesce.participants.local.run import warn_once
 from quiesce.participants.local.write_ahead import WriteAhead
 
-LOG_POSITION = "log_position"  # among a snapshot's facts
+LOG_POSITION = "log_position"  # a key in a snapshot's facts
 
 
 @frozen
 class _Recovered:
-    """What a restore has read.
+    """What a restore has read from the snapshot and the write-ahead log.
 
     Attributes:
         cuts: The last cut of each trainer checkpoint, beginning with the snapshot's checkpoint.
@@ -61,7 +64,8 @@ class LocalRollouts(Keeper, Participant):
             raise ValueError(f"write_ahead must be True or False, not {write_ahead!r}")
         self._writes_ahead = write_ahead
         self._staged: _Recovered | None = None
-        self._later: _Recovered | None = None  # with the cuts of checkpoints after the snapshot's
+        # the restored log, in case the trainer resumes from a checkpoint after the snapshot's
+        self._later: _Recovered | None = None
         self._log_access: LogAccess | None = None  # set if there may be log files to delete
         self._is_released, self._stored = True, records.StoredHistories()
 
@@ -148,13 +152,14 @@ class LocalRollouts(Keeper, Participant):
         self._open.set()
 
     def _activate(self, staged: _Recovered, *, has_snapshot: bool) -> None:
+        """Adopt the state that a restore has read, and continue the log from it."""
         cut, self._stored = staged.cuts[0], staged.stored
         self._log_access = staged.access if self._writes_ahead or staged.has_log else None
         self._later = staged if staged.has_log else None
         self._start_log(staged, cut)
         if has_snapshot or staged.has_log:
             self._take(cut.histories, cut.schedule)
-        elif not self._is_untouched:  # what was played before this restore stays
+        elif not self._is_untouched:  # retain and log what was played before this restore
             self._note_rollouts(self._histories)
             self._note_schedule()
         if steps := sorted(set(cut.schedule.consumed.values())):
@@ -185,7 +190,7 @@ class LocalRollouts(Keeper, Participant):
         await self.fence(restore)
 
     async def reconcile(self, restore: Restore) -> None:
-        if self._staged is None:  # the restore began in another process, which staged them (R8)
+        if self._staged is None:  # the restore was staged in another process (R8)
             await self.restore(restore)
 
     async def rollback(self, restore: Restore) -> None:  # noqa: ARG002

@@ -1,4 +1,4 @@
-"""Replies and sessions as bytes, and back."""
+"""Pickles and unpickles replies and session states."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ class _Pickler(pickle.Pickler):
         if not isinstance(thing, type | FunctionType):
             self._seen.append(thing)
         if kind.__reduce__ is BaseException.__reduce__ and inspect.isfunction(kind.__init__):
-            # Its own way back calls the constructor, which may want other arguments.
+            # The default unpickling calls the constructor, which may take other arguments.
             return copyreg.__newobj__, (kind, *thing.args), vars(thing)  # type: ignore[attr-defined]
         return NotImplemented
 
@@ -43,7 +43,7 @@ class _Unpickler(pickle.Unpickler):
         self._outside = outside
 
     def find_class(self, module: str, name: str) -> Any:
-        # Snapshots have this name in them, wherever the function moves to.
+        # Snapshots contain this name, so it must stay even if the function moves.
         if (module, name) == ("quiesce.participants.local.pickles", "_outside"):
             return self._outside.__getitem__
         return super().find_class(module, name)
@@ -71,17 +71,20 @@ def are_equal(one: Any, other: Any, outside: Named) -> bool:
         return ones.digest == others.digest
     try:
         return dumps(one, outside) == dumps(other, outside)
-    except Exception:  # noqa: BLE001  whatever its class raises
+    except Exception:  # noqa: BLE001  user classes may raise anything
         return False
 
 
 def _outside(name: str) -> None:
-    """Stands for an object that is not in the pickle."""
+    """Stand in for an object that is not in the pickle. `_Unpickler` replaces this function."""
 
 
 @frozen
 class Holder:
-    """The object or dict that has a session. What is left out stays as the holder has it."""
+    """The object or dict that holds a session's state.
+
+    The attributes in `leave_out` are not pickled, and keep their current values in a restore.
+    """
 
     thing: Any
     leave_out: Collection[str]
@@ -91,10 +94,11 @@ class Holder:
         return type(self.thing).__qualname__
 
     def outside(self) -> Named:
+        """Return the objects that pickles refer to by name: the holder and its left-out parts."""
         return {"": self.thing, **self.left_out()}
 
     def export(self, seen: list[Any] | None = None) -> bytes:
-        """Raises ValueError that names the attribute which cannot be pickled."""
+        """Pickle the state, or raise a `ValueError` naming the attribute that cannot be pickled."""
         state, outside = None, self.outside()
         try:
             state = self._state()
@@ -105,6 +109,7 @@ class Holder:
             raise ValueError(f"{name!r} cannot be pickled ({error})") from error
 
     def export_with(self, reply: Any) -> bytes:
+        """Pickle the state together with a reply, preserving the objects that they share."""
         return dumps((self._state(), reply), self.outside())
 
     def put_back(self, data: bytes, *, has_reply: bool = False) -> Any:
@@ -135,7 +140,8 @@ class Holder:
     def unsaved_parts(self) -> Any:
         """Return what `export` may omit besides `leave_out`, or None if it omits nothing.
 
-        Raises ValueError if that cannot be told.
+        Raises:
+            ValueError: The class has C-level fields, so this cannot be determined.
         """
         thing, kind = self.thing, type(self.thing)
         if isinstance(thing, dict):
@@ -160,7 +166,10 @@ class Holder:
             object.__setattr__(thing, name, value)
 
     def mutable_parts(self) -> dict[int, str]:
-        """By id. A class with a codec of its own knows what it shares."""
+        """Return the names of the mutable attributes, keyed by the id of their value.
+
+        A class with its own `__getstate__` is trusted to handle what it shares, and reports none.
+        """
         kind: Any = type(self.thing)
         has_codec = kind.__getstate__ is not object.__getstate__
         return {
@@ -182,6 +191,6 @@ class Holder:
 def _pickles(value: Any, outside: Named) -> bool:
     try:
         dumps(value, outside)
-    except Exception:  # noqa: BLE001  whatever its class raises
+    except Exception:  # noqa: BLE001  user classes may raise anything
         return False
     return True

@@ -1,4 +1,4 @@
-"""`play` and `recorded`: a trainer's own agent loop, with its calls kept by a keeper."""
+"""`play` and `recorded`, which run a trainer's own agent loop and save its calls in a `Keeper`."""
 
 from __future__ import annotations
 
@@ -17,31 +17,40 @@ from quiesce.participants.local.history import Counted, History
 from quiesce.participants.local.run import LiveSession, Outcome, Run, StartOver, log, warn_once
 
 T = TypeVar("T")
-MAX_REPEATS, REPEAT_DELAY_S = 60, 1.0  # of a call whose reply `repeat_if` rejects
+MAX_REPEATS, REPEAT_DELAY_S = 60, 1.0  # for a call whose reply `repeat_if` rejects
 
 
 class Playing:
-    """One run of a rollout, and the line to its keeper. over: tasks that the loop has left behind
-    are not part of the rollout any more. not_reset: holders that the run before has used, and that
-    may still have state from it."""
+    """One run of a rollout, together with its connection to the `Keeper` that stores its history.
+
+    Args:
+        not_reset: Session holders that the previous run used, and that may still have its state.
+
+    Attributes:
+        over: The run has ended, so tasks that the loop left running are no longer part of it.
+    """
 
     def __init__(self, keeper: Any, history: History, not_reset: Collection[object] = ()) -> None:
         self._not_reset = not_reset
         self._keeper, self.name, self.run = keeper, history.name, Run(history)
-        # Ray may reorder calls to an asynchronous actor. A local keeper takes changes at once.
+        # Ray may reorder calls to an async actor. A local keeper applies changes immediately.
         self._in_order = asyncio.Lock() if hasattr(keeper.add, "remote") else nullcontext()
         self._loop = asyncio.get_running_loop()
         self._owned: list[int] = []
         self.over = False
 
     async def tell(self, method: str, *arguments: Any) -> Any:
+        """Call a method of the keeper, passing along the run's pending changes."""
         async with self._in_order:
             waiting = self.run.changes
             changes = [waiting.popleft() for _ in range(len(waiting))]
             return await self.call(method, [] if self.over else changes, *arguments)
 
     def tell_soon(self) -> None:
-        """From any thread. As a rule the loop's next call has taken the changes along by then."""
+        """Schedule the pending changes to be sent to the keeper. Safe to call from any thread.
+
+        Usually the loop's next call has already sent them by then.
+        """
 
         async def tell() -> None:
             if self.run.changes:
@@ -53,6 +62,7 @@ class Playing:
         return _call(self._keeper, method, self.name, *arguments)
 
     def claim(self, holder: object) -> None:
+        """Register this run as the owner of a session holder, which no other run may then use."""
         if id(holder) not in OWNERS:
             OWNERS[id(holder)] = holder, self
             self._owned.append(id(holder))
@@ -63,7 +73,10 @@ class Playing:
             )
 
     def check_first_call(self, session: LiveSession, method: str) -> None:
-        """By gymnasium's convention, `reset` discards the state of an earlier episode (E11)."""
+        """Fail the run if a session may have state from the previous run, unless `reset` is first.
+
+        By gymnasium's convention, `reset` discards the state of an earlier episode (E11).
+        """
         if method != "reset" and any(session.holder.thing is used for used in self._not_reset):
             self.run.diverge(
                 f"its {session.holder.kind} may still have state from the first run. Create the "
@@ -85,11 +98,11 @@ class Playing:
 
 
 class EnclosingCall:
-    """Notices sessions that a recorded call uses, since a replay would skip their calls (E12).
+    """Detects sessions that a recorded call uses, since a replay would skip their calls (E12).
 
     Attributes:
         created: The ids of the sessions that exist only inside the call.
-        used: The class name of a session that existed before the call, or "".
+        used: The class name of a used session that existed before the call, or "".
     """
 
     def __init__(self) -> None:
@@ -102,11 +115,13 @@ class EnclosingCall:
 
 
 ENCLOSING_CALL: ContextVar[EnclosingCall | None] = ContextVar("quiesce_enclosing", default=None)
-# Unset outside of `play`; None inside a recorded call, whose own calls are part of its reply.
+# Unset outside `play`. None inside a recorded call, whose nested calls are covered by its reply.
 CURRENT: ContextVar[Playing | None] = ContextVar("quiesce_playing")
-# The last call of this task. Parallel tasks may ask the same thing, and arrive in any order (E1).
+# The key of this task's last call. It distinguishes parallel tasks, which may send the same request
+# in any order (E1).
 BRANCH: ContextVar[str] = ContextVar("quiesce_branch", default="")
-# Executors do not pass the context on, so in their threads an environment is known by its id.
+# Each session holder and its run, by id. Executors do not pass the context on, so this is how their
+# threads find the run.
 OWNERS: dict[int, tuple[object, Playing]] = {}
 
 
@@ -120,6 +135,11 @@ def current(playing: Playing | None) -> Iterator[None]:
 
 
 def playing_here(holder: object = None) -> Playing | None:
+    """Return the run of the calling code or of `holder`, or None if nothing is being recorded.
+
+    Raises:
+        StartOver: The run has diverged.
+    """
     playing = CURRENT.get(OWNERS.get(id(holder), (None, None))[1])
     if playing is not None and playing.run.diverged:
         raise StartOver
@@ -127,6 +147,7 @@ def playing_here(holder: object = None) -> Playing | None:
 
 
 def _call(keeper: Any, method: str, *arguments: Any) -> Awaitable[Any]:
+    """Call a method of a local keeper, or of a Ray actor that is one."""
     function = getattr(keeper, method)
     answer: Awaitable[Any] = getattr(function, "remote", function)(*arguments)
     return answer
@@ -162,12 +183,12 @@ async def play(
     empty = History(group, member, digest(task, "task"))
     playing = Playing(rollouts, await _call(rollouts, "begin", empty))
     try:
-        await playing.call("until_open")  # not inside the loop, whose time limits would run
+        await playing.call("until_open")  # outside the loop, so its time limits do not run
         with suppress(StartOver):
             return await playing.play(loop)
         return await _start_over(rollouts, playing, empty, loop)
     except BaseException:
-        with suppress(Exception):  # the loop's error says more than that of a dead actor
+        with suppress(Exception):  # the loop's error is more useful than a dead actor's
             await playing.call("leave")
         raise
 
@@ -186,11 +207,11 @@ async def _start_over(
 
 
 async def _follow(run: Run, loop: Callable[[], Awaitable[T]]) -> T:
-    """Raises StartOver, whatever the loop has made of it."""
+    """Run the loop, and raise `StartOver` if it diverged, even if the loop caught that."""
     try:
         result = await loop()
     except (Exception, BaseExceptionGroup) as error:
-        # A saved failure must not end every later life as well (E4).
+        # A saved exception must not make the rollout fail again after every restore (E4).
         if run.diverged or run.saw_failure:
             run.diverge(f"it ends with {error!r}")
         raise
@@ -213,19 +234,22 @@ async def recorded(
     *,
     repeat_if: Callable[[T], bool] | None = None,
 ) -> T:
-    """Return `await call()`, or what that returned or raised before the restore.
+    """Return `await call()`, or replay what it returned or raised before the restore.
 
     Use it for model calls, and for tools that keep no state. Outside of `play` it records nothing.
 
     Args:
-        request: JSON of all that decides the reply, such as token ids and sampling parameters,
-            without ids that change with a restart.
+        request: JSON of everything that determines the reply, such as token ids and sampling
+            parameters, without ids that change with a restart.
         call: Makes the call. Its reply must be picklable.
-        repeat_if: Recognises a reply that is no result, such as an aborted generation. Such a reply
-            is neither saved nor returned, and the call is made again (E15).
+        repeat_if: Returns True for a reply that is unusable, such as an aborted generation. Such a
+            reply is neither saved nor returned, and the call is made again (E15).
+
+    Returns:
+        The new or saved reply.
 
     Raises:
-        RuntimeError: `repeat_if` has rejected every reply for a minute of repeats.
+        RuntimeError: `repeat_if` has rejected the first reply and 60 repeats, made a second apart.
     """
     if (playing := playing_here()) is None:
         return await _repeated(call, repeat_if, None)
@@ -237,7 +261,7 @@ async def recorded(
     if outcome is None or (repeat_if and not outcome.raised and repeat_if(outcome.value)):
         reply = await _repeated(partial(_made, playing, key, call, repeat_if), repeat_if, run)
     else:
-        await asyncio.sleep(0)  # a long replay must not hold up the trainer's loop
+        await asyncio.sleep(0)  # a long replay must not block the trainer's event loop
         reply = outcome.result()
     run.returned[key] = True
     return reply
@@ -266,6 +290,7 @@ async def _made(
     call: Callable[[], Awaitable[T]],
     repeat_if: Callable[[T], bool] | None,
 ) -> T:
+    """Make a recorded call once the keeper admits it, and record its outcome."""
     run, enclosing = playing.run, EnclosingCall()
     while not playing.over:
         if await playing.tell("ask", key):
@@ -279,7 +304,7 @@ async def _made(
             reply = await call()
         if not enclosing.used and not (repeat_if and repeat_if(reply)):
             run.record(key, Outcome(reply))
-    except Exception as error:  # noqa: BLE001  the loop gets it
+    except Exception as error:  # noqa: BLE001  re-raised to the loop
         failure = Outcome(error, raised=True)
     finally:
         ENCLOSING_CALL.reset(token)
@@ -301,6 +326,6 @@ def digest(value: Any, what: str) -> str:
     encode = partial(msgspec.json.encode, value, enc_hook=lambda other: as_json(other, what))
     try:
         data = encode(order="sorted")
-    except TypeError:  # only texts are sorted, and a key may be a token id
+    except TypeError:  # only string keys can be sorted, and a key may be a token id
         data = encode()
     return sha256(data).hexdigest()[:32]

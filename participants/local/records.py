@@ -1,4 +1,4 @@
-"""The files of local rollouts in a snapshot.
+"""Reads and writes the files of local rollouts in a snapshot.
 
 A history is stored in parts, one for each save at which it had changed. Snapshots share the parts
 that they have in common, so a save writes only the new turns.
@@ -26,7 +26,10 @@ WHOLE_HISTORIES = "histories"  # what earlier releases wrote in place of the par
 
 @frozen(eq=False)
 class _Part:
-    """What a history gained between two saves. Each instance is its own version as a record."""
+    """What was added to a history between two saves.
+
+    It compares by identity, so the instance itself serves as the version of its keyed record.
+    """
 
     number: int
     history: History
@@ -54,6 +57,7 @@ class StoredHistories:
         part.document(SCHEDULE, strict.write(schedule))
 
     def _divided(self, history: History) -> list[_Part]:
+        """Return a history's parts, reusing those of the last snapshot if it extends them."""
         if parts := self._parts.get(history.name):
             if (before := self.histories[history.name]) is history:
                 return parts
@@ -93,7 +97,7 @@ def read(saved: SavedPart) -> tuple[StoredHistories, Schedule]:
 
 @frozen
 class _LastState:
-    """What the first release saved of a session in place of `states`."""
+    """The single state that the first release saved for a session, in place of `states`."""
 
     state: bytes | None = None
 
@@ -107,6 +111,7 @@ class _WholeRecord:
 
 
 def _from_whole_record(record: Any) -> History:
+    """Convert a record in the format of earlier releases to a `History`."""
     history, whole = msgspec.convert(record, History), msgspec.convert(record, _WholeRecord)
     sessions = dict(history.sessions)
     for name, last in whole.sessions.items():

@@ -1,4 +1,4 @@
-"""The pickled replies of a rollout's recorded calls, each as a delta to an earlier one.
+"""Encodes the pickled replies of a rollout's recorded calls, each as a delta to an earlier one.
 
 Many model clients return the prompt's ids with every reply. Stored in full, those replies would
 grow with the square of the turns.
@@ -16,8 +16,8 @@ from attrs import frozen
 from quiesce.participants.local import deltas
 
 MIN_BYTES = 1024  # a smaller pickle is not worth a search
-GOOD_SHARE = 0.05  # of a pickle: with a delta this small, no other base is tried
-MAX_BASES = 8  # of each kind of reply: two for each conversation that runs in parallel
+GOOD_SHARE = 0.05  # once a delta is below this fraction of its pickle, no other base is tried
+MAX_BASES = 8  # per kind of reply: two for each conversation that runs in parallel
 
 
 @frozen
@@ -28,7 +28,7 @@ class Reply:
     base: str = ""
 
     def id(self) -> str:
-        """Return a digest of the content, so that no delta is ever applied to another base."""
+        """Return a digest of the content, so that a delta is never applied to the wrong base."""
         return sha256(f"{self.base}:".encode() + self.data).hexdigest()[:32]
 
 
@@ -78,11 +78,11 @@ class ReplyCodec:
         return pickled
 
     def remember(self, reply: Reply, pickled: bytes, value: Any) -> None:
-        """Offer a reply as a base for later ones."""
+        """Cache a reply as a possible base for later ones."""
         if len(pickled) < MIN_BYTES:
             return
         recent, reply_id = self._recent[_kind(value)], reply.id()
-        # The base stays, because a parallel branch may continue from it. Its own base is outdated.
+        # Retain the base, since a parallel branch may continue from it, but evict the base's base.
         recent.pop(self._bases.get(reply.base, ""), None)
         recent[reply_id], self._bases[reply_id] = pickled, reply.base
         if len(recent) > MAX_BASES:
@@ -93,4 +93,5 @@ class ReplyCodec:
 
 
 def _kind(value: Any) -> object:
+    """Return a reply's type and, for a dict, its first key, to group similar replies."""
     return type(value), next(iter(value), None) if type(value) is dict else None

@@ -1,4 +1,4 @@
-"""One run of a rollout's loop: answered from its history as far as that goes, then live."""
+"""One run of a local rollout, which replays its saved history and then continues live."""
 
 from __future__ import annotations
 
@@ -26,12 +26,15 @@ log = logger("quiesce.local")
 
 
 class StartOver(BaseException):
-    """Not an Exception, because agent loops catch those and tell the model about them."""
+    """Aborts a run that has diverged from its history.
+
+    It is not an `Exception`, because agent loops catch those and report them to the model.
+    """
 
 
 @frozen
 class Outcome:
-    """Of a call: its result, or the exception that it raised."""
+    """The result of a call, or the exception that it raised."""
 
     value: Any
     raised: bool = False
@@ -42,7 +45,7 @@ class Outcome:
         return self.value
 
     def pickled(self, outside: Named) -> bytes:
-        """Raises ValueError if a result would not come back as it is (E9)."""
+        """Return the pickle, or raise `ValueError` if loading it would change the result (E9)."""
         seen: list[Any] = []
         data = pickles.dumps((self.value, self.raised), outside, seen)
         kinds = () if self.raised else set(map(type, seen))
@@ -54,10 +57,16 @@ class Outcome:
 
 
 class Run:
-    """changes: what the keeper has not been told yet; threads may add to it. unused: saved replies
-    that nobody has asked for. diverged: why this run cannot go on. saw_failure: a saved exception
-    was raised again. is_live: a recorded call has had a new reply. returned: for each recorded call
-    in order, whether the loop got a reply."""
+    """Replays and records the calls of one run.
+
+    Attributes:
+        changes: The changes not yet sent to the keeper. Other threads may append to it.
+        unused: The saved calls that the loop has not made again, with their reply ids.
+        returned: For each recorded call in order, whether the loop received a reply.
+        diverged: Why this run cannot continue, or "".
+        saw_failure: A saved exception was raised again.
+        is_live: A recorded call has received a new reply.
+    """
 
     def __init__(self, history: History) -> None:
         self._history, self._counts = history, Counter[str]()
@@ -68,12 +77,12 @@ class Run:
         self.diverged, self.saw_failure, self.is_live = "", False, False
 
     def numbered(self, call: str) -> str:
-        """Equal calls are told apart by their order."""
+        """Append an occurrence number to a call's key, to tell equal calls apart."""
         self._counts[call] += 1
         return f"{call}#{self._counts[call]}"
 
     def replayed(self, call: str) -> Outcome | None:
-        """None: the call is to be made (E1)."""
+        """Return the call's saved outcome, or None if the call has to be made (E1)."""
         reply = self._history.replies.get(self.unused.pop(call, ""))
         if reply is None or (pickled := self._codec.decode(reply)) is None:
             return None
@@ -85,21 +94,22 @@ class Run:
         self.is_live = True
         try:
             pickled = outcome.pickled({})
-        except Exception as error:  # noqa: BLE001  whatever its class raises
+        except Exception as error:  # noqa: BLE001  user classes may raise anything
             _warn_of_unsaved_reply(outcome, error)
         else:
             self.changes.append(Called(call, self._codec.encode(pickled, outcome.value)))
 
     def outcome(self, reply: bytes, outside: Named) -> Outcome:
+        """Unpickle a saved outcome, and start the rollout over if that fails."""
         try:
             outcome = Outcome(*pickles.loads(reply, outside))
-        except Exception as error:  # noqa: BLE001  whatever its class raises
+        except Exception as error:  # noqa: BLE001  user classes may raise anything
             self.diverge(f"a saved reply cannot be loaded: {error!r}")
         self.saw_failure |= outcome.raised
         return outcome
 
     def open_session(self, state: SessionState, origin: str) -> None:
-        """origin: what tells it from others of its class."""
+        """Start tracking a session, which `origin` distinguishes from others of its class."""
         name = self.numbered(f"{state.holder.kind}:{origin}")
         saved = self._history.sessions.get(name, Session())
         self.sessions[id(state.holder.thing)] = LiveSession(self, name, state, saved)
@@ -111,13 +121,13 @@ class Run:
 
 @frozen
 class SessionCall:
-    """A call of a session.
+    """The identity of one call of a session's method.
 
     Attributes:
         signature: The method and the digest of its JSON arguments.
         arguments: The digest of its arguments that are data but not JSON, or "".
-        is_compared: The signature stands for all arguments. If not, they are trusted until a new
-            model reply may have changed them.
+        is_compared: The signature covers all arguments. If it does not, the others are assumed
+            unchanged until a new model reply may have changed them.
     """
 
     signature: str
@@ -126,8 +136,10 @@ class SessionCall:
 
 
 class LiveSession:
-    """A saved call is skipped only if the state that it left is restored and verified. Otherwise it
-    is made again, and has to give the saved reply (E9, E11).
+    """Replays and records the calls of one session during a run.
+
+    A saved call is skipped only if the state that it left is restored and verified. Otherwise it is
+    made again, and must return the saved reply (E9, E11).
 
     Attributes:
         rerun: Why the session's state is not trusted, or "".
@@ -138,25 +150,26 @@ class LiveSession:
         self._run, self.name, self._state, self.holder = run, name, state, state.holder
         self.is_used = self._has_made_calls = self._has_rerun = False
         self._is_recording = True
-        self._begun: list[SessionCall] = []  # since the state was last taken
+        self._begun: list[SessionCall] = []  # calls begun since the state was last exported
         self._replies: dict[int, bytes] = {}
         self._expected: dict[int, bytes] = {}  # the saved replies of calls that are made again
         self._follow(saved)
 
     def _follow(self, saved: Session) -> None:
+        """Start replaying this saved session from its first call."""
         self._saved, self.rerun = saved, saved.rerun
         self._left, self._states = deque(saved.replies), deque(saved.states)
-        self._calls = 0  # replayed or saved
+        self._calls = 0  # the number of calls replayed or saved so far
         self._export: Export | None = None  # the state after the calls that are being replayed
         self._last_reply = self._last_state = b""
 
     @property
     def halfway(self) -> bool:
-        """Such a session can go no other way (E4)."""
+        """Whether the session is partly replayed, so it must follow its saved calls (E4)."""
         return 0 < len(self._left) < len(self._saved.replies)
 
     def replayed(self, call: SessionCall) -> Outcome | None:
-        """None: the call is to be made."""
+        """Return the call's saved outcome, or None if the call has to be made."""
         if not self.is_used:
             self.is_used = True
             self._state.remember_first()
@@ -191,7 +204,11 @@ class LiveSession:
         return None
 
     def _skip(self) -> Outcome:
-        """Calls that overlapped share one state. It is verified before the first is skipped."""
+        """Return the next saved outcome without making the call, and restore the state after it.
+
+        Calls that overlapped share one state. It is verified before the first of them is skipped,
+        and loaded at the last.
+        """
         saved, reply = self._states[0], None
         is_first, is_last = self._export is None, saved.calls == self._calls
         if self._export is None:
@@ -206,7 +223,7 @@ class LiveSession:
             if is_first:
                 self._export = None
             raise
-        except Exception as error:  # noqa: BLE001  whatever its class raises
+        except Exception as error:  # noqa: BLE001  user classes may raise anything
             self._run.diverge(f"the saved state of {self.holder.kind} cannot be loaded: {error!r}")
         if is_last:
             self._states.popleft()
@@ -216,7 +233,7 @@ class LiveSession:
         return self._run.outcome(self._last_reply, self.holder.outside())
 
     def begin(self, call: SessionCall) -> int:
-        """Returns the number to give to `record`."""
+        """Note that a call is being made, and return the number to pass to `record`."""
         self._has_made_calls = True
         if not self._begun and not self.rerun:
             self._state.begin_calls()
@@ -224,20 +241,23 @@ class LiveSession:
         return len(self._begun) - 1
 
     def place_of_new_call(self, number: int) -> str:
-        """Name a call that has begun, alike in every run. Returns "" if it is a saved call."""
+        """Return a name for a begun call that is the same in every run, or "" for a saved call."""
         is_saved = number in self._expected
         return "" if is_saved else f"{self.name}:{self._calls + number - len(self._expected)}"
 
     def record(self, number: int, outcome: Outcome) -> None:
-        """The state is taken between calls, never during one (E3). A call that is cut off never
-        gets here, so no later state is taken: no reply would explain it."""
+        """Record a call's outcome, and export the state if no other call is in flight (E3).
+
+        A cancelled call never gets here, so no later state is exported. No saved reply would
+        account for that call's effects.
+        """
         if number in self._expected:
             self._compare(number, outcome)
         if not self._is_recording:
             return
         try:
             self._replies[number] = outcome.pickled(self.holder.outside())
-        except Exception as error:  # noqa: BLE001  whatever its class raises
+        except Exception as error:  # noqa: BLE001  user classes may raise anything
             _warn_of_unsaved_reply(outcome, error)
             self._is_recording = False
             return
@@ -251,9 +271,9 @@ class LiveSession:
             self._distrust(f"a method changes its argument {name!r}")
 
     def reset(self) -> bool:
-        """For a start over: the trainer may have made the holder outside of the loop.
+        """Reset the holder before starting over, since it may have been created outside the loop.
 
-        Returns whether the holder is known to be as it was before its first call.
+        Return whether the holder is known to be as it was before its first call.
         """
         if not self.is_used:
             return True
@@ -261,11 +281,12 @@ class LiveSession:
         return (is_verified and not self.rerun) or not self._has_made_calls
 
     def _compare(self, number: int, outcome: Outcome) -> None:
+        """Start the rollout over if a repeated call's outcome differs from the saved one."""
         outside = self.holder.outside()
         saved = self._run.outcome(self._expected[number], outside)
         try:
             again = Outcome(*pickles.loads(outcome.pickled(outside), outside))
-        except Exception:  # noqa: BLE001  the saved reply could be pickled, so this is another
+        except Exception:  # noqa: BLE001  the saved reply was picklable, so this one differs
             again = None
         if again is None or not pickles.are_equal(again, saved, outside):
             self._run.diverge(
@@ -274,6 +295,7 @@ class LiveSession:
             )
 
     def _taken(self, last_reply: Any) -> Session:
+        """Return the calls finished since the last export, together with the state after them."""
         new = [number for number in range(len(self._begun)) if number not in self._expected]
         replies, arguments = [], tuple(self._begun[number].arguments for number in new)
         for number in new:
@@ -289,14 +311,17 @@ class LiveSession:
         try:
             self._check_that_nothing_is_shared()
             export = self._state.export(last_reply)
-        except Exception as reason:  # noqa: BLE001  also whatever its class raises
+        except Exception as reason:  # noqa: BLE001  user classes may raise anything
             self._distrust(str(reason))
             return ()
         delta, self._last_state = deltas.encode(export.data, self._last_state), export.data
         return (State(self._calls, delta, export.fingerprint, export.has_reply, export.untouched),)
 
     def _check_that_nothing_is_shared(self) -> None:
-        """A restore would give each session a copy of its own (E3)."""
+        """Raise `Untrusted` if another session shares a mutable attribute with this one.
+
+        A restore would give each session its own copy (E3).
+        """
         others = [other for other in list(self._run.sessions.values()) if other is not self]
         mine = self.holder.mutable_parts() if others else {}
         for other in others:
@@ -307,6 +332,7 @@ class LiveSession:
                 raise Untrusted(reason)
 
     def _distrust(self, reason: str) -> None:
+        """Stop saving this session's state, so that a restore makes its calls again."""
         self.rerun = self.rerun or reason
         warn_once(
             f"sessions of {self.holder.kind} are not saved, so a restore makes their calls again "

@@ -1,4 +1,4 @@
-"""`checkpointed`: the one line that saves the sessions of an environment class."""
+"""The `checkpointed` decorator, which saves the sessions of an environment class."""
 
 from __future__ import annotations
 
@@ -36,21 +36,28 @@ def checkpointed(
     session: Function | None = None,
     complete: bool = False,
 ) -> Callable[[C], C]:
-    """Class decorator. Inside `play`, each call of these methods is saved with the state it leaves.
+    """Decorate an environment class so that `play` saves its calls and the state after each.
 
-    A restore loads the state and skips the calls. If the pickle may lack some of the state, it
+    A restore loads the state and skips the calls. If the pickle may omit some of the state, it
     makes the calls again instead, and starts the rollout over if a reply differs. The class is
     changed in place, and so are its subclasses.
 
     Args:
-        methods: Every method that changes the session.
+        methods: The names of all methods that change the session.
         leave_out: Attributes that are not saved, such as a tokenizer, and arguments that are not
             compared, such as a random id.
-        session: For an instance that rollouts share. It takes the method's arguments and returns
-            the object or dict that has this rollout's state.
-        complete: Declares that the pickle has all of the session's state, although the class holds
-            a client or calls a server, for example. A restore then trusts it without verification.
+        session: Needed if rollouts share one instance. It takes the method's arguments and returns
+            the object or dict that holds this rollout's state.
+        complete: Declares that the pickle has all of the session's state, even if, for example, the
+            class holds a client or calls a server. A restore then trusts it without verification.
             Test the declaration with `quiesce.testing.check_local_loop`.
+
+    Returns:
+        The class decorator.
+
+    Raises:
+        ValueError: No method is named, a name is not that of a plain method of the class, or
+            `complete` is not a bool.
     """
     if not methods or not all(isinstance(name, str) for name in methods):
         raise ValueError('name the methods that change the session: @checkpointed("reset", "step")')
@@ -61,7 +68,10 @@ def checkpointed(
     wrappers: list[Function] = []
 
     def wrap(kind: Any, *, inherited_init: bool = False) -> None:
-        """An override that ran in a replay would see a state that is not restored yet."""
+        """Wrap the methods of a class and of all its subclasses.
+
+        An unwrapped override would run during a replay and see a state that is not yet restored.
+        """
         names = {**dict.fromkeys(methods, _saving), **({} if session else {"__init__": _claiming})}
         for name, wrapper in names.items():
             function = getattr(kind, name)
@@ -101,6 +111,7 @@ class _Options:
     complete: bool
 
     def watch(self, instance: object) -> OutsideState | None:
+        """Start watching the instance's outside state, unless its pickle is declared complete."""
         if self.complete:
             return None
         outside = OutsideState()
@@ -118,6 +129,7 @@ class _Options:
         made_of: Any,
         outside: OutsideState | None,
     ) -> None:
+        """Open a session for `holder`, identified by `made_of` and by the task's earlier calls."""
         playing.claim(holder)
         names = ("__init__", *self.methods) if self.leave_out else ()
         signatures = [inspect.signature(getattr(type(instance), name)) for name in names]
@@ -130,7 +142,7 @@ class _Options:
 
 @define
 class _Call:
-    """outcome: the saved one, or None until the call has been made."""
+    """One call of a checkpointed method. `outcome` is the saved one, or None until it is made."""
 
     playing: Playing
     session: LiveSession
@@ -140,17 +152,19 @@ class _Call:
 
     @contextmanager
     def made(self) -> Iterator[None]:
+        """Wrap the real call, which the block makes, and record its result or exception."""
         number = self.session.begin(self.call)
         try:
             with current(None):
                 yield
-        except Exception as error:  # noqa: BLE001  the loop gets it
+        except Exception as error:  # noqa: BLE001  re-raised to the loop
             self.outcome = Outcome(error, raised=True)
         assert self.outcome is not None, "the block sets it"
         if name := self.arguments.find_changed():  # a skipped call would not change it (E12)
             self.session.note_changed_argument(name)
         self.session.record(number, self.outcome)
-        if not self.outcome.raised:  # saved with the next call, and so only if the loop survives it
+        # An exception is saved with the next call, and so only if the loop survives it.
+        if not self.outcome.raised:
             self.playing.tell_soon()
 
     def result(self) -> Any:
@@ -162,9 +176,10 @@ class _Arguments:
     """The arguments of one call, as they were when it began.
 
     Attributes:
-        as_json: The text of each, or None if it is not JSON.
-        digests: Of those that are other data, such as arrays and dataclasses. An object that is
-            compared by identity has none, because it is seldom the same in two processes.
+        as_json: The JSON text of each argument, or None if it is not JSON.
+        digests: The digests of arguments that are other data, such as arrays and dataclasses. An
+            object that is compared by identity has none, because it is seldom the same in two
+            processes.
     """
 
     def __init__(self, values: dict[str, Any], holder: object) -> None:
@@ -177,6 +192,7 @@ class _Arguments:
         }
 
     def find_changed(self) -> str:
+        """Return the name of an argument that has changed since the call began, or ""."""
         now = _Arguments(self._values, self._holder)
         texts, new_texts = self.as_json | self.digests, now.as_json | now.digests
         return next((name for name in texts if texts[name] != new_texts[name]), "")
@@ -189,7 +205,10 @@ class _Method:
     options: _Options
 
     def call(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> _Call | None:
-        """None outside of `play`, and inside of another saved call."""
+        """Prepare a call, with its saved outcome if there is one.
+
+        Return None outside `play` or inside another saved call, where nothing is recorded.
+        """
         instance, options = args[0], self.options
         if (playing := playing_here(instance)) is None:
             if enclosing := ENCLOSING_CALL.get():
@@ -203,7 +222,7 @@ class _Method:
             playing.check_first_call(session, self.name)
         given = self.arguments(args, kwargs, holder)
         key = f"{self.name}:{digest(given.as_json, 'arguments')}"
-        if CURRENT.get(None):  # a thread's own context would carry it into other rollouts
+        if CURRENT.get(None):  # a pool thread's context would leak it into other rollouts
             BRANCH.set(digest([BRANCH.get(), session.name, key], "call"))
         data = digest(given.digests, "arguments") if given.digests else ""
         call = SessionCall(key, data, is_compared=None not in given.as_json.values())
@@ -231,6 +250,8 @@ def _json(value: Any) -> str | None:
 
 
 def _saving(function: Function, method: _Method) -> Function:
+    """Wrap a method so that its calls are recorded and replayed."""
+
     @wraps(function)
     async def asynchronous(*args: Any, **kwargs: Any) -> Any:
         if (call := method.call(args, kwargs)) is None:
@@ -253,7 +274,11 @@ def _saving(function: Function, method: _Method) -> Function:
 
 
 def _claiming(init: Function, method: _Method) -> Function:
-    """A session is known by what it was made of, so no other task or sibling gets it (E4)."""
+    """Wrap `__init__` so that it opens a session for the new instance.
+
+    The session is identified by its constructor arguments, so no other task or sibling gets it
+    (E4).
+    """
 
     @wraps(init)
     def __init__(*args: Any, **kwargs: Any) -> None:  # noqa: N807
@@ -263,7 +288,7 @@ def _claiming(init: Function, method: _Method) -> Function:
             return init(*args, **kwargs)  # type: ignore[no-any-return]
         made_of = method.arguments(args, kwargs, args[0]).as_json
         outside = method.options.watch(args[0])
-        with current(None):  # what it calls of itself has to run in every life
+        with current(None):  # methods that the constructor calls must run again in a replay
             init(*args, **kwargs)
         if id(args[0]) not in playing.run.sessions:
             method.options.open(playing, args[0], args[0], made_of, outside)

@@ -16,7 +16,7 @@ from quiesce.participants.local.pickles import Holder
 
 
 class Untrusted(Exception):
-    """The state may be partial, so the session's calls have to be made again. It says why."""
+    """The state may be incomplete, so the session's calls must run again. The message says why."""
 
 
 @frozen
@@ -24,10 +24,11 @@ class Export:
     """A pickled state.
 
     Attributes:
-        fingerprint: Of all that the pickle may lack, "" if there is nothing of that kind, or None
-            if it was not taken.
-        has_reply: The pickle also has the last reply, because the two share an object.
-        untouched: The shared attributes of a loop's own object that the calls did not change.
+        fingerprint: The digest of everything that the pickle may omit. It is "" if there is nothing
+            of that kind, and None if no digest was computed.
+        has_reply: The pickle also contains the last reply, because the two share an object.
+        untouched: For a holder named with `session=`, the attributes that other code also refers to
+            and that the calls did not change.
     """
 
     data: bytes
@@ -37,11 +38,13 @@ class Export:
 
 
 class SessionState:
-    """Moves the state of one holder into pickles and back.
+    """Pickles, restores and verifies the state of one session.
 
     Args:
-        outside: None if the author has declared the pickle complete. Nothing is verified then.
-        parameters: Names in `leave_out` that may mean an argument and no attribute.
+        holder: The object or dict that holds the state.
+        outside: Watches for state outside the session. It is None if the user declared the pickle
+            complete, and then nothing is verified.
+        parameters: The methods' parameter names, which `leave_out` may mean instead of attributes.
         is_loops_own: The holder was named with `session=`, so the loop changes it too.
     """
 
@@ -61,12 +64,12 @@ class SessionState:
         self._shared_parts: dict[str, bytes] = {}
 
     def begin_calls(self) -> None:
-        """Call it before the calls that the next export will follow."""
+        """Note the shared attributes, so that the next export can tell which the calls changed."""
         if self._tracks_shared_parts:
             self._shared_parts = aliases.pickle_shared_parts(self.holder)
 
     def remember_first(self) -> None:
-        """Call it before the session's first call."""
+        """Store the initial state for `reset`. Call this before the session's first call."""
         with suppress(Exception):  # it may have nothing to export yet
             seen: list[Any] = []
             self._first = Export(self.holder.export(seen), None)
@@ -74,17 +77,17 @@ class SessionState:
                 self._first = evolve(self._first, fingerprint=self._fingerprint(seen))
 
     def reset(self) -> bool:
-        """Go back to the state before the first call. Returns whether that is verified."""
+        """Restore the state from before the first call, and return whether that was verified."""
         if self._first is None:
             return False
         try:
             self.holder.put_back(self._first.data)
             return self._outside is None or self._current_fingerprint() == self._first.fingerprint
-        except Exception:  # noqa: BLE001  its import may be why the rollout starts over
+        except Exception:  # noqa: BLE001  a failed load may be why the rollout starts over
             return False
 
     def export(self, reply: Any) -> Export:
-        """Raises Untrusted, also if the state cannot be pickled."""
+        """Pickle the state, or raise `Untrusted` if it may be incomplete or cannot be pickled."""
         seen: list[Any] = []
         try:
             data, fingerprint = self.holder.export(seen), None
@@ -103,8 +106,11 @@ class SessionState:
     def restore(self, export: Export, *, only_verify: bool = False) -> Any:
         """Load a state, and return the reply that was pickled with it, if any.
 
+        Args:
+            only_verify: Check the state, and then put the previous one back.
+
         Raises:
-            Untrusted: The result is not the state that was saved. The holder is as it was before.
+            Untrusted: The result is not the state that was saved. The holder is left unchanged.
         """
         holder, before = self.holder, self.holder.parts()
         undo = None
@@ -144,6 +150,7 @@ class SessionState:
             raise Untrusted(f"{reason}, and the snapshot does not say whether that had changed")
 
     def _find_unwatched(self, outside: OutsideState, seen: list[Any]) -> str:
+        """Describe what a state saved without a fingerprint may have omitted, or return ""."""
         left_out = self.holder.left_out()
         for name in self.holder.leave_out:
             part = left_out.get(name, "" if name in self._parameters else None)
@@ -157,7 +164,7 @@ class SessionState:
         return self._fingerprint(seen)
 
     def _fingerprint(self, seen: list[Any]) -> str:
-        """Return the digest of all that the pickle may lack, or raise Untrusted.
+        """Return the digest of everything that the pickle may omit, or raise `Untrusted`.
 
         Args:
             seen: The instances in the pickle.
@@ -189,12 +196,15 @@ class SessionState:
         return "".join(digests)
 
     def _needs_no_check(self, name: str, part: Any) -> bool:
-        """A left-out id or lock that the constructor made is as good as the one it makes again."""
+        """Return whether a left-out attribute is a scalar or stateless, and was never replaced.
+
+        The constructor makes an equivalent id or lock again after a restore.
+        """
         has_no_state = type(part) in SCALARS or libraries.is_stateless(type(part))
         return has_no_state and name in self._first_left_out and part is self._first_left_out[name]
 
     def _paths(self, seen: list[Any]) -> list[str]:
-        """Return the paths among the attributes of the session and of the instances in it."""
+        """Return the file paths among the attributes of the session and of the instances in it."""
         instances = [one for one in seen if not libraries.is_library(type(one))]
         parts = [*seen, *self.holder.parts().values()]
         parts += [part for one in instances for part in getattr(one, "__dict__", {}).values()]

@@ -1,4 +1,4 @@
-"""Which weights the model serves, and which of them a restore has rolled back (E13, E14)."""
+"""Tracks the policy version being served, and the versions that a restore undid (E13, E14)."""
 
 from __future__ import annotations
 
@@ -36,12 +36,12 @@ class Provenance:
 
 
 class PolicyVersions:
-    """The versions that the trainer has set.
+    """The policy versions that the trainer has set.
 
     Attributes:
-        current: The label of a call that begins now.
+        current: The version with which a call that begins now is labelled.
         is_set: Whether the job has ever set a version. None if its snapshot does not say.
-        by_step: The version that the model served when a step was reported.
+        by_step: The version that the model served when each step was reported.
         is_rollback_pending: The restored labels have not been compared with the checkpoint yet.
     """
 
@@ -50,13 +50,16 @@ class PolicyVersions:
         self.current = 0 if self.is_set is False else UNKNOWN_VERSION
         self.by_step = {int(step): version for step, version in schedule.versions.items()}
         self.is_rollback_pending = bool(self.is_set)
-        self._is_confirmed = False  # by the trainer, since the restore
+        self._is_confirmed = False  # the trainer has set a version since the restore
 
     def set(self, version: int) -> None:
         self.current, self.is_set, self._is_confirmed = version, True, True
 
     def doubt(self) -> None:
-        """The trainer has resumed from a checkpoint about which the snapshot knows nothing."""
+        """Make the version unknown, unless the trainer has set one since the restore.
+
+        Call this when the trainer resumes from a checkpoint that the snapshot knows nothing about.
+        """
         if not self._is_confirmed:
             self.current, self.is_set = UNKNOWN_VERSION, self.is_set or None
 
@@ -86,7 +89,7 @@ class PolicyVersions:
 
 
 def with_rollback(history: History, version: int) -> History:
-    """Mark the calls whose weights are newer than this version."""
+    """Return the history with calls newer than this version marked as rolled back."""
     newer = {call: one for call, one in history.labels.items() if one.policy_version > version}
     marked = {call: evolve(label, rolled_back=True) for call, label in newer.items()}
     return history.labelled(marked) if marked else history

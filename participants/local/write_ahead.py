@@ -19,17 +19,19 @@ from quiesce.participants.trouble import Trouble
 
 log = logger("quiesce.local")
 
-PATIENCE_S = 5.0  # a disk that hangs must not stop the rollouts
-SYNC_INTERVAL_S = 1.0  # a power cut loses this much; a killed process loses nothing
+PATIENCE_S = 5.0  # the longest wait for a write; a hung disk must not stop the rollouts
+SYNC_INTERVAL_S = 1.0  # a power failure loses this much; a killed process loses nothing
 
 
 @define
 class Unlogged:
-    """What has changed since the last entry.
+    """What has changed since the last log entry.
 
     Attributes:
-        rollouts: Their names, in the order of their last changes.
+        rollouts: The names of the changed rollouts, ordered by their last change.
         dropped: Rollouts that were dropped, even if their names are in use again.
+        forgotten: Groups that were forgotten.
+        has_schedule: The next entry must include the complete schedule.
     """
 
     rollouts: dict[str, None] = field(factory=dict)
@@ -39,12 +41,12 @@ class Unlogged:
 
 
 class WriteAhead:
-    """One write is in flight at a time. All that changes meanwhile goes into the next entry.
+    """The log's writer. It has one write in flight, and batches later changes into the next entry.
 
     Args:
-        fence: That of the restore.
-        position: Where the log continues.
-        entry_of: Describes the current state of what has changed.
+        fence: The fence of the restore, which names the first file.
+        position: The position from which the log continues.
+        entry_of: Builds an entry from the current state of whatever has changed.
     """
 
     def __init__(
@@ -73,7 +75,10 @@ class WriteAhead:
         return self._file is not None and not self._is_lagging
 
     def changing(self) -> Unlogged:
-        """Return where to note a change. It is written once the caller yields to the event loop."""
+        """Return the object in which to note a change, and schedule it to be written.
+
+        The write starts once the caller yields to the event loop.
+        """
         if self._unlogged is None:
             self._unlogged = Unlogged()
         if not _is_running(self._writing) and self._file and not self._loop.is_closed():
@@ -91,18 +96,19 @@ class WriteAhead:
             await written
 
     def rotate(self, fence: Fence) -> bytes:
-        """Begin the file that follows the snapshot which is cut now, and return its position."""
+        """Start the file that follows the snapshot being taken, and return its start position."""
         self._frame()
-        # After a failure the log has a gap, so nothing before it may lead to the new file.
+        # After a failure the log has a gap, so no earlier record may chain to the new file.
         position = self._file.position if self._file else secrets.token_bytes(POSITION_BYTES)
         self._file = LogFile(self._access, fence, position)
         return position
 
     def close(self) -> None:
-        """Write no further entry."""
+        """Stop logging, and discard the changes that are not yet in an entry."""
         self._file = self._unlogged = None
 
     def _frame(self) -> None:
+        """Turn the unlogged changes into a record, and queue it for writing."""
         unlogged, self._unlogged = self._unlogged, None
         if unlogged is None:
             return
