@@ -1,1 +1,1 @@
-"""Finds rollouts in snapshots and in kept files. It takes no lock and changes nothing."""
+"""Finds rollouts in snapshots and archive files. It takes no lock and changes nothing."""

@@ -1,4 +1,4 @@
-"""Reads the files of `KeptRollouts`, while a trainer appends to them and people delete old ones."""
+"""Reads the archive files of `KeptRollouts`, which may be appended to or deleted meanwhile."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ BUFFER_BYTES = 1 << 20
 
 
 class KeptLine(NamedTuple):
-    """Where a run is. number: of the line, from 1."""
+    """The location of an archived run. `number` is its line number, counted from 1."""
 
     head: Head
     file: Path
@@ -27,7 +27,7 @@ class KeptLine(NamedTuple):
 
 
 def files_in(folder: Path) -> list[Path]:
-    """The oldest first; none where there is no such folder."""
+    """Return the archive files in a folder, oldest first, or none if the folder does not exist."""
     with contextlib.suppress(FileNotFoundError, NotADirectoryError):
         files = [folder / name for name in sorted(os.listdir(folder)) if SEGMENT.fullmatch(name)]
         return [file for file in files if file.is_file()]
@@ -35,8 +35,10 @@ def files_in(folder: Path) -> list[Path]:
 
 
 def lines_in(file: Path, warn: Warn) -> Iterator[KeptLine]:
-    """Only the beginning of each line is parsed. A torn last line is still being written, or its
-    writer died."""
+    """Yield the location of each run in a file, parsing only the start of each line.
+
+    A torn last line is ignored, because it is still being written or its writer died.
+    """
     offset, problems = 0, 0
     with contextlib.suppress(FileNotFoundError), file.open("rb", BUFFER_BYTES) as lines:
         for number, line in enumerate(lines, start=1):
@@ -54,16 +56,16 @@ def lines_in(file: Path, warn: Warn) -> Iterator[KeptLine]:
 
 
 def _is_torn(line: bytes) -> bool:
-    """An editor may save a whole one without its line break."""
+    """Return whether a line without a newline is incomplete. An editor may drop the newline."""
     try:
         json.loads(line)
     except (ValueError, RecursionError):
-        return b"\r" not in line  # no writer of ours leaves one: `load` says what is wrong
+        return b"\r" not in line  # quiesce writes no CR, so let `load` report that line
     return False
 
 
 def load(line: KeptLine, warn: Warn, depth: Depth) -> Found | None:
-    """None if the line is damaged, or its file has been deleted."""
+    """Load an archived run, or return None if its line is damaged or its file was deleted."""
     try:
         with line.file.open("rb") as file:
             file.seek(line.offset)

@@ -1,4 +1,4 @@
-"""What the data plane's part says of rollouts."""
+"""Reads rollouts' training rows and token-capture rows from a snapshot's data plane part."""
 
 from __future__ import annotations
 
@@ -22,18 +22,21 @@ from quiesce.participants.transfer_queue.contents import CHECKPOINT
 
 
 def training_rows(plane: SavedPart) -> Iterator[tuple[str, Row]]:
-    """Yield the packed rows, by rollout."""
+    """Yield each rollout's id with its packed training row."""
     return ((record.key, content_of(record)[1]) for record in _records(plane, TRAIN))
 
 
 def capture_rows(plane: SavedPart, keys: Collection[str]) -> dict[str, Row]:
-    """Those of these keys that are there."""
+    """Return the token-capture rows that exist for these keys."""
     records = _records(plane, CAPTURE) if keys else ()
     return {it.key: unpack_row(content_of(it)[1]) for it in records if it.key in keys}
 
 
 def pickled_capture_rows(plane: SavedPart, keys: Collection[str]) -> dict[str, Row]:
-    """As `capture_rows`, of TransferQueue's own checkpoint. None where it is not installed."""
+    """Return token-capture rows from TransferQueue's own pickled checkpoint.
+
+    The result is empty if there is no such checkpoint, or TransferQueue is not installed.
+    """
     has_checkpoint = any(f"/{CHECKPOINT}/" in entry.path for entry in plane.files())
     if not (keys and has_checkpoint and find_spec("transfer_queue")):
         return {}
@@ -43,7 +46,7 @@ def pickled_capture_rows(plane: SavedPart, keys: Collection[str]) -> dict[str, R
 
 
 def with_training_row(found: Found, row: Row) -> Found:
-    """A trainer may assemble rows of its own, with any columns."""
+    """Add what a training row says about a rollout. A trainer's own rows may lack any column."""
     history, turns = found.history, row.get("turns")
     if history.result is None and history.error is None:
         cause = next((cause for cause in OUTAGES if cause == row.get(MASKED)), None)

@@ -1,4 +1,4 @@
-"""The rollouts of one snapshot, joined from its parts. Digests are checked as files are read."""
+"""Reads the rollouts of one snapshot by joining its parts. Checksums are verified on reading."""
 
 from __future__ import annotations
 
@@ -33,7 +33,15 @@ from quiesce.storage.format.manifest import Manifest
 
 
 def rollouts_in(snapshot: Path, key: bytes | None, warn: Warn, *, forkable: bool) -> list[Found]:
-    """forkable: with rows and sessions. Raises SnapshotRejected, OSError."""
+    """Return all rollouts in a snapshot.
+
+    Args:
+        forkable: Also load their token-capture rows and sessions.
+
+    Raises:
+        SnapshotRejected: The snapshot cannot be used.
+        OSError: Reading failed.
+    """
     manifest = read_manifest(snapshot, key)
     try:
         return _Snapshot(manifest, snapshot.parent, forkable).rollouts(warn)
@@ -44,14 +52,14 @@ def rollouts_in(snapshot: Path, key: bytes | None, warn: Warn, *, forkable: bool
 
 
 class _Snapshot:
-    """Each step adds what one part knows."""
+    """Collects a snapshot's rollouts. Each `_add_` method merges in one source of information."""
 
     def __init__(self, manifest: Manifest, root: Path, forkable: bool) -> None:
         self._manifest, self._forkable = manifest, forkable
         self._parts = _our_parts(manifest, root)
         self._new = partial(Found, source=manifest.id, incarnation=manifest.fence.incarnation)
         self._found: dict[str, Found] = {}
-        self._row_keys: dict[str, tuple[str, ...]] = {}  # by rollout, of capture rows
+        self._row_keys: dict[str, tuple[str, ...]] = {}  # each rollout's token-capture row keys
         self._programs = set[str]()  # agent servers that run programs
 
     def rollouts(self, warn: Warn) -> list[Found]:
@@ -93,7 +101,7 @@ class _Snapshot:
 
     def _add_entry(self, entry: Rollout, fork: ForkPoint | None) -> None:
         found = self._found.get(entry.rollout_id)
-        if found is None or found.history.run < entry.lineage:  # that history was thrown away
+        if found is None or found.history.run < entry.lineage:  # that history was discarded
             self._row_keys.pop(entry.rollout_id, None)
             finished = entry.held or entry.state == "trained"
             history = History(
@@ -139,7 +147,7 @@ class _Snapshot:
         }
         needed = {key for keys in wanted.values() for key in keys}
         captured = rows.capture_rows(plane, needed)
-        if self._forkable:  # nobody who only looks has anything unpickled
+        if self._forkable:  # plain inspection must never unpickle anything
             captured |= rows.pickled_capture_rows(plane, needed)
         for name, keys in wanted.items():
             its = {key: captured[key] for key in keys if key in captured}
@@ -160,7 +168,7 @@ class _Snapshot:
         self._found[name] = evolve(found, history=evolve(found.history, **of_history))
 
     def _local(self, part: SavedPart) -> Iterator[Found]:
-        """Their replies are pickles, so they can only be counted."""
+        """Yield the local rollouts. Their replies are pickles, so they are only counted."""
         stored, schedule = local_records.read(part)
         ended = set(schedule.finished)
         for played in stored.histories.values():
@@ -173,7 +181,7 @@ class _Snapshot:
 
 
 def _our_parts(manifest: Manifest, root: Path) -> dict[str, SavedPart]:
-    """Those that quiesce's own participants wrote: a plugin might unpickle its part."""
+    """Return the parts that built-in participants wrote, since a plugin might unpickle its part."""
     saved = opened(manifest, root)
     parts = {name: saved.part(name) for name in inspection.OURS if name in manifest.formats}
     ours = {

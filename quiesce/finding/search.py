@@ -1,4 +1,4 @@
-"""Where to look for rollouts, and which of a rollout's runs is the newest."""
+"""Searches snapshots and archive files for rollouts, and picks the newest run of each."""
 
 from __future__ import annotations
 
@@ -27,14 +27,14 @@ from quiesce.storage.folder.key import key_of
 
 log = logger("quiesce.rollouts")
 
-TRIES = 5  # to read the newest snapshot before retention deletes it
+TRIES = 5  # retention may delete the newest snapshot while it is being read
 MAX_WARNINGS = 10
 _NUMBER = re.compile(r"[0-9]+")
 
 
 @frozen
 class Run:
-    """One run of a rollout: what the snapshot has of it, its kept line, or both."""
+    """One run of a rollout, as found in the snapshot, in an archive file, or in both."""
 
     head: Head
     saved: Found | None = None
@@ -42,15 +42,24 @@ class Run:
 
     @property
     def age(self) -> tuple[int, int, bool]:
-        """Greater is newer. Run numbers repeat after a restore of an older snapshot."""
+        """A sort key that is greater for newer runs.
+
+        The incarnation comes first, because run numbers repeat after restoring an older snapshot.
+        """
         return self.head.incarnation, self.head.run, self.kept is not None
 
 
 class Search:
-    """The rollouts below `root`: a root or its URL, a snapshot, a kept folder or a kept file.
+    """The rollouts found at one location. For archived ones, only file positions stay in memory.
 
-    Of kept rollouts only the places are held in memory. forkable: with rows and sessions. Raises
-    `Failed` with what to name instead, SnapshotRejected, OSError.
+    Args:
+        root: A snapshot root or its URL, a snapshot's folder, or an archive folder or file.
+        forkable: Also load token-capture rows and sessions.
+
+    Raises:
+        Failed: There is nothing to read. The message says what to pass instead.
+        SnapshotRejected: The snapshot cannot be used.
+        OSError: Reading failed.
     """
 
     def __init__(
@@ -61,7 +70,7 @@ class Search:
         self.snapshot: str | None = None
         self.saved: list[Found] = []
         self.trainer_stopped = False
-        self._one_snapshot = False  # what has ended since then is not asked for
+        self._one_snapshot = False  # if set, archived runs that the snapshot lacks are omitted
         self.files = [] if snapshot is not None else _kept_files_at(str(root))
         if not self.files:
             self._read_root(str(root), snapshot, key)
@@ -97,14 +106,20 @@ class Search:
         raise Failed(f"{self.snapshot} was deleted while it was read, as were others: try again")
 
     def runs(self, *, every: bool = False) -> list[Run]:
-        """The newest of each rollout, by id: `p2` before `p10`. every: also those that failed, or
-        that a restore has undone."""
+        """Return the newest run of each rollout, in natural order of ids (`p2` before `p10`).
+
+        Args:
+            every: Also return earlier runs, which failed or were undone by a restore.
+        """
         runs = sorted(self._runs(), key=lambda run: (_in_order(run.head.rollout_id), run.age))
         return runs if every else list({run.head.rollout_id: run for run in runs}.values())
 
     def load(self, run: Run, *, brief: bool = False) -> Found | None:
-        """None if its line is damaged or has been deleted. brief: its figures are enough, which
-        are read many times as fast as its journal."""
+        """Load a run, or return None if it is only archived and its line is damaged or deleted.
+
+        Args:
+            brief: Load only the summary figures, which is many times faster than the journal.
+        """
         depth: Depth = "figures" if brief else "rows" if self._forkable else "journal"
         kept, saved = run.kept and kept_files.load(run.kept, self._warn, depth), run.saved
         if kept and saved:
@@ -118,13 +133,13 @@ class Search:
         return filter(None, map(self.load, self.runs()))
 
     def one(self, name: str) -> Found | None:
-        """The newest run that is called so (`names_of`)."""
+        """Load the newest run that has this name, in one of the forms that `names_of` returns."""
         alike = (run for run in self._runs() if name.startswith(run.head.rollout_id))
         runs = sorted((run for run in alike if name in names_of(run.head)), key=lambda run: run.age)
         return self.load(runs[-1]) if runs else None
 
     def _runs(self) -> Iterator[Run]:
-        """The kept ones in the order of their ends, then those of the snapshot."""
+        """Yield the archived runs in the order they ended, and then the snapshot's runs."""
         saved = {run.head.rollout_id: run for run in (Run(f.head, f) for f in self.saved)}
         for file in self.files:
             for line in kept_files.lines_in(file, self._warn):
@@ -138,19 +153,26 @@ class Search:
 
 
 def _in_order(name: str) -> str:
-    """A key by which the numbers in names sort by value."""
+    """Return a sort key that orders the numbers within names by value."""
     return _NUMBER.sub(lambda digits: f"{len(digits[0]):03d}{digits[0]}", name)
 
 
 def _is_line_of(line: KeptLine, run: Run) -> bool:
-    """Is this the finished run that the snapshot knows, mostly without its journal?"""
+    """Return whether an archived line is the same finished run that the snapshot has.
+
+    The snapshot usually has such a run without its journal.
+    """
     finished = run.saved is not None and run.saved.history.finished
     earlier = line.head.incarnation <= run.head.incarnation
     return finished and earlier and line.head.run == run.head.run
 
 
 def _kept_files_at(given: str) -> list[Path]:
-    """If it names a kept folder or file, and no root. Raises `Failed`."""
+    """Return the archive files if `given` is an archive folder or file, and otherwise none.
+
+    Raises:
+        Failed: It is one, but has no readable rollouts.
+    """
     if "://" in given or is_root(path := path_of(given)):
         return []
     if path.is_file() and path.suffix == ".jsonl":
@@ -182,6 +204,9 @@ def read(
         key: The key of a signed root, as for `FolderStore`.
         forkable: Also load `History.rows` and `History.sessions`, which forks need.
         rollout_id: Read only this rollout, if it exists.
+
+    Returns:
+        The histories, ordered by rollout id.
 
     Raises:
         ValueError: There is nothing to read.

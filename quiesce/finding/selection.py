@@ -17,7 +17,10 @@ from quiesce.participants.histories.messages import value_of
 
 
 def facts_of(found: Found) -> dict[str, Any]:
-    """A rollout without its conversation, as JSON. tokens: those that the model generated."""
+    """Return a JSON summary of a rollout, without its conversation.
+
+    Its `tokens` field counts only the tokens that the model generated.
+    """
     history = found.history
     return {
         "id": history.rollout_id,
@@ -56,8 +59,12 @@ NUMBERS: Mapping[str, Callable[[Found], float | None]] = {
 
 @frozen(kw_only=True)
 class Selection:
-    """ranges: by name of a number, both ends included. sort: "id", or such a name; rollouts without
-    that number come last."""
+    """Filters and a sort order for rollouts.
+
+    Attributes:
+        ranges: Inclusive bounds, keyed by a name in `NUMBERS`.
+        sort: "id", or a name in `NUMBERS`. Rollouts that lack that number come last.
+    """
 
     glob: str | None = None
     states: Collection[str] = ()
@@ -69,7 +76,7 @@ class Selection:
     limit: int | None = None
 
     def of(self, runs: Sequence[Run], search: Search) -> Iterator[Found]:
-        """runs: in the order of their ids."""
+        """Yield the selected rollouts in order. `runs` must be sorted by id."""
         if self.sort == "id":
             matching = self._matching(reversed(runs) if self.descending else runs, search)
             chosen = (run for run, _ in matching)
@@ -106,7 +113,7 @@ def _mentions(found: Found, text: str) -> bool:
 
 
 def _texts(value: Any) -> Iterator[str]:
-    """Keys are left out: most are the same in every conversation."""
+    """Yield the strings in a JSON value, except keys, which most conversations have in common."""
     if isinstance(value, dict | list):
         for member in value.values() if isinstance(value, dict) else value:
             yield from _texts(member)

@@ -1,4 +1,4 @@
-"""The folders of Gym servers in a snapshot."""
+"""Reads the folders of Gym servers in a snapshot."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from quiesce.storage.format import names
 
 @frozen
 class Server:
-    """What one server saved."""
+    """One server's files in a snapshot."""
 
     gym: SavedPart
     kind: str
@@ -28,14 +28,18 @@ class Server:
 
 
 def servers_with(gym: SavedPart, kind: str, records: str) -> list[Server]:
-    """Those of this kind that saved records of this name; others may be somebody else's."""
+    """Return the servers of this kind that saved such records. Others may be third-party ones."""
     files = (placement.read_path(entry.path) for entry in gym.files())
     found = {name for its, name, file in files if (its, names.records_in(file)) == (kind, records)}
     return [Server(gym, kind, name) for name in sorted(found)]
 
 
 def sessions_of(server: Server) -> Iterator[dict[str, Any]]:
-    """Each session as one line of sessions.jsonl, its parts put together. Raises ValueError."""
+    """Yield each session in the form of one line of sessions.jsonl, with its parts joined.
+
+    Raises:
+        ValueError: A record is invalid.
+    """
 
     def parts() -> Iterator[tuple[str, int, dict[str, Any], Asked]]:
         for record in server.read("sessions"):
