@@ -19,7 +19,7 @@ ROWS = (
               "W26: control routes need the token",
               f"{OF_ROUTES}::test_every_route_and_method_needs_the_token"),
     Safeguard(f"{SERVERS}/runs/server.py",
-              "self._run_admission.check(request, NO_RUN_TOKEN)  # W13\n        what", "what",
+              "self._run_admission.check(request, NO_RUN_TOKEN)  # before", "pass  # before",
               "W13: a rollout is started by who has its token",
               f"{OF_RUN_TOKEN}::test_without_it_nothing_starts"),
     Safeguard(ROUTES, "if not (self.has_token or self.private):", "if False:",

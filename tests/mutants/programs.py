@@ -20,7 +20,7 @@ ROWS = (
     Safeguard(f"{PROGRAM}/server.py", "if any(place != GATE", "if any(False",
               "P1: a save waits for the model's reply",
               f"{SAVING}::test_a_save_waits_for_the_model_and_keeps_its_reply"),
-    Safeguard(f"{PROGRAM}/life.py", "await run.until_copied()  # P2", "pass  # P2",
+    Safeguard(f"{PROGRAM}/life.py", "await run.until_copied()  #", "pass  #",
               "P2: a program does not move while its files are copied",
               f"{SAVING}::test_a_reply_waits_for_the_copy_and_a_save_does_not"),
     Safeguard(f"{PROGRAM}/saver.py", "if run.journal.version == version:", "if True:",

@@ -108,7 +108,7 @@ ROWS = (
     Safeguard("participants/controller/participant.py", "if may_wait and", "if False and",
               "L13: a save waits for runs that no agent server has",
               f"{SAVES}a_save_just_after_a_server_was_replaced_keeps_every_rollout[agent-0.0]"),
-    Safeguard(f"{CLIENT}/actor.py", "raise Unavailable(why)  # L13", "pass",
+    Safeguard(f"{CLIENT}/actor.py", "raise Unavailable(why)  # The snap", "pass  # The snap",
               "L13: a save aborts if an agent server is started anew after precopy",
               f"{SAVES}a_save_gives_way_to_an_agent_that_is_replaced_after_precopy"),
     Safeguard("participants/controller/participant.py", "may_abort and gym",
