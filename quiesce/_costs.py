@@ -17,8 +17,8 @@ from quiesce.fsm.ports.observer import Outcome
 from quiesce.fsm.ports.outcome import Aborted, NotPaused, Paused, Restored, Saved, Unresolved
 from quiesce.fsm.ports.participant import Participant
 from quiesce.fsm.running.trace import Trace
+from quiesce.participants.controller.controller import RlController
 from quiesce.participants.controller.costs import RESTORE, Costs, Note
-from quiesce.participants.controller.keeper import BookKeeper
 from quiesce.participants.controller.participant import Controller
 from quiesce.participants.controller.recoveries import Waiting
 from quiesce.participants.local.participant import LocalRollouts
@@ -50,7 +50,7 @@ class Accounts:
     def __init__(self, participants: Iterable[Participant], write: Callable[[], None]) -> None:
         participants = tuple(participants)
         states = (each.rl for each in participants if isinstance(each, Controller))
-        self._books = next((rl for rl in states if isinstance(rl, BookKeeper)), None)
+        self._books = next((rl for rl in states if isinstance(rl, RlController)), None)
         self.costs = Costs() if self._books is None else self._books.costs
         self._local = [each for each in participants if isinstance(each, LocalRollouts)]
         for local in self._local:

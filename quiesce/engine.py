@@ -20,8 +20,7 @@ from quiesce.fsm.ports.participant import Participant
 from quiesce.fsm.ports.spelling import check_choice
 from quiesce.fsm.ports.store import Store
 from quiesce.fsm.running.budget import Budget, now_s
-from quiesce.fsm.running.engine import KeptAnchors, Then
-from quiesce.fsm.running.hurry import Finish, HurryingEngine
+from quiesce.fsm.running.engine import Finish, KeptAnchors, SnapshotEngine, Then
 from quiesce.fsm.running.interval import AutoInterval
 from quiesce.fsm.running.performing import AnchorSource
 from quiesce.participants.data_plane.plane import Barrier
@@ -31,7 +30,7 @@ from quiesce.watch import Watch
 log = logger("quiesce")
 
 
-class Engine(HurryingEngine):
+class Engine(SnapshotEngine):
     """Saves and restores the state of its participants. Use it from one event loop.
 
     Args:

@@ -1,32 +1,58 @@
-"""The engine's entry points for saving and restoring."""
+"""The engine, which runs one save, pause or restore at a time.
+
+It has two locks, taken in this order. `_lock` is the right to save or restore, which `exclusive`
+holds for its whole block. `_holds` is the right to hold participants. A pause needs only the
+second, so it can run inside `exclusive` (U5).
+"""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Iterable, Iterator
+import math
+from collections.abc import (
+    AsyncIterator,
+    Awaitable,
+    Callable,
+    Coroutine,
+    Iterable,
+    Iterator,
+    Mapping,
+)
 from contextlib import asynccontextmanager, contextmanager, suppress
-from typing import Literal, overload
+from typing import Any, Literal, TypeGuard, TypeVar, overload
 
-from quiesce.fsm.ports.config import EngineConfig
+from attrs import evolve
+
+from quiesce.fsm.ports.config import Duration, EngineConfig, seconds
 from quiesce.fsm.ports.logs import logger
+from quiesce.fsm.ports.observer import Observer, Outcome
 from quiesce.fsm.ports.outcome import (
+    Aborted,
+    AbortReason,
     Anchor,
+    Cause,
+    PauseFailed,
     Restored,
+    Saved,
     SaveOutcome,
     Skip,
     Skipped,
     SkipReason,
+    Unresponsive,
 )
-from quiesce.fsm.ports.participant import IfDiverged, Participant
+from quiesce.fsm.ports.participant import Generations, IfDiverged, Participant, ranks
+from quiesce.fsm.ports.pause_block import inside_pause
 from quiesce.fsm.ports.spelling import check_choice
 from quiesce.fsm.ports.store import Fence, Store
 from quiesce.fsm.ports.token import RestoreToken
 from quiesce.fsm.running import heap, restore_steps, verdict
-from quiesce.fsm.running.budget import MADE_WAY, Budget
-from quiesce.fsm.running.drive import Drive
+from quiesce.fsm.running.budget import MADE_WAY, Budget, now_s
+from quiesce.fsm.running.drive import Activity, Drive, preflight
 from quiesce.fsm.running.held import Held
-from quiesce.fsm.running.operation import SLOW_STORE, Operation
-from quiesce.fsm.running.pauser import Pauser
+from quiesce.fsm.running.leftovers import Leftovers
+from quiesce.fsm.running.opening import Opening
+from quiesce.fsm.running.operation import SLOW_STORE, Operation, together
+from quiesce.fsm.running.pause_steps import ActivePause, Pausing, check_why
 from quiesce.fsm.running.performing import AnchorSource, Barrier, Setting
 from quiesce.fsm.running.restore_steps import (
     AnchorWanted,
@@ -37,28 +63,62 @@ from quiesce.fsm.running.restore_steps import (
     Restoring,
     SnapshotWanted,
 )
-from quiesce.fsm.running.save_steps import Saving
+from quiesce.fsm.running.save_steps import Saving, ask_first
+from quiesce.fsm.running.trace import Trace
+from quiesce.fsm.running.turn import Holds, Turn
+from quiesce.fsm.tables.hold import INVALID_PHASE
+from quiesce.fsm.tables.pause import HOLDING, PAUSE
 from quiesce.fsm.tables.restore import (
     HANDED_OVER,
     RESTORE,
     RESTORE_HANDING_OVER,
     RESTORE_TAKING_OVER,
 )
-from quiesce.fsm.tables.save import SAVE, SAVE_RELEASE_AT_CUT, SAVE_STAY_PAUSED, STAYING
+from quiesce.fsm.tables.save import (
+    CANCELLED,
+    RULES,
+    SAVE,
+    SAVE_RELEASE_AT_CUT,
+    SAVE_STAY_PAUSED,
+    STAYING,
+)
 from quiesce.fsm.tables.table import Table
 
 log = logger("quiesce.engine")
+
 
 Then = Literal["resume", "stay_paused"]
 Until = Literal["gym_restored"]
 KeptAnchors = Callable[[], Iterable[int]]
 
+LOOK_EVERY_S = 0.05
+SAVE_RETRY_DELAY_S = 0.2
+STOPPING = frozenset({"precopy", "pause", "prepare", "drain"})
+WRITING = frozenset({"commit", "cut", "seal"})
+# These conditions are transient, so another try may succeed.
+PASSING = frozenset(
+    {
+        SkipReason.HELD_OFF,
+        SkipReason.OPTIMIZER_COMMIT,
+        SkipReason.PREVIOUS_CUT_RUNNING,
+        SkipReason.PUBLISH_UNRESOLVED,
+        AbortReason.TRAINER_MOVED,
+        AbortReason.CANCELLED,
+    }
+)
+# A server may have failed since the save began, and the next try can leave it out.
+OF_SERVERS = frozenset({AbortReason.HOLD_LOST, AbortReason.UNAVAILABLE, SkipReason.RELEASE_PENDING})
 
-class SnapshotEngine(Pauser):
+Finish = Callable[[SaveOutcome], Awaitable[None]]
+PAUSE_RETRY_DELAY_S = 3.0
+OutcomeT = TypeVar("OutcomeT", bound=Outcome)
+
+
+class SnapshotEngine:
     """Takes and restores snapshots of its participants.
 
     `save` returns its outcome, and raises only for a bug (`InvariantError`), a wrong call
-    (`ValueError`) or a cancellation.
+    (`ValueError`) or a cancellation. Set `observer`, if needed, before the first operation.
 
     Args:
         kept_anchors: Returns the trainer steps whose checkpoints still exist. The newest snapshot
@@ -78,7 +138,21 @@ class SnapshotEngine(Pauser):
         anchor: AnchorSource | None = None,
         kept_anchors: KeptAnchors | None = None,
     ) -> None:
-        super().__init__(Setting(config, store, self._trainer_anchor, barrier), participants)
+        self.config, self.store = config, store
+        self._setting = Setting(config, store, self._trainer_anchor, barrier)
+        self.participants = tuple(participants)
+        ranks(self.participants)
+        self.observer = Observer()
+        self._last_trace: Trace | None = None
+        self._lock, self._holds = Turn(), Holds()
+        self._leftovers = Leftovers()
+        self._drive: Drive | None = None
+        self._asking: Operation | None = None  # a save in its preflight
+        self._chore: asyncio.Timeout | None = None
+        self._held: Held | None = None
+        self._opening = Opening(self.store)
+        self._handed_over = False
+        self._hurrying: Budget | None = None  # of the deadline save that holds the locks
         self._anchor, self._kept_anchors = anchor, kept_anchors
         self._last_saved: Fence | None = None  # of the newest snapshot known to be published
 
@@ -165,6 +239,7 @@ class SnapshotEngine(Pauser):
         if_diverged: IfDiverged = ...,
         until: Until,
     ) -> RestoreToken: ...
+
     @overload
     async def restore(
         self,
@@ -178,6 +253,7 @@ class SnapshotEngine(Pauser):
         if_diverged: IfDiverged = ...,
         until: None = ...,
     ) -> Restored: ...
+
     async def restore(
         self,
         token: RestoreToken | None = None,
@@ -371,3 +447,360 @@ class SnapshotEngine(Pauser):
         drive = Drive(RESTORE_TAKING_OVER, restoring, {"restore_timeout_s": token.left_s})
         await self._go(drive)
         return verdict.of_restore(drive, restoring)
+
+    # -- save with a deadline (S14 to S16) -------------------------------------------------------
+
+    async def _save_within(
+        self, budget: Budget, then: Then, finish: Finish | None = None
+    ) -> SaveOutcome:
+        """Try to save until it succeeds, fails permanently, or runs out of time.
+
+        The observer receives the outcome of each attempt that began, but a skip only if it is the
+        final outcome.
+
+        Args:
+            finish: Runs once at the end. If the save published, no other operation runs before it.
+        """
+        outcome: SaveOutcome | None = None
+        silent, clearing = list[str](), None
+        try:
+            while outcome is None or _may_pass(outcome, budget):
+                if outcome is not None:
+                    # The trainer may need the locks to continue.
+                    await asyncio.sleep(SAVE_RETRY_DELAY_S)
+                found: tuple[str, ...] = ()
+                if outcome is None or _is_of_servers(outcome):
+                    try:
+                        found = await self._leave_out_silent(budget)
+                    except Skip as skip:
+                        outcome = outcome or Skipped(skip.reason, skip.detail)
+                        break
+                silent += found
+                clearing = clearing or asyncio.ensure_future(self._clear_the_way(budget))
+                outcome = await self._try_in_turn(budget, then, finish, silent, wait=bool(found))
+        finally:
+            if clearing is not None:
+                clearing.cancel()
+        if isinstance(outcome, Skipped) and self._opening.is_open:
+            self.observer.ended(outcome)
+        if finish is not None and not isinstance(outcome, Saved):
+            await finish(outcome)
+        return outcome
+
+    async def _leave_out_silent(self, budget: Budget) -> tuple[str, ...]:
+        """Have the participants leave out their unresponsive servers, and return the names.
+
+        This runs before the locks are taken, because their holder may be waiting for those very
+        servers (S16).
+        """
+        operation, silent = self._operation("save"), list[str]()
+
+        async def ask(participant: Participant) -> None:
+            names = await operation.call(participant, "leave_out_silent", budget.answer_s)
+            silent.extend(names or ())
+
+        asking = together(map(ask, self.participants))
+        limit_s = min(4 * budget.answer_s, budget.last_s - now_s())
+        await ask_first(operation, "leave_out_silent", asking, limit_s)
+        if silent:
+            log.warning("saving without these servers, which are silent: %s", ", ".join(silent))
+        return tuple(sorted(silent))
+
+    async def _try_in_turn(
+        self, budget: Budget, then: Then, finish: Finish | None, silent: list[str], *, wait: bool
+    ) -> SaveOutcome:
+        """Try once. With `wait`, first let the rollouts of newly lost servers move."""
+
+        async def attempt() -> SaveOutcome:
+            self._hurrying = budget
+            try:
+                # Rollouts can move to other servers only while nothing is held (S16).
+                await asyncio.sleep(min(budget.answer_s if wait else 0.0, budget.share_s()))
+                outcome = await self._attempt(then, budget)
+            finally:
+                self._hurrying = None
+            names = tuple(sorted(silent))
+            return evolve(outcome, silent=names) if isinstance(outcome, Saved) else outcome
+
+        try:
+            async with asyncio.timeout_at(budget.last_s) as waiting, self._turn("save_before"):
+                await self.open()
+                waiting.reschedule(None)
+                outcome = await self._observed(attempt(), skips=False)
+                if finish is not None and isinstance(outcome, Saved):
+                    await finish(outcome)
+                return outcome
+        except TimeoutError:
+            if not waiting.expired():
+                raise
+            return self._in_the_way()
+
+    def _in_the_way(self) -> Skipped:
+        """Return a `Skipped` that names what kept this save from getting the locks."""
+        if self._holds.pauses:
+            return Skipped(SkipReason.PAUSED, self._holds.pauses[0])
+        activity = self.activity()
+        what = "exclusive(), or the store" if activity is None else activity.label
+        return Skipped(SkipReason.ATTEMPT_IN_PROGRESS, f"waited for {what}")
+
+    async def _clear_the_way(self, budget: Budget) -> None:
+        """Preempt other operations until cancelled, except a save with an earlier deadline (S15).
+
+        It keeps polling, because more operations may be waiting for the locks ahead of this save.
+        """
+        while True:
+            if self._hurrying is None or self._hurrying.end_s > budget.end_s:
+                self._cut_short(budget)
+            await asyncio.sleep(LOOK_EVERY_S)
+
+    def _cut_short(self, budget: Budget) -> None:
+        """Cancel or speed up the running work once it has used the time that it is allowed."""
+        waited_s, drive = now_s() - budget.begun_s, self._drive
+        if self._chore is not None:
+            if waited_s >= budget.answer_s and not self._chore.expired():
+                self._chore.reschedule(now_s())
+        elif drive is not None and isinstance(drive.performing, Saving):  # this includes pauses
+            step = drive.machine.step or ""
+            allowed_s = dict.fromkeys(STOPPING, 0.0) | dict.fromkeys(WRITING, budget.reserve_s)
+            allowed_s["confirm"] = budget.answer_s
+            if step in RULES.releasing:
+                drive.performing.releasing.hurry(budget.answer_s)
+            elif waited_s >= allowed_s.get(step, math.inf):
+                drive.cancel_step(Cause(step, AbortReason.CANCELLED, None, MADE_WAY))
+
+    # -- pause (specs/pause.md) ------------------------------------------------------------------
+
+    @asynccontextmanager
+    async def paused(
+        self, why: str, *, generations: Generations = "finish", timeout_s: Duration | None = None
+    ) -> AsyncIterator[ActivePause]:
+        """Hold all rollouts at turn boundaries while the block runs, as for a weight update.
+
+        It waits for a save in progress, and writes no snapshot. Rollouts resume when the block ends
+        in any way, or when their leases expire. A hold that is lost does not interrupt the block;
+        check `lost` on the yielded `ActivePause` (U1, U2, U3).
+
+        Args:
+            why: A label for logs and status, such as "weights".
+            generations: "finish" waits for the model calls in flight. "freeze" pauses the model
+                servers in the middle of them (U6).
+            timeout_s: How long rollouts may take to stop. The default is `prepare_timeout_s`.
+
+        Raises:
+            PauseFailed: Not all participants could be held. The block has not run.
+        """
+        check_why(why)
+        check_choice("generations", generations, Generations)
+        left_s = self.config.prepare_timeout_s
+        left_s = left_s if timeout_s is None else seconds("timeout_s", timeout_s)
+        while True:
+            async with self._holds.for_pause(why):
+                pausing = Pausing(self._setting, await self._begin_pause(why), why, generations)
+                drive, end_s = (
+                    Drive(PAUSE, pausing, {"prepare_timeout_s": left_s}),
+                    now_s() + left_s,
+                )
+                try:
+                    await self._park(drive, pausing)
+                except PauseFailed as failed:
+                    left_s = end_s - now_s() - PAUSE_RETRY_DELAY_S
+                    if failed.outcome.cause.code != Unresponsive.CODE or left_s <= 0:
+                        raise
+                else:
+                    held, active = Held(drive), ActivePause(pausing)
+                    try:
+                        with self._holds.inside(), inside_pause(active.fence):
+                            yield active
+                    finally:
+                        await self._end_pause(held, pausing, active)
+                    return
+            # The other servers' rollouts run until the silent one responds or is declared lost
+            # (U14).
+            await asyncio.sleep(PAUSE_RETRY_DELAY_S)
+
+    async def _begin_pause(self, why: str) -> Operation:
+        """Create the pause's operation.
+
+        Raises:
+            ValueError: Its release would start rollouts that must stay paused or await a restore.
+        """
+        await self.open()
+        if snapshot := getattr(self.store, "unrestored", None):
+            raise ValueError(f"{snapshot} has not been restored: call restore() before paused()")
+        await self._make_way()
+        operation = self._operation("pause")
+        operation.fence = fence = await self.store.fence()
+        operation.label = f"pause-{fence.incarnation}-{fence.sequence} ({why})"
+        return operation
+
+    async def _park(self, drive: Drive, pausing: Pausing) -> None:
+        """Run PAUSE until all rollouts are held, or release them and raise `PauseFailed`."""
+        async with self.observer.watching():
+            with heap.undisturbed():
+                await self._go(drive, HOLDING)
+            if not drive.machine.over and not drive.cancelled:
+                return
+            drive.post(CANCELLED)  # in case the cancellation arrived just as the drain ended
+            await drive.go()
+            outcome = verdict.of_failed_pause(
+                drive, pausing, self._leftovers.released(pausing.releasing)
+            )
+        self.observer.ended(outcome)
+        raise PauseFailed(outcome)
+
+    async def _end_pause(self, held: Held, pausing: Pausing, active: ActivePause) -> None:
+        with heap.undisturbed():
+            cancelled = await held.let_go_shielded()
+        async with self.observer.watching():
+            unreleased = self._leftovers.released(pausing.releasing)
+            active.outcome = verdict.of_pause(held.drive, pausing, unreleased)
+        self.observer.ended(active.outcome)
+        if cancelled:
+            raise asyncio.CancelledError
+
+    # -- shared by all operations ----------------------------------------------------------------
+
+    async def open(self) -> None:
+        """Become the store's only writer. `save` and `restore` do this for you (F6)."""
+        if self._handed_over:
+            raise ValueError(
+                "this engine handed its restore over, and the store with it: save in the process "
+                "that took over, or call restore() here to begin anew"
+            )
+        await self._opening.open()
+
+    async def close(self) -> None:
+        """Wait for the operation in progress, then release the store.
+
+        It waits at most 10 s for threads that earlier saves left running, and logs those that
+        remain. Rollouts that stay paused are not released, but resume when their leases expire.
+        """
+        async with self._turn("close"):
+            if self._held is not None:
+                await self._held.leave()
+                self._held = None
+            await self._leftovers.end()
+            self.observer.closing()
+            await self._opening.close()
+
+    async def let_go(self) -> Mapping[str, frozenset[str]]:
+        """End the hold of `save(then="stay_paused")` or `restore(until=...)`. Safe to repeat.
+
+        After such a save, all rollouts resume. After such a restore, this process only stops
+        renewing the leases.
+
+        Returns:
+            The servers that have not confirmed their release, as in `Saved.unreleased`.
+
+        Raises:
+            InvariantError: A bug occurred during the hold.
+        """
+        held = self._held
+        if held is None:
+            return {}
+        await held.let_go()
+        self._held = None
+        saving = held.drive.performing
+        silent: Mapping[str, frozenset[str]] = {}
+        if isinstance(saving, Saving):
+            silent = self._leftovers.released(saving.releasing)
+        verdict.raise_bug(held.drive)
+        return silent
+
+    @property
+    def handed_over(self) -> bool:
+        """Whether this engine has passed its restore and the store to another process (R8)."""
+        return self._handed_over
+
+    @property
+    def last_trace(self) -> Trace | None:
+        """The timeline of the latest operation, even if it is still in progress."""
+        return self._last_trace
+
+    def activity(self) -> Activity | None:
+        """Return what the engine is doing now, or None if it is idle."""
+        if self._drive is not None and not self._drive.machine.over:
+            return self._drive.activity()
+        if (asking := self._asking) is not None:
+            return preflight(asking, {**asking.waiting, **self._leftovers.waiting})
+        return None
+
+    @asynccontextmanager
+    async def _turn(self, what: str) -> AsyncIterator[None]:
+        """Hold both locks. Raises ValueError if the caller would wait for itself."""
+        self._holds.refuse_inside(what)
+        async with self._lock.take(what), self._holds.lock:
+            yield
+
+    async def _make_way(self) -> None:
+        """End the background hold of an earlier operation, such as the first half of a restore.
+
+        Raises:
+            ValueError: Rollouts are staying paused after a save. They are not released.
+        """
+        if self._held is not None and not self._handed_over and not self._held.over:
+            raise ValueError("rollouts stay paused since the last snapshot: call let_go() first")
+        await self.let_go()
+        self._handed_over = False
+
+    @asynccontextmanager
+    async def _doing_chore(self, timeout_s: float | None = None) -> AsyncIterator[asyncio.Timeout]:
+        """Run work outside a table, which a save with a deadline may time out early (S15)."""
+        try:
+            async with asyncio.timeout(timeout_s) as self._chore:
+                yield self._chore
+        finally:
+            self._chore = None
+
+    async def _observed(
+        self, operation: Coroutine[Any, Any, OutcomeT], *, skips: bool = True
+    ) -> OutcomeT:
+        """Run the operation under the observer, and end any new background hold if it raises.
+
+        A caller that gets no outcome cannot know that it has to call `let_go` (S11, R8).
+
+        Args:
+            skips: Whether to report `Skipped` outcomes to the observer too.
+        """
+        held_before = self._held
+        try:
+            async with self.observer.watching():
+                outcome = await operation
+            if skips or not isinstance(outcome, Skipped):
+                self.observer.ended(outcome)
+        except (Exception, asyncio.CancelledError):
+            if self._held is not held_before:
+                await self.let_go()
+            raise
+        return outcome
+
+    def _operation(self, kind: str) -> Operation:
+        trace = Trace(kind, asyncio.get_running_loop().time)
+        operation = Operation(kind, self.participants, trace)
+        operation.lease_s = self.config.lease_s
+        operation.left_behind = self._leftovers.take
+        return operation
+
+    async def _go(self, drive: Drive, until: str | None = None) -> None:
+        self._drive, self._last_trace = drive, drive.operation.trace
+        try:
+            await drive.go(until)
+        except BaseException:
+            self._drive = None
+            raise
+
+
+def _may_pass(outcome: SaveOutcome, budget: Budget) -> TypeGuard[Skipped | Aborted]:
+    """Return whether another try may succeed in the time that is left."""
+    if (
+        not isinstance(outcome, Skipped | Aborted)
+        or now_s() + 2 * SAVE_RETRY_DELAY_S >= budget.last_s
+    ):
+        return False
+    return outcome.reason in PASSING or _is_of_servers(outcome)
+
+
+def _is_of_servers(outcome: Skipped | Aborted) -> bool:
+    """Return whether a failed or restarted server may have caused this outcome."""
+    was_restarted = isinstance(outcome, Aborted) and outcome.cause.code == INVALID_PHASE
+    return was_restarted or outcome.reason in OF_SERVERS

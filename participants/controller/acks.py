@@ -16,7 +16,7 @@ from quiesce.participants.controller.gym_calls import answer_of
 from quiesce.participants.trouble import Trouble
 
 if TYPE_CHECKING:
-    from quiesce.participants.controller.keeper import BookKeeper
+    from quiesce.participants.controller.controller import RlController
 
 _log = logger("quiesce.acks")
 BATCH = 256  # results per message
@@ -24,7 +24,7 @@ SEND_TIMEOUT_S = 10.0
 
 
 class AckOutbox:
-    def __init__(self, rl: BookKeeper) -> None:
+    def __init__(self, rl: RlController) -> None:
         self._rl = rl
         self.trouble = Trouble(_log)
         self._busy = asyncio.Lock()  # One sender at a time, so that no result is sent twice.

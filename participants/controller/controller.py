@@ -16,39 +16,89 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import (
+    AsyncIterator,
+    Awaitable,
+    Callable,
+    Collection,
+    Iterable,
+    Iterator,
+    Mapping,
+    Sequence,
+)
+from contextlib import asynccontextmanager
 from itertools import chain
 from pathlib import Path
 from typing import Any, cast
 
+from attrs import evolve
+
 from quiesce.fsm.ports.logs import logger
-from quiesce.fsm.ports.outcome import InvariantError, Refused, Unavailable
+from quiesce.fsm.ports.outcome import Anchor, InvariantError, Refused, Unavailable
 from quiesce.participants.controller import restoring
+from quiesce.participants.controller.acks import AckOutbox
+from quiesce.participants.controller.anchors import AnchorCheck
 from quiesce.participants.controller.arrays import with_arrays
-from quiesce.participants.controller.costs import UNUSED
-from quiesce.participants.controller.forking import Forking
+from quiesce.participants.controller.costs import UNUSED, Costs
+from quiesce.participants.controller.dispatch import Bell, DispatchGate
+from quiesce.participants.controller.forks import ForkedGroups
 from quiesce.participants.controller.gym_calls import GymCalls, Recovers, answer_of
 from quiesce.participants.controller.join import NOT_IN_GYM, mismatch
-from quiesce.participants.controller.loader import Loader
-from quiesce.participants.controller.restoring import GAVE_UP
+from quiesce.participants.controller.loader import Loader, starts_anew
+from quiesce.participants.controller.losses import RestoreLosses, discarded_work
+from quiesce.participants.controller.reconciler import Reconciler
+from quiesce.participants.controller.recoveries import Recoveries, Waiting
+from quiesce.participants.controller.recovery_ledger import Ledger, Slot
+from quiesce.participants.controller.replay_index import ReplayIndex
+from quiesce.participants.controller.restoring import GAVE_UP, RESTORED, Books, balance
 from quiesce.participants.controller.results import Assemble, put_row
 from quiesce.participants.controller.rollout import MASKED, Rollout
 from quiesce.participants.controller.routing import Route, candidates
+from quiesce.participants.controller.state import Found, Loaded, Records, RlCut
 from quiesce.participants.controller.training_rows import Rollbacks, assemble, marked, owned
 from quiesce.participants.controller.turns import live_turns, tokens_in
-from quiesce.participants.data_plane.packed import PackedRow, get_packed, unpack_row
+from quiesce.participants.cutoff import Cutoff
+from quiesce.participants.data_plane.packed import (
+    PackedRow,
+    get_packed,
+    put_packed,
+    unpack_row,
+    with_packed_lists,
+)
 from quiesce.participants.data_plane.plane import CAPTURE, TRAIN, Barrier, DataPlane
+from quiesce.participants.gym.protocol.branching import NOT_FORKABLE
 from quiesce.participants.gym.protocol.merge import some
-from quiesce.participants.gym.protocol.placement import home
-from quiesce.participants.gym.protocol.wire import RunReply, RunRequest, capture_key, explained
+from quiesce.participants.gym.protocol.placement import home, service_of
+from quiesce.participants.gym.protocol.values import as_json
+from quiesce.participants.gym.protocol.wire import (
+    RunId,
+    RunReply,
+    RunRequest,
+    capture_key,
+    explained,
+)
+from quiesce.participants.gym.servers.policy.formats.reply_format import Action
+from quiesce.participants.histories.forking import ForkPoint, actions_for
+from quiesce.participants.histories.history import History
+from quiesce.participants.histories.kept import KeptRollouts
+from quiesce.participants.histories.live import (
+    TIMEOUT_S,
+    Forks,
+    history_of,
+    rows_at_hand,
+    with_plain_rows,
+)
+from quiesce.participants.trouble import Trouble
 
 _log = logger("quiesce.controller")
+
 RETIRE_TIMEOUT_S = 30.0
 # A run is briefly not `adrift` during each retry, so several polls in a row must find none.
 POLL_S, CALM_POLLS = 0.1, 3
+SAMPLE_ROWS = 16  # rows sampled to estimate the tokens per turn
 
 
-class RlController(Forking):
+class RlController:
     """Tracks each rollout from drawing its prompt to training on it. It implements `RlState`.
 
     A `RolloutPump` runs its rollouts, and the trainer calls `claim`, `rows` and `commit`. Nothing
@@ -104,11 +154,25 @@ class RlController(Forking):
             )
         if max_outages < 0:
             raise ValueError(f"max_outages is {max_outages!r}: it must be 0 or more")
-        super().__init__(
-            plane, barrier, gym, loader,
-            servers=servers or (), group_size=group_size,
-            max_start_overs=max_start_overs, turns=turns, keep_rollouts=keep_rollouts,
-        )  # fmt: skip
+        self.plane, self.barrier, self.gym, self.loader = plane, barrier, gym, loader
+        self._servers, self._turns = tuple(servers or ()), turns
+        self.max_start_overs = max_start_overs
+        self._first = loader.state_dict()  # the position for a start without a snapshot
+        self.ledger, self.replay, self.forks = Ledger(), ReplayIndex(), ForkedGroups()
+        self.group_size, self.costs = group_size, Costs()
+        self.losses, self.recoveries = RestoreLosses(self.costs), Recoveries(self.costs)
+        self._anchors = AnchorCheck()
+        self.adrift = set[str]()  # rollouts that may currently be on no agent server
+        self.backoffs = Cutoff()  # the retry delays of those rollouts, by agent server
+        self.incarnation = 0
+        self._replaced: int | None = None  # the incarnation before the restore in progress
+        self.gate, self.bell = DispatchGate(), Bell()
+        self.outbox, self.reconciler = AckOutbox(self), Reconciler(self)
+        self._clearing = Trouble(_log)
+        self.committing = False
+        self._kept = None if keep_rollouts is None else KeptRollouts(keep_rollouts)
+        # One fork at a time, because a group's name is reserved only after its rows are stored.
+        self._forking = asyncio.Lock()
         self._assemble, self._route = assemble, route
         self.dropping = list[str]()  # the groups that are being dropped
         self._losses_settled, self._unsaved = 0, cast("Collection[str]", ())
@@ -506,3 +570,348 @@ class RlController(Forking):
                 await self._clear(slot)
         finally:
             self.committing = False
+
+    # -- requests, histories and forks -----------------------------------------------------------
+
+    def in_flight(self, request: RunRequest) -> Rollout | None:
+        """Return the ledger entry of this request's run, or None if it is no longer in flight.
+
+        That is so once the run has finished, or was dropped, replaced or ended by a restore.
+        """
+        entry = self.ledger.get(request.rollout_id)
+        if entry is None or entry.state != "dispatched":
+            return None
+        return entry if request.run == RunId(self.incarnation, entry.attempt_index) else None
+
+    def _request(self, entry: Rollout) -> RunRequest:
+        point = self.forks.points.get(entry.group)
+        may_begin = point is not None and entry.expect in ("fresh", "recovery")
+        return RunRequest(
+            rollout_id=entry.rollout_id,
+            attempt_index=entry.attempt_index,
+            incarnation=self.incarnation,
+            lineage=entry.lineage,
+            expect=entry.expect,
+            expect_call=entry.expect_call,
+            task=point.task if point else self._task(entry.prompt, entry.generation),
+            past=point.past(entry.rollout_id, entry.generation) if point and may_begin else None,
+            with_journal=self._kept is not None,
+        )
+
+    def _task(self, prompt: int, generation: object) -> dict[str, Any]:
+        return {**self.loader.task(prompt), "generation": generation}
+
+    async def keep(self, request: RunRequest, reply: RunReply) -> None:
+        """Archive the history of a run that has ended, if `keep_rollouts` is set.
+
+        Call it before `finish`, which clears the capture rows. A failure only logs a warning, and
+        does not affect the rollout.
+        """
+        if self._kept is None or (entry := self.in_flight(request)) is None:
+            return
+        try:
+            rows = await rows_at_hand(self.plane, reply.rows)
+            history = History.of_reply(
+                reply, prompt=entry.prompt, agent=service_of(entry.server), rows=rows
+            )
+        except (OSError, TimeoutError, ValueError) as error:
+            _log.warning("%s is not kept: %s", reply.rollout_id, error)
+        else:
+            await self._kept.keep(history, request.incarnation)
+
+    async def history(self, rollout_id: str) -> History:
+        """Return the history so far of a rollout that is in flight.
+
+        Raises:
+            Refused: No server has this rollout. The code is `unknown_rollout`.
+        """
+        return with_plain_rows(await self._packed_history(rollout_id))
+
+    async def _packed_history(self, rollout_id: str) -> History:
+        entry = self.ledger.get(rollout_id)
+        history = await history_of(cast("Forks", self.gym), self.plane, rollout_id)
+        return evolve(history, prompt=None if entry is None else entry.prompt)
+
+    async def fork(
+        self,
+        parent: History | str,
+        turn: int | None = None,
+        *,
+        n: int | None = None,
+        actions: Sequence[Action | None] | None = None,
+    ) -> str:
+        """Add a group whose rollouts share the first turns of a parent, and return its name.
+
+        The group is run, saved and claimed like any other.
+
+        Args:
+            parent: A history, or the id of a rollout that is in flight.
+            turn: How many of the parent's turns they share. The default is all finished turns.
+            n: How many rollouts to add. The default is one for each action, or else `group_size`.
+            actions: The model's next reply in each fork. For None, the model is called.
+
+        Raises:
+            ValueError: An argument is invalid.
+            Refused: The parent cannot be forked. The code is `not_forkable`.
+        """
+        actions = actions_for(self.group_size if n is None and actions is None else n, actions)
+        if len(actions) <= self.max_masked:
+            raise ValueError(f"a group needs more than max_masked={self.max_masked} forks")
+        incarnation, servers = self.incarnation, await self.agents()
+        history = await self._packed_history(parent) if isinstance(parent, str) else parent
+        point = ForkPoint.of(history, turn, actions)
+        prompt = self._prompt_of(history, point)
+        shared = {key: with_packed_lists(history.rows[key]) for key in point.rows}
+        async with self._forking:
+            group = self.forks.next_name(prompt)
+            names = [f"{group}_g{index}" for index in range(len(actions))]
+            first = RunRequest(
+                rollout_id=names[0], attempt_index=0, incarnation=incarnation, lineage=0,
+                expect="fresh", past={"sessions": point.sessions},
+            )  # fmt: skip
+            # Fail now if a server refuses the fork.
+            await cast("Forks", self.gym).offer(first, TIMEOUT_S)
+            async with self.change("draw", incarnation) as slot:
+                if slot is None:
+                    raise Refused(RESTORED, f"{point.parent} is not forked: the job was restored")
+                copies = (point.copies(name, shared).items() for name in names)
+                if rows := dict(chain.from_iterable(copies)):
+                    await put_packed(self.plane, CAPTURE, rows, {})
+                turns = range(self.forks.made, self.forks.made + len(names))
+                self.ledger.reserve(slot, group, prompt, [servers[n % len(servers)] for n in turns])
+                self.forks.add(group, point)
+        return group
+
+    def _prompt_of(self, parent: History, point: ForkPoint) -> int:
+        """Return the parent's prompt index, or raise `Refused` if forks could not be trained on."""
+        prompt, generation = parent.prompt, point.task.get("generation")
+        if prompt is None or as_json(self._task(prompt, generation), "task") != point.task:
+            why = "its task is not in this controller's loader. Fork it with a Runner."
+        elif not parent.rows.keys() >= set(point.rows):
+            why = "its token-capture rows were not loaded. Read it with forkable=True."
+        else:
+            return prompt
+        raise Refused(NOT_FORKABLE, f"{point.parent}: {why}")
+
+    # -- state -----------------------------------------------------------------------------------
+
+    @property
+    def step(self) -> int:
+        """The last training step that was committed."""
+        return self.ledger.totals.trained_step
+
+    @property
+    def open_groups(self) -> int:
+        """The number of groups that are neither trained nor dropped."""
+        totals = self.ledger.totals
+        return self.loader.drawn + self.forks.made - totals.trained - sum(totals.dropped.values())
+
+    @property
+    def owes(self) -> bool:
+        """Whether any results remain to be acknowledged, or any rows to be cleared."""
+        return bool(self.ledger.owed() or self.ledger.uncleared())
+
+    @property
+    def troubles(self) -> int:
+        """The number of consecutive failures to acknowledge results, plus those to clear rows."""
+        return self.outbox.trouble.count + self._clearing.count
+
+    # -- RlState -------------------------------------------------------------------------------
+
+    def stop_dispatch(self) -> None:
+        self.gate.close()
+
+    def open_dispatch(self, unavailable: frozenset[str]) -> None:
+        if self._replaced is not None:
+            self.recoveries.clear()  # Run numbers repeat after a restore.
+        self._replaced = None
+        self.losses.report()
+        self.gate.open(unavailable)
+        self.bell.ring()
+
+    async def flush_acks(self, limit_s: float) -> int:
+        return await self.outbox.flush(limit_s)
+
+    def state(self) -> RlCut:
+        counts = self.conservation()
+        place = self.loader.state_dict()
+        late_steps = self._anchors.late_steps(self.replay)
+        books = Books(self.ledger, self.replay, place, self.costs.saved(), self.forks, late_steps)
+        finished = [entry for entry in self.ledger.entries() if not entry.unfinished]
+        return RlCut(
+            books.records(),
+            counts,
+            settled=tuple(entry.rollout_id for entry in finished),
+            train=tuple(entry.row_key for entry in finished if entry.held),
+        )
+
+    async def load(self, state: Records | None, found: Found | None) -> Loaded:
+        books = Books.read(state) if state is not None else Books(loader=self._first)
+        loaded = Loaded()
+        if found is not None:
+            # Use the keys that were restored, not those that remain. A row that was deleted since
+            # then must not look like one that the snapshot never had. It fails the restore later,
+            # when the data plane reconciles.
+            capture, train = found.data_plane.get("_capture"), found.data_plane.get("_train")
+            books, loaded = restoring.resolve(
+                books,
+                found,
+                await self.plane.keys(CAPTURE) if capture is None else capture,
+                await self.plane.keys(TRAIN) if train is None else train,
+                servers=await self.agents(),
+                max_start_overs=self.max_start_overs,
+                rows_saved=capture is not None and train is not None,
+                other_prompts=starts_anew(self.loader, books.loader),
+            )
+        discarded = await discarded_work(self.plane, loaded)
+        # Let running mutations finish on the state that they began with.
+        async with self.barrier.cut():
+            self._replace(books)
+            self.losses.roll_back()
+            if found is not None:
+                self._replaced, self.incarnation = self.incarnation, found.incarnation
+                self.losses.stage(loaded, len(self._generated(loaded.keep_capture)), discarded)
+            elif self._replaced is not None:  # After a rollback, the earlier runs continue.
+                self.incarnation, self._replaced = self._replaced, None
+        return loaded
+
+    # -- Watched -------------------------------------------------------------------------------
+
+    def changes(self) -> object:
+        if self._turns is None:
+            return None if self.ledger.sent() else self.barrier.mutations
+        return self.barrier.mutations, self._turns()
+
+    # -- Anchored ------------------------------------------------------------------------------
+
+    def anchor_saved(self, anchor: Anchor | None) -> None:
+        self._anchors.observe(anchor, self.replay)
+        self._anchors.warn_of_mismatch(self.replay, self.ledger.totals)
+
+    def anchor_restored(self, anchor: Anchor | None) -> None:
+        self._anchors.observe(anchor, self.replay)
+
+    # -- costs ---------------------------------------------------------------------------------
+
+    async def see_progress(self) -> None:
+        """Record the job's progress in `costs`.
+
+        It does nothing while dispatch is stopped, because a restore may be replacing the rows.
+
+        Raises:
+            OSError: The data plane failed. It may be a TimeoutError.
+        """
+        if self.gate.closed:
+            return
+        ledger, keys = self.ledger, list(await self.plane.keys(CAPTURE))
+        sample = keys[:: len(keys) // SAMPLE_ROWS + 1]
+        tokens = await tokens_in(self.plane, sample)
+        if ledger is self.ledger and not self.gate.closed:
+            turns = live_turns(self._generated(keys), ledger.entries())
+            self.costs.see(turns, tokens / (len(sample) or 1))
+            self.recoveries.see_turns(keys, ledger)
+
+    def waiting(self) -> Waiting:
+        """Return the rollouts that wait for a lost or unreachable server. It is thread-safe."""
+        entries = filter(None, map(self.ledger.get, self.adrift.copy()))
+        adrift = {entry.rollout_id: entry.server for entry in entries if entry.unfinished}
+        rollouts = self.recoveries.waiting(self.ledger) | adrift.keys()
+        servers = {*self.recoveries.unreachable, *adrift.values()} if rollouts else ()
+        return Waiting(len(rollouts), tuple(sorted(servers)))
+
+    def _generated(self, keys: Iterable[str], members: Iterable[Rollout] | None = None) -> set[str]:
+        """Return these capture rows without those that unfinished forks copied from a parent."""
+        own = set(keys)
+        entries = self.ledger.entries() if members is None else members
+        return own.difference(self.forks.shared_rows(entries, own))
+
+    # -- changes -------------------------------------------------------------------------------
+
+    @asynccontextmanager
+    async def mutation(self, kind: str) -> AsyncIterator[Slot]:
+        """Enter a barrier mutation, and yield the `Slot` that the ledger's methods require.
+
+        Args:
+            kind: The mutation's label, which the ledger checks.
+        """
+        async with self.barrier.mutation(kind):
+            slot = Slot(kind)
+            try:
+                yield slot
+            finally:
+                slot.close()
+                self.bell.ring()
+
+    @asynccontextmanager
+    async def change(self, kind: str, incarnation: int) -> AsyncIterator[Slot | None]:
+        """Enter a barrier mutation like `mutation`, unless a restore has made the change stale.
+
+        It yields None instead of a `Slot` if a restore has replaced the state since the change was
+        requested. The caller must then change nothing (R3).
+
+        Args:
+            kind: The mutation's label, which the ledger checks.
+            incarnation: The incarnation in which the change was requested.
+        """
+        async with self.mutation(kind) as slot:
+            yield slot if incarnation == self.incarnation else None
+
+    async def tend(self) -> None:
+        """Send pending acknowledgements, clear unneeded rows, and reconcile if that is due.
+
+        It does nothing while dispatch is stopped.
+        """
+        await self.outbox.flush_while_open()
+        if self.ledger.uncleared() and not self.gate.closed:
+            async with self.mutation("clear") as slot:
+                await self._clear(slot)
+        await self.reconciler.run_if_due()
+
+    def conservation(self) -> dict[str, int]:
+        """Return how many drawn prompts are in each state.
+
+        Raises:
+            InvariantError: A prompt is missing or counted twice.
+        """
+        return balance(self.ledger, self.replay, self.loader.drawn, self.forks.made)
+
+    # -- helpers -------------------------------------------------------------------------------
+
+    async def agents(self) -> Sequence[str]:
+        """Return the agent servers that rollouts are sent to."""
+        if not self._servers:
+            self._servers = tuple(await self.gym.agents())
+        return self._servers
+
+    def _replace(self, books: Books) -> None:
+        """Replace the state. If the new one is inconsistent, raise ValueError and keep the old."""
+        before = self.loader.state_dict()
+        try:
+            if books.loader is not None:
+                self.loader.load_state_dict(books.loader)
+            balance(books.ledger, books.replay, self.loader.drawn, books.forks.made)
+        except (ValueError, InvariantError) as error:
+            self.loader.load_state_dict(before)
+            raise ValueError(str(error)) from error
+        self.ledger, self.replay, self.forks = books.ledger, books.replay, books.forks
+        self.costs.load(books.costs)
+        self.bell.ring()
+
+    async def _clear(self, slot: Slot) -> None:
+        """Delete the rows that are no longer needed. After a failure, the next call retries them.
+
+        Nothing is deleted while dispatch is stopped. Gym's part may name these rows, and the
+        snapshot must contain every row that it names.
+        """
+        if self.gate.closed:
+            return
+        owing = self.ledger.uncleared()
+        over = [entry.row_key for entry in owing if entry.row_key and entry.over]
+        try:
+            await self.plane.clear(CAPTURE, [key for entry in owing for key in entry.rows])
+            await self.plane.clear(TRAIN, over)
+        except (OSError, TimeoutError) as error:
+            self._clearing.met(f"Could not delete the rows of {len(owing)} rollouts", error)
+            return
+        self._clearing.over()
+        self.ledger.cleared(slot, owing)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from tests.mutants.safeguard import Safeguard
 
-BUDGET, HURRY = "fsm/running/budget.py", "fsm/running/hurry.py"
+BUDGET, ENGINE = "fsm/running/budget.py", "fsm/running/engine.py"
 OF_SAVE = "tests/unit/quiesce/test_save_before.py"
 OF_JOB = "tests/http_faults/test_save_before.py"
 IN_TIME = f"{OF_SAVE}::test_it_is_over_in_time_whatever_hangs"
@@ -20,25 +20,25 @@ ROWS = (
               "S14: stragglers are given up before the deadline", RESERVE),
     Safeguard(BUDGET, "2 * self.write_s", "0",
               "S14: the reserve follows what writing took", RESERVE),
-    Safeguard(HURRY, "outcome.reason in PASSING", "False",
+    Safeguard(ENGINE, "outcome.reason in PASSING", "False",
               "S14: an optimizer step does not cost the last snapshot",
               f"{OF_SAVE}::test_it_tries_again_after_an_optimizer_step"),
-    Safeguard(HURRY, "dict.fromkeys(STOPPING, 0.0)", "{}",
+    Safeguard(ENGINE, "dict.fromkeys(STOPPING, 0.0)", "{}",
               "S15: a periodic save that waits for a tool makes way",
               f"{OF_JOB}::test_a_hanging_tool_costs_only_its_own_rollout"),
-    Safeguard(HURRY, "dict.fromkeys(WRITING, budget.reserve_s)", "dict.fromkeys(WRITING, 0.0)",
+    Safeguard(ENGINE, "dict.fromkeys(WRITING, budget.reserve_s)", "dict.fromkeys(WRITING, 0.0)",
               "S15: a snapshot that is being written is not thrown away at once",
               f"{OF_SAVE}::test_a_save_that_is_writing_may_finish"),
-    Safeguard(HURRY, "self._hurrying.end_s > budget.end_s", "self._hurrying is not budget",
+    Safeguard(ENGINE, "self._hurrying.end_s > budget.end_s", "self._hurrying is not budget",
               "S15: a later deadline does not spoil an earlier one",
               f"{OF_SAVE}::test_a_later_deadline_waits_for_an_earlier_one"),
     Safeguard("fsm/running/release.py", "wait.reschedule(begun_s + patience_s)", "pass",
               "S15: a release goes past a silent participant to the others",
               f"{OF_SAVE}::test_a_release_that_makes_way_still_reaches_everybody"),
-    Safeguard(HURRY, "found = await self._leave_out_silent(budget)", "found = ()",
+    Safeguard(ENGINE, "found = await self._leave_out_silent(budget)", "found = ()",
               "S16: a silent server that is needed is named early",
               f"{OF_SAVE}::test_one_that_cannot_be_left_out_fails_early_and_disturbs_nobody"),
-    Safeguard(HURRY, "budget.answer_s if wait else 0.0", "0.0",
+    Safeguard(ENGINE, "budget.answer_s if wait else 0.0", "0.0",
               "S16: the rollouts of a silent replica move before the snapshot replaces theirs",
               f"{OF_SAVE}::test_silent_servers_are_left_out_and_named"),
 )

@@ -8,13 +8,12 @@ GATE = "participants/gym/servers/hold/gate.py"
 HOLD = "participants/gym/servers/hold/state.py"
 HOLD_RULES = "fsm/tables/hold.py"
 AGENT = "participants/gym/servers/runs/server.py"
-ROLLOUTS = "participants/gym/servers/agent/rollouts.py"
+ROLLOUTS = "participants/gym/servers/agent/server.py"
 TRANSPORT = "participants/gym/servers/agent/transport.py"
 CALLS = "participants/gym/servers/agent/calls.py"
 JOURNAL = "participants/replay/journal.py"
 POLICY = "participants/gym/servers/policy/server.py"
 RESOURCE = "participants/gym/servers/resource/server.py"
-SESSIONS_HELD = "participants/gym/servers/resource/part.py"
 STATES = "participants/gym/servers/resource/states.py"
 PARTS = "participants/gym/servers/hold/part.py"
 WRITING = "participants/gym/servers/hold/writing.py"
@@ -276,17 +275,17 @@ ROWS = (
     Safeguard(RESOURCE, "if self._shared:\n            await", "if False:\n            await",
               "H7: where state is shared, callers without a rollout wait",
               f"{OF_RESOURCE}::test_callers_without_a_rollout_wait_only_where_state_is_shared"),
-    Safeguard(SESSIONS_HELD, "self._part.others += bool(self._unmarked)", "pass",
+    Safeguard(RESOURCE, "self._part.others += bool(self._unmarked)", "pass",
               "H4: what a call without a rollout may have changed is saved again",
               f"{OF_RESOURCE}::test_a_session_that_a_stranger_may_have_changed_is_saved_again"),
-    Safeguard(SESSIONS_HELD, "if self._shared:\n            return  #",
+    Safeguard(RESOURCE, "if self._shared:\n            return  #",
               "if False:\n            return  #",
               "H8: shared state gives nothing up",
               f"{OF_RESOURCE}::test_with_shared_state_a_straggler_cannot_be_left_out"),
-    Safeguard(SESSIONS_HELD, "if name in running or self._states.puts", "if self._states.puts",
+    Safeguard(RESOURCE, "if name in running or self._states.puts", "if self._states.puts",
               "H8: where an old call still runs, the session is put in place after it",
               f"{OF_TOOL_CALLS}::test_only_its_own_rollout_waits_for_a_call_that_does_not_end"),
-    Safeguard(SESSIONS_HELD, "session.left_out = name in running", "pass",
+    Safeguard(RESOURCE, "session.left_out = name in running", "pass",
               "H8: until then the session is in no snapshot",
               f"{OF_TOOL_CALLS}::test_only_its_own_rollout_waits_for_a_call_that_does_not_end"),
     Safeguard(TOOL_CALLS, "await asyncio.gather(*left, return_exceptions=True)", "pass",
@@ -298,7 +297,7 @@ ROWS = (
     Safeguard(GATE, 'now_s() + patience_s, "none"', 'math.inf, "none"',
               "H8: a restore does not wait for what a dead trainer has left running",
               f"{OF_GATE}::test_a_restore_gives_up_what_does_not_end_soon"),
-    Safeguard(SESSIONS_HELD, "await self.gate.until_open()\n        busy", "busy",
+    Safeguard(RESOURCE, "await self.gate.until_open()\n        busy", "busy",
               "H9: what a held snapshot names is not forgotten",
               f"{OF_RESOURCE}::test_nothing_is_forgotten_under_a_hold"),
 

@@ -13,7 +13,7 @@ NO_CONTROL = f"{WAY_OUT}::test_no_loop_sends_a_control_message"
 
 # fmt: off
 ROWS = (
-    Safeguard("participants/gym/client/rollouts.py",
+    Safeguard("participants/gym/client/actor.py",
               "result.rollout_id for result in report.finished",
               "result.rollout_id for result in ()",
               "W3: what is acknowledged stays on no server",
@@ -35,7 +35,7 @@ ROWS = (
               "True",
               "R4: what an older trainer says ends no newer run",
               f"{OLDER_BOOKS}[policy]"),
-    Safeguard(f"{SERVERS}/resource/part.py", " and session.run.incarnation <= incarnation",
+    Safeguard(f"{SERVERS}/resource/server.py", " and session.run.incarnation <= incarnation",
               "",
               "R4: what an older trainer says ends no newer run",
               f"{OLDER_BOOKS}[resource]"),

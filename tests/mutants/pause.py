@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from tests.mutants.safeguard import Safeguard
 
-PAUSER, STEPS = "fsm/running/pauser.py", "fsm/running/pause_steps.py"
+STEPS = "fsm/running/pause_steps.py"
 ENGINE, GYM = "fsm/running/engine.py", "participants/gym/participant.py"
 FREEZING = "participants/gym/servers/policy/freezing.py"
 POLICY = "participants/gym/servers/policy/server.py"
@@ -14,16 +14,16 @@ OF_WEIGHTS = "tests/unit/participants/gym/test_weights.py"
 
 # fmt: off
 ROWS = (
-    Safeguard(PAUSER, "if not drive.machine.over and not drive.cancelled:", "if True:",
+    Safeguard(ENGINE, "if not drive.machine.over and not drive.cancelled:", "if True:",
               "U1: the block does not run unless everyone is held",
               f"{OF_PAUSED}::test_the_block_does_not_run_unless_everyone_is_held"),
-    Safeguard(PAUSER, 'getattr(self.store, "unrestored", None)', "None",
+    Safeguard(ENGINE, 'getattr(self.store, "unrestored", None)', "None",
               "U1: a pause opens no dispatch before the restore",
               f"{OF_PAUSED}::test_a_pause_does_not_start_a_job_that_is_still_to_be_restored"),
-    Safeguard(PAUSER, "await self._make_way()", "pass",
+    Safeguard(ENGINE, 'paused()")\n        await self._make_way()', 'paused()")',
               "U1: a pause does not end a save that stays paused",
               f"{OF_PAUSED}::test_a_pause_does_not_end_a_save_that_stays_paused"),
-    Safeguard(PAUSER, "await held.let_go_shielded()", "await held.let_go()",
+    Safeguard(ENGINE, "await held.let_go_shielded()", "await held.let_go()",
               "U2: a cancellation does not leave the release behind",
               f"{OF_PAUSED}::test_a_cancellation_at_any_step_ends_after_the_release"),
     Safeguard(STEPS, "past_losses = True", "past_losses = False",

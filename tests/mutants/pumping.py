@@ -47,7 +47,7 @@ ROWS = (
               "first.items() & second.items()", "first.items()",
               "R11: a column that is random refuses no restore",
               f"{TESTS}/test_data_set.py::test_a_lazy_data_set_is_known_by_what_is_stable_in_a_few_rows"),
-    Safeguard("participants/controller/keeper.py",
+    Safeguard("participants/controller/controller.py",
               "starts_anew(self.loader, books.loader)", "False",
               "R11: no group of one data set goes on with a prompt of another",
               f"{TESTS}/test_data_set.py::test_another_data_set_begins_at_its_first_prompt_on_purpose_and_only_once"),

@@ -11,7 +11,6 @@ RESTORE = "fsm/running/restore_steps.py"
 RENEWAL = "fsm/running/renewal.py"
 RELEASE = "fsm/running/release.py"
 ENGINE = "fsm/running/engine.py"
-DRIVER = "fsm/running/driver.py"
 LEFTOVERS = "fsm/running/leftovers.py"
 OPENING = "fsm/running/opening.py"
 OF_ENGINE = "tests/model/test_engine.py"
@@ -106,13 +105,13 @@ ROWS = (
               "if saving.publication is not None:",
               "F4.1: pruning waits for a durable snapshot",
               f"{OF_ORDER}::test_pruning_waits_for_a_durable_snapshot"),
-    Safeguard(DRIVER, "except (Exception, asyncio.CancelledError):", "except Exception:",
+    Safeguard(ENGINE, "except (Exception, asyncio.CancelledError):", "except Exception:",
               "S11: a caller that is gone keeps nobody paused",
               f"{OF_STAYING}::test_a_caller_that_is_cancelled_keeps_nobody_paused"),
-    Safeguard(DRIVER, "(Exception, asyncio.CancelledError):", "asyncio.CancelledError:",
+    Safeguard(ENGINE, "(Exception, asyncio.CancelledError):", "asyncio.CancelledError:",
               "S11: nor does a save that raises",
               f"{OF_STAYING}::test_a_save_that_raises_after_publish_keeps_nobody_paused"),
-    Safeguard(DRIVER, "if self._held is not held_before:", "if True:",
+    Safeguard(ENGINE, "if self._held is not held_before:", "if True:",
               "S11: a save that raises ends no pause of another one",
               f"{OF_STAYING}::test_a_later_save_that_raises_does_not_end_the_pause"),
 

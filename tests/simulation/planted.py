@@ -9,9 +9,9 @@ from quiesce.participants.controller import join, training_rows
 from quiesce.participants.controller.controller import RlController
 from quiesce.participants.controller.reconciler import Reconciler
 from quiesce.participants.controller.recovering import Recovering
+from quiesce.participants.gym.client.actor import NemoGymActor
 from quiesce.participants.gym.client.health import Health
 from quiesce.participants.gym.client.retiring import Retiring
-from quiesce.participants.gym.client.rollouts import RolloutCalls
 from quiesce.participants.gym.servers.policy.updates import Updates
 from quiesce.participants.gym.servers.resource.states import States
 
@@ -29,7 +29,7 @@ BUGS = {
         (RlController.check_recovered, "self._missed - before", "()"),
     ],
     "a healthy server was held": [(Health.check, "await together(", "return dict(")],
-    "no last snapshot": [(RolloutCalls.look, "await self._presence.look(timeout_s, 0.0)", "()")],
+    "no last snapshot": [(NemoGymActor.look, "await self._presence.look(timeout_s, 0.0)", "()")],
     "left behind": [
         (Retiring.tell, "in at_home.items()", "in ()"),
         (Reconciler.run_if_due, "has_ended or not due_in_s", "False"),
