@@ -226,7 +226,7 @@ def _public(part: Mapping[str, Any]) -> dict[str, Any]:
 def __getattr__(name: str) -> Any:
     """Import the text formatters on first use, because the CLI modules import this one."""
     if name == "lines":
-        from quiesce.cli.showing import lines
+        from quiesce.cli.snapshot_text import lines
 
         return lines
     if name == "status_lines":

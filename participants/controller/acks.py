@@ -8,15 +8,12 @@ nothing on its own, and a snapshot saves unsent acknowledgements as pending.
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING
 
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import Refused
+from quiesce.participants.controller.cleanup import CleanupOwner
 from quiesce.participants.controller.gym_calls import answer_of
 from quiesce.participants.trouble import Trouble
-
-if TYPE_CHECKING:
-    from quiesce.participants.controller.controller import RlController
 
 _log = logger("quiesce.acks")
 BATCH = 256  # results per message
@@ -24,7 +21,7 @@ SEND_TIMEOUT_S = 10.0
 
 
 class AckOutbox:
-    def __init__(self, rl: RlController) -> None:
+    def __init__(self, rl: CleanupOwner) -> None:
         self._rl = rl
         self.trouble = Trouble(_log)
         self._busy = asyncio.Lock()  # One sender at a time, so that no result is sent twice.

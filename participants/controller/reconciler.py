@@ -8,17 +8,15 @@ from __future__ import annotations
 
 import asyncio
 import re
-from typing import TYPE_CHECKING, cast
+from typing import cast
 
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import Refused
+from quiesce.participants.controller.cleanup import CleanupOwner
 from quiesce.participants.controller.gym_calls import Reconciles, answer_of
 from quiesce.participants.controller.training_rows import owner_of
 from quiesce.participants.data_plane.plane import CAPTURE
 from quiesce.participants.trouble import Trouble
-
-if TYPE_CHECKING:
-    from quiesce.participants.controller.controller import RlController
 
 _log = logger("quiesce.controller")
 
@@ -30,7 +28,7 @@ _ROLLOUT_ID = re.compile(r"p(?P<number>[0-9]{1,18})(f(?P<fork>[0-9]{1,18}))?_g[0
 class Reconciler:
     """Deletes leftovers once a minute, and whenever the last unfinished rollout has ended."""
 
-    def __init__(self, rl: RlController) -> None:
+    def __init__(self, rl: CleanupOwner) -> None:
         self._rl, self._trouble = rl, Trouble(_log)
         self._gym = cast("Reconciles", rl.gym) if hasattr(rl.gym, "inventory") else None
         self._due_at_s: float | None = None

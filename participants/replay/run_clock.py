@@ -6,13 +6,22 @@ import asyncio
 import itertools
 from collections.abc import Callable
 from contextvars import Context
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
 from quiesce.participants.replay.journal import TIMER, Beginning, Event
 from quiesce.participants.replay.thread_jobs import run_now
 
-if TYPE_CHECKING:
-    from quiesce.participants.replay.scheduler import Scheduler
+
+class TimerScheduler(Protocol):
+    """What a timer needs from its run's `Scheduler`."""
+
+    loop: Any
+    clock: RunClock
+
+    def time(self) -> float: ...
+    def arrive(
+        self, kind: str, number: int, hand_over: Callable[[], None], void: Callable[[], bool]
+    ) -> None: ...
 
 
 class Timer(asyncio.TimerHandle):
@@ -24,7 +33,7 @@ class Timer(asyncio.TimerHandle):
 
     def __init__(
         self,
-        scheduler: Scheduler,
+        scheduler: TimerScheduler,
         when_s: float,
         callback: Callable[..., Any],
         args: tuple[Any, ...],

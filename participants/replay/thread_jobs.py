@@ -14,16 +14,13 @@ import hashlib
 from collections import Counter
 from collections.abc import Callable
 from contextvars import Context, copy_context
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
 from attrs import define, field
 
 from quiesce.participants.replay.clock_and_random import ClockAndRandom
 from quiesce.participants.replay.context import HERE, JOB
-from quiesce.participants.replay.journal import JOB_EVENT
-
-if TYPE_CHECKING:
-    from quiesce.participants.replay.scheduler import Scheduler
+from quiesce.participants.replay.journal import JOB_EVENT, Journal
 
 JOB_OF, BEGAN = "job ", " > "  # a job's name is like "job parent 1 > child 2"
 
@@ -52,10 +49,24 @@ class Job:
         return not (self.done or self.calls or any(not job.done for job in self.begun))
 
 
+class JobScheduler(Protocol):
+    """What thread jobs need from their run's `Scheduler`."""
+
+    loop: Any
+    journal: Journal
+
+    def stir(self) -> None: ...
+    def cannot_repeat(self, what: str) -> None: ...
+    def clock_and_random_of(self, name: str) -> ClockAndRandom: ...
+    def arrive(
+        self, kind: str, number: int, hand_over: Callable[[], None], void: Callable[[], bool]
+    ) -> None: ...
+
+
 class Jobs:
     """The thread jobs of one run."""
 
-    def __init__(self, run: Scheduler) -> None:
+    def __init__(self, run: JobScheduler) -> None:
         self._run, self._loop = run, run.loop
         # Maps the number of each job of the saved run to the name of the job that started it.
         self._saved = {

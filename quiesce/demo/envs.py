@@ -4,16 +4,29 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING, Any, ClassVar, Protocol
+from typing import Any, ClassVar, Protocol
 
 from attrs import field, frozen
 
 from quiesce.demo.audit import Audit, Evidence, audit
+from quiesce.demo.options import Options
+from quiesce.demo.paths import Places
 from quiesce.demo.story import Story
 from quiesce.participants.gym.protocol.wire import Kind
 
-if TYPE_CHECKING:
-    from quiesce.demo.spec import Spec  # That module imports the environments.
+
+class Deployment(Protocol):
+    """What an environment needs from the demo's `Spec`."""
+
+    @property
+    def options(self) -> Options: ...
+    @property
+    def places(self) -> Places: ...
+    @property
+    def ports(self) -> dict[str, int]: ...
+    @property
+    def servers(self) -> dict[str, Kind]: ...
+    def url(self, name: str) -> str: ...
 
 
 class DemoFailed(Exception):
@@ -55,23 +68,23 @@ class Env(Protocol):
     def turns(self, seed: int) -> int:
         """Return roughly how many environment steps a rollout with this seed takes."""
 
-    def server(self, spec: Spec, name: str) -> Start: ...
+    def server(self, spec: Deployment, name: str) -> Start: ...
 
-    def model(self, spec: Spec) -> Start:
+    def model(self, spec: Deployment) -> Start:
         options, port = spec.options, ["--port", str(spec.ports["upstream"])]
         if options.policy == "llm":
             return Start("quiesce.demo.llm", port)
         script = ["--seed", str(options.seed), "--delay-s", str(options.delay_s)]
         return Start("quiesce.demo.scripted", [*port, *script])
 
-    def prepare(self, _: Spec, /) -> None:
+    def prepare(self, _: Deployment, /) -> None:
         """Set up before any process starts. Raises `DemoFailed`."""
         return
 
-    def clean(self, _: Spec, /) -> None:
+    def clean(self, _: Deployment, /) -> None:
         """Clean up after all processes have ended."""
         return
 
-    def audit(self, _spec: Spec, evidence: Evidence, _found: Mapping[str, Any], /) -> Audit:
+    def audit(self, _spec: Deployment, evidence: Evidence, _found: Mapping[str, Any], /) -> Audit:
         """Audit the job. The last argument is the trainer's output (quiesce.demo.evidence)."""
         return audit(evidence)

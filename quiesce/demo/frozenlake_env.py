@@ -2,17 +2,14 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from attrs import frozen
 
-from quiesce.demo.envs import Env, Start
+from quiesce.demo.envs import Deployment, Env, Start
 from quiesce.demo.frozenlake import turns_of
 from quiesce.demo.options import GENERATIONS, Options
 from quiesce.participants.gym.protocol.wire import Kind
-
-if TYPE_CHECKING:
-    from quiesce.demo.spec import Spec
 
 # The Gym's services, in the order of --servers, and their kinds.
 KINDS: dict[str, Kind] = {"agent": "agent", "tools": "resource", "policy": "policy"}
@@ -50,5 +47,5 @@ class FrozenLake(Env):
         # Every other group is half as long, so that training starts while other groups still run.
         return longest if seed // GENERATIONS % 2 else (longest + 1) // 2
 
-    def server(self, spec: Spec, name: str) -> Start:
+    def server(self, spec: Deployment, name: str) -> Start:
         return Start("quiesce.demo.servers", [str(spec.places.spec), name])

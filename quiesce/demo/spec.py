@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import hashlib
 import json
 import os
 from functools import partial
@@ -15,37 +14,10 @@ from quiesce.demo.envs import Env
 from quiesce.demo.frozenlake_env import FrozenLake
 from quiesce.demo.nemo.env import NemoGym
 from quiesce.demo.options import GENERATIONS, NEMO_GYM, PROGRAMS, Options
+from quiesce.demo.paths import Places
 from quiesce.demo.programs.env import Programs
 from quiesce.fsm.ports.strict import read, write
 from quiesce.participants.gym.protocol.wire import Kind
-
-
-class Places:
-    """The paths below the demo's folder."""
-
-    def __init__(self, folder: Path) -> None:
-        self.folder = folder
-        self.snapshots = folder / "snapshots"
-        self.logs = folder / "logs"
-        self.anchors = folder / "anchors"
-        self.effects = folder / "effects.jsonl"
-        self.events = folder / "events.jsonl"
-        self.evidence = folder / "evidence.json"
-        self.sink = folder / "sink"
-        self.spec = folder / "spec.json"
-        self.calls = folder / "calls.jsonl"
-        self.repositories = folder / "repositories"
-        # The name is unique to this demo, so it identifies the processes of its sandboxes.
-        self.scratch = folder / f"scratch-{hashlib.sha256(bytes(folder)).hexdigest()[:12]}"
-
-    def make(self) -> None:
-        for path in (self.snapshots, self.logs, self.anchors):
-            path.mkdir(parents=True, exist_ok=True)
-        self.effects.touch()
-
-    def started(self, life: int) -> Path:
-        """Return the file that the trainer creates once it has restored in this start."""
-        return self.folder / f"started-{life}"
 
 
 @frozen(kw_only=True)

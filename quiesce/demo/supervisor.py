@@ -26,9 +26,10 @@ from quiesce.demo.effects import read_effects
 from quiesce.demo.envs import DemoFailed
 from quiesce.demo.events import Follow
 from quiesce.demo.options import REWIND_BY, REWIND_LIFE, Options
+from quiesce.demo.paths import Places
 from quiesce.demo.processes import Group, free_ports, undisturbed
 from quiesce.demo.report import Display
-from quiesce.demo.spec import Places, Spec, env_of
+from quiesce.demo.spec import Spec, env_of
 from quiesce.history import HISTORY
 from quiesce.storage.folder.catalog import Why, read_catalog
 from quiesce.storage.folder.reader import read_manifest

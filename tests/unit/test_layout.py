@@ -5,6 +5,7 @@ from __future__ import annotations
 import ast
 from collections.abc import Iterator
 from functools import cache
+from graphlib import TopologicalSorter
 
 import pytest
 
@@ -163,6 +164,17 @@ def test_a_folder_imports_only_what_its_row_names(folder: str) -> None:
             assert [n for n in imported(tree) if below(n, TOPS) and not below(n, allowed)] == [], (
                 path
             )
+
+
+def test_no_modules_import_each_other_in_a_cycle() -> None:
+    """Imports inside functions and imports for annotations count too."""
+    trees = {path.removesuffix("/__init__"): tree for top in TOPS for path, tree in sources(top)}
+    graph = {
+        path: {name if name in trees else name.rpartition("/")[0] for name in imported(tree)}
+        - {path}
+        for path, tree in trees.items()
+    }
+    TopologicalSorter(graph).prepare()  # Its CycleError lists the modules.
 
 
 def test_rows_name_only_rows_above_them() -> None:

@@ -4,17 +4,14 @@ from __future__ import annotations
 
 import json
 import sys
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from attrs import frozen
 
-from quiesce.demo.envs import Env, Start
+from quiesce.demo.envs import Deployment, Env, Start
 from quiesce.demo.nemo.tasks import CARD_MOVES, STOCK, Stock
 from quiesce.demo.options import NEMO_GYM, Options
 from quiesce.participants.gym.protocol.wire import Kind
-
-if TYPE_CHECKING:
-    from quiesce.demo.spec import Spec
 
 MODELS = {
     "openai_model": "responses_api_models.openai_model.app:SimpleModelServer",
@@ -63,7 +60,7 @@ class NemoGym(Env):
     def turns(self, seed: int) -> int:
         return self.stock.turns(seed)
 
-    def server(self, spec: Spec, name: str) -> Start:
+    def server(self, spec: Deployment, name: str) -> Start:
         """Configure a server as `gym env start` does, with the full configuration and its name."""
         stock = self._classes[spec.servers[name]]
         own = []
@@ -86,7 +83,7 @@ class NemoGym(Env):
         model = MODELS[self.model_server]
         return {"policy": model, "agent": self.stock.agent, "resource": self.stock.server}
 
-    def _configuration(self, spec: Spec) -> dict[str, Any]:
+    def _configuration(self, spec: Deployment) -> dict[str, Any]:
         """Return the configuration that NeMo Gym would read from YAML, with ports assigned."""
         head = {"host": "127.0.0.1", "port": spec.ports["upstream"]}  # never contacted
         whole: dict[str, Any] = {"head_server": head, "dry_run": False}
@@ -96,7 +93,7 @@ class NemoGym(Env):
             whole[name] = {FOLDERS[kind]: {"demo": settings}}
         return whole
 
-    def _settings(self, spec: Spec, name: str) -> dict[str, Any]:
+    def _settings(self, spec: Deployment, name: str) -> dict[str, Any]:
         url = f"{spec.url('upstream')}/v1"
         match spec.servers[name], self.model_server:
             case "policy", "openai_model":

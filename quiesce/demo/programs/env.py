@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from attrs import frozen
 
 from quiesce.demo.audit import Audit, Evidence
-from quiesce.demo.envs import DemoFailed, Env, Start
+from quiesce.demo.envs import DemoFailed, Deployment, Env, Start
 from quiesce.demo.events import Follow
 from quiesce.demo.frozenlake_env import FrozenLake
 from quiesce.demo.options import GENERATIONS, Options
@@ -18,9 +18,6 @@ from quiesce.demo.programs.repositories import REPOSITORIES, Repository
 from quiesce.demo.programs.story import ProgramStory
 from quiesce.participants.gym.protocol.wire import Kind
 from quiesce.sandbox import SandboxError
-
-if TYPE_CHECKING:
-    from quiesce.demo.spec import Spec
 
 
 @frozen
@@ -40,13 +37,13 @@ class Programs(Env):
     def turns(self, seed: int) -> int:
         return len(_repository(seed).repair(""))
 
-    def server(self, spec: Spec, name: str) -> Start:
+    def server(self, spec: Deployment, name: str) -> Start:
         return Start("quiesce.demo.servers", [str(spec.places.spec), name])
 
-    def model(self, spec: Spec) -> Start:
+    def model(self, spec: Deployment) -> Start:
         return Start("quiesce.demo.programs.model", [str(spec.places.spec)])
 
-    def prepare(self, spec: Spec) -> None:
+    def prepare(self, spec: Deployment) -> None:
         for name, repository in REPOSITORIES.items():
             repository.write(spec.places.repositories / name)
         try:
@@ -55,10 +52,10 @@ class Programs(Env):
             where = "The scratch folder is in the demo's folder, which --folder moves."
             raise DemoFailed(f"{error}\n{where}") from None
 
-    def clean(self, spec: Spec) -> None:
+    def clean(self, spec: Deployment) -> None:
         sandboxes.remove(spec.places)
 
-    def audit(self, spec: Spec, evidence: Evidence, found: Mapping[str, Any]) -> Audit:
+    def audit(self, spec: Deployment, evidence: Evidence, found: Mapping[str, Any]) -> Audit:
         places = spec.places
         resumed = [one for one in Follow(places.events).new() if one.pop("event") == "resumed"]
         more = audit.ProgramEvidence(

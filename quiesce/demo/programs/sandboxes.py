@@ -6,14 +6,11 @@ import contextlib
 import sys
 from collections.abc import Iterable
 from pathlib import Path
-from typing import TYPE_CHECKING
 
+from quiesce.demo.paths import Places
 from quiesce.demo.programs.repositories import REPOSITORIES, TESTS
 from quiesce.participants.sandbox.scratch import Scratch
 from quiesce.sandbox import Contents, Launch, OverlaySandbox, SandboxError
-
-if TYPE_CHECKING:
-    from quiesce.demo.spec import Places
 
 INSIDE = Path(__file__).resolve().with_name("inside")
 ENV = {

@@ -3,17 +3,13 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Collection, Iterator
 from itertools import chain
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.protocol.tracked import TrackedDict
-
-if TYPE_CHECKING:
-    from quiesce.participants.gym.servers.hold.part import Export
-
-Still = Callable[[str], bool]  # returns whether a rollout is idle at this instant
+from quiesce.participants.gym.servers.hold.part import Export, Still
 
 
 class LastSeen(ABC):

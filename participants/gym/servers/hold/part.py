@@ -19,7 +19,6 @@ from quiesce.fsm.running import heap
 from quiesce.participants.gym.protocol import placement, wire
 from quiesce.participants.gym.protocol.tracked import TrackedDict, TrackedDicts
 from quiesce.participants.gym.servers.hold.growing import key_of
-from quiesce.participants.gym.servers.hold.last_seen import Still
 from quiesce.storage.disk import durable
 from quiesce.storage.folder.root import incarnation_name, read_identity
 from quiesce.storage.parts.part import SavedFolder
@@ -45,6 +44,9 @@ class Keyed:
     def read(self) -> list[Any]:
         """Return every record as it would be read back from disk."""
         return [json.loads(line) for _, line in map(self.line, self.versions.entries)]
+
+
+Still = Callable[[str], bool]  # returns whether a rollout is idle at this instant
 
 
 @frozen

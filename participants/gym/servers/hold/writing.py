@@ -22,8 +22,14 @@ from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.protocol.deltas import DeltaSender, with_lists
 from quiesce.participants.gym.protocol.tracked import Changes
 from quiesce.participants.gym.servers.hold.growing import rollout_of
-from quiesce.participants.gym.servers.hold.last_seen import Still
-from quiesce.participants.gym.servers.hold.part import Export, Keyed, Part, SavedLines, on_disk
+from quiesce.participants.gym.servers.hold.part import (
+    Export,
+    Keyed,
+    Part,
+    SavedLines,
+    Still,
+    on_disk,
+)
 from quiesce.storage.disk import durable
 from quiesce.storage.disk.parallel import run_parallel
 from quiesce.storage.format import names

@@ -24,8 +24,8 @@ from quiesce.participants.gym.servers.hold.growing import (
     part_key,
     put_together,
 )
-from quiesce.participants.gym.servers.hold.last_seen import LastSeen, Still
-from quiesce.participants.gym.servers.hold.part import Export, Keyed, Read, own_line
+from quiesce.participants.gym.servers.hold.last_seen import LastSeen
+from quiesce.participants.gym.servers.hold.part import Export, Keyed, Read, Still, own_line
 from quiesce.participants.gym.servers.resource.request_log import (
     NOTHING_ASKED,
     Asked,

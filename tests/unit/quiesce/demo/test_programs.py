@@ -16,11 +16,12 @@ pytest.importorskip("gymnasium", reason="the demo's lake is Gymnasium's (extra d
 from quiesce.demo.envs import DemoFailed
 from quiesce.demo.events import EventLog, Follow
 from quiesce.demo.options import Options
+from quiesce.demo.paths import Places
 from quiesce.demo.programs import sandboxes
 from quiesce.demo.programs.model import DONE, Coder
 from quiesce.demo.programs.repositories import REPOSITORIES, TESTS, Repository
 from quiesce.demo.programs.server import reward
-from quiesce.demo.spec import Places, Spec
+from quiesce.demo.spec import Spec
 from quiesce.participants.gym.servers.http.listening import serving
 from quiesce.participants.gym.servers.program.server import Finished
 from quiesce.sandbox import Contents, Launch
