@@ -20,10 +20,10 @@ from pathlib import Path
 from attrs import evolve
 
 from quiesce.participants.gym.protocol.reply import Reply
+from quiesce.participants.histories.archive import KeptRollouts
 from quiesce.participants.histories.history import History
-from quiesce.participants.histories.kept import KeptRollouts
 from quiesce.participants.replay.journal import Beginning, Entry, Record
-from quiesce.participants.replay.texts import Patcher
+from quiesce.participants.replay.text_deltas import Patcher
 
 READ, GENERATED = 300, 200  # new tokens in each turn
 ROLLOUTS = 100_000

@@ -27,7 +27,7 @@ from quiesce.gym import Gym
 from quiesce.jobs.local_launcher import local_servers
 from quiesce.jobs.runtime import config_of
 from quiesce.jobs.servers import server_specs
-from quiesce.participants.histories.kept import FOLDER
+from quiesce.participants.histories.archive import FOLDER
 
 MEMORY, TRANSFER_QUEUE = "memory", "TransferQueue"
 TOOLS = {"shell": Tool(SHELLS, codec=SHELLS, forkable=True)}

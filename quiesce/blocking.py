@@ -21,11 +21,11 @@ from quiesce.fsm.ports.pause_block import inside_pause
 from quiesce.fsm.ports.store import Store
 from quiesce.fsm.ports.token import RestoreToken
 from quiesce.fsm.running.engine import KeptAnchors, Then, Until
+from quiesce.fsm.running.locks import waits_for_itself
+from quiesce.fsm.running.operation_steps import AnchorSource
 from quiesce.fsm.running.pause_steps import ActivePause
-from quiesce.fsm.running.performing import AnchorSource
 from quiesce.fsm.running.restore_steps import AnchorWanted, IfBad, IfForeign, IfNone, SnapshotWanted
 from quiesce.fsm.running.trace import Trace
-from quiesce.fsm.running.turn import waits_for_itself
 from quiesce.participants.data_plane.plane import Barrier
 from quiesce.preemption import Notice, Preemption, Watcher
 

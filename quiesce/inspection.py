@@ -33,7 +33,7 @@ from quiesce.storage.disk.paths import given_path
 from quiesce.storage.folder.reader import check_files, opened, read_manifest, verify_snapshot
 from quiesce.storage.folder.root import read_identity
 from quiesce.storage.folder.strays import in_part, strays_in
-from quiesce.storage.format.fit import check_formats, check_root
+from quiesce.storage.format.compatibility import check_formats, check_root
 from quiesce.storage.format.manifest import Manifest
 from quiesce.storage.format.names import MANIFEST
 

@@ -29,8 +29,8 @@ from quiesce.fsm.ports import observer
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import Aborted, Cause, NotPaused, Paused, Restored, Saved, Skipped
 from quiesce.fsm.ports.token import RestoreToken
-from quiesce.fsm.running.drive import Activity
 from quiesce.fsm.running.engine import SnapshotEngine
+from quiesce.fsm.running.execution import Activity
 from quiesce.fsm.tables.table import OPTIONAL
 from quiesce.history import HISTORY, make_room, taken_away
 from quiesce.participants.controller.costs import Note

@@ -13,8 +13,8 @@ import pytest
 
 from quiesce import watch
 from quiesce.demo.local_ray import private_home
-from quiesce.fsm.running.drive import Drive
-from quiesce.participants.gym.servers.hold.last_seen import LastSeen, Still
+from quiesce.fsm.running.execution import Drive
+from quiesce.participants.gym.servers.hold.export_cache import LastSeen, Still
 from tests import own_mounts
 from tests.http_faults.processes import was_killed
 from tests.traces import problems

@@ -84,7 +84,7 @@ NEAR_DEPENDENCIES = (
     "tests/security/test_requests.py",  # msgspec, cattrs
     "tests/security/test_tls.py",  # uvicorn, httpx
     "tests/unit/fsm/ports/",  # attrs, cattrs
-    "tests/unit/fsm/running/test_heap.py",  # Python's garbage collector
+    "tests/unit/fsm/running/test_gc_control.py",  # Python's garbage collector
     "tests/unit/participants/gym/client/test_http1.py",  # h11
     "tests/unit/participants/gym/protocol/",  # msgspec, cattrs
     "tests/unit/participants/replay/patches/",  # aiohttp, httpx, asyncio

@@ -9,7 +9,7 @@ from typing import Any, Final, Literal, TypeVar
 
 from attrs import Attribute, field, fields_dict, frozen
 
-from quiesce.fsm.ports import spelling
+from quiesce.fsm.ports import parsing
 from quiesce.fsm.ports.strict import BadInput
 
 T = TypeVar("T")
@@ -28,7 +28,7 @@ _WHAT = "the configuration of quiesce"
 def _seconds(given: Duration) -> Any:
     if isinstance(given, timedelta):
         return given.total_seconds()
-    if isinstance(given, str) and (found_s := spelling.duration_s(given)) is not None:
+    if isinstance(given, str) and (found_s := parsing.duration_s(given)) is not None:
         return found_s
     return _number(given)
 
@@ -47,7 +47,7 @@ def _count(given: float | str) -> Any:
 
 def _number(given: object) -> Any:
     # Going through text accepts numpy scalars and Decimal, but not bool.
-    found = spelling.number(str(given))
+    found = parsing.number(str(given))
     return given if found is None else found
 
 
@@ -66,14 +66,14 @@ def _between(kind: type[float], minimum: float, maximum: float) -> _Validator:
 
 
 def _one_of(literal: Any) -> _Validator:
-    return lambda _, key, value: spelling.check_choice(key.name, value, literal)
+    return lambda _, key, value: parsing.check_choice(key.name, value, literal)
 
 
 def _problems(kind: Any, given: Mapping[str, Any]) -> Iterator[str]:
     keys: dict[str, Any] = fields_dict(kind)
     for name, value in given.items():
         if (key := keys.get(name)) is None:
-            hint = spelling.suggestion(name, keys) or f" (known: {', '.join(keys)})"
+            hint = parsing.suggestion(name, keys) or f" (known: {', '.join(keys)})"
             yield f"unknown key {name!r}{hint}"
             continue
         try:

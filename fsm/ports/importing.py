@@ -10,7 +10,7 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any
 
-from quiesce.fsm.ports.spelling import nearest
+from quiesce.fsm.ports.parsing import nearest
 
 
 def imported(given: str) -> Any:

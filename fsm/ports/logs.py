@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 
-from quiesce.fsm.ports.plain import plain
+from quiesce.fsm.ports.escaping import plain
 
 _TRACEBACKS = logging.Formatter()
 

@@ -40,20 +40,20 @@ from quiesce.fsm.ports.outcome import (
     SkipReason,
     Unresponsive,
 )
+from quiesce.fsm.ports.parsing import check_choice
 from quiesce.fsm.ports.participant import Generations, IfDiverged, Participant, ranks
 from quiesce.fsm.ports.pause_block import inside_pause
-from quiesce.fsm.ports.spelling import check_choice
 from quiesce.fsm.ports.store import Fence, Store
 from quiesce.fsm.ports.token import RestoreToken
-from quiesce.fsm.running import heap, restore_steps, verdict
+from quiesce.fsm.running import gc_control, outcome_builder, restore_steps
+from quiesce.fsm.running.background_hold import Held
 from quiesce.fsm.running.budget import MADE_WAY, Budget, now_s
-from quiesce.fsm.running.drive import Activity, Drive, preflight
-from quiesce.fsm.running.held import Held
+from quiesce.fsm.running.execution import Activity, Drive, preflight
 from quiesce.fsm.running.leftovers import Leftovers
-from quiesce.fsm.running.opening import Opening
+from quiesce.fsm.running.locks import Holds, Turn
 from quiesce.fsm.running.operation import SLOW_STORE, Operation, together
+from quiesce.fsm.running.operation_steps import AnchorSource, Barrier, Setting
 from quiesce.fsm.running.pause_steps import ActivePause, Pausing, check_why
-from quiesce.fsm.running.performing import AnchorSource, Barrier, Setting
 from quiesce.fsm.running.restore_steps import (
     AnchorWanted,
     Choices,
@@ -64,8 +64,8 @@ from quiesce.fsm.running.restore_steps import (
     SnapshotWanted,
 )
 from quiesce.fsm.running.save_steps import Saving, ask_first
+from quiesce.fsm.running.store_handle import Opening
 from quiesce.fsm.running.trace import Trace
-from quiesce.fsm.running.turn import Holds, Turn
 from quiesce.fsm.tables.hold import INVALID_PHASE
 from quiesce.fsm.tables.pause import HOLDING, PAUSE
 from quiesce.fsm.tables.restore import (
@@ -306,7 +306,7 @@ class SnapshotEngine:
         restore_steps.check_token(token, choices)
         async with self._turn("restore"):
             await self._make_way()
-            with heap.undisturbed(held=True):
+            with gc_control.undisturbed(held=True):
                 restoring = (
                     self._restore(choices, until)
                     if token is None
@@ -329,7 +329,7 @@ class SnapshotEngine:
     async def _attempt(self, then: Then, budget: Budget | None = None) -> SaveOutcome:
         """Run one save. The caller holds both locks."""
         await self.open()
-        with heap.undisturbed():
+        with gc_control.undisturbed():
             self._asking = self._operation("save")
             self._asking.budget = budget
             try:
@@ -387,7 +387,7 @@ class SnapshotEngine:
             self._leftovers.released(saving.releasing)
         if published:
             self._last_saved = drive.operation.fence
-        outcome = verdict.of_save(drive, saving)
+        outcome = outcome_builder.of_save(drive, saving)
         if published:
             with suppress(TimeoutError):
                 async with self._doing_chore():
@@ -420,7 +420,7 @@ class SnapshotEngine:
         drive = Drive(table, restoring)
         await self._go(drive, until)
         if until is None or drive.machine.over:
-            return verdict.of_restore(drive, restoring)
+            return outcome_builder.of_restore(drive, restoring)
         return await self._hand_over(drive, restoring)
 
     async def _hand_over(self, drive: Drive, restoring: Restoring) -> RestoreToken:
@@ -446,7 +446,7 @@ class SnapshotEngine:
         restoring.go_on_from(token, snapshot)
         drive = Drive(RESTORE_TAKING_OVER, restoring, {"restore_timeout_s": token.left_s})
         await self._go(drive)
-        return verdict.of_restore(drive, restoring)
+        return outcome_builder.of_restore(drive, restoring)
 
     # -- save with a deadline (S14 to S16) -------------------------------------------------------
 
@@ -636,24 +636,24 @@ class SnapshotEngine:
     async def _park(self, drive: Drive, pausing: Pausing) -> None:
         """Run PAUSE until all rollouts are held, or release them and raise `PauseFailed`."""
         async with self.observer.watching():
-            with heap.undisturbed():
+            with gc_control.undisturbed():
                 await self._go(drive, HOLDING)
             if not drive.machine.over and not drive.cancelled:
                 return
             drive.post(CANCELLED)  # in case the cancellation arrived just as the drain ended
             await drive.go()
-            outcome = verdict.of_failed_pause(
+            outcome = outcome_builder.of_failed_pause(
                 drive, pausing, self._leftovers.released(pausing.releasing)
             )
         self.observer.ended(outcome)
         raise PauseFailed(outcome)
 
     async def _end_pause(self, held: Held, pausing: Pausing, active: ActivePause) -> None:
-        with heap.undisturbed():
+        with gc_control.undisturbed():
             cancelled = await held.let_go_shielded()
         async with self.observer.watching():
             unreleased = self._leftovers.released(pausing.releasing)
-            active.outcome = verdict.of_pause(held.drive, pausing, unreleased)
+            active.outcome = outcome_builder.of_pause(held.drive, pausing, unreleased)
         self.observer.ended(active.outcome)
         if cancelled:
             raise asyncio.CancelledError
@@ -704,7 +704,7 @@ class SnapshotEngine:
         silent: Mapping[str, frozenset[str]] = {}
         if isinstance(saving, Saving):
             silent = self._leftovers.released(saving.releasing)
-        verdict.raise_bug(held.drive)
+        outcome_builder.raise_bug(held.drive)
         return silent
 
     @property

@@ -9,7 +9,7 @@ from quiesce.fsm.ports.outcome import Cause, Paused
 from quiesce.fsm.ports.participant import Generations, Participant, Pause
 from quiesce.fsm.ports.store import Fence
 from quiesce.fsm.running.operation import HookFailed, Operation, bounded, to_their_ends
-from quiesce.fsm.running.performing import Setting
+from quiesce.fsm.running.operation_steps import Setting
 from quiesce.fsm.running.save_steps import Saving
 from quiesce.fsm.tables.pause import PAUSE
 

@@ -7,7 +7,7 @@ import asyncio
 from quiesce.fsm.ports.outcome import NotReleased, Refused
 from quiesce.fsm.ports.participant import Participant
 from quiesce.fsm.running.operation import HookFailed, Operation, bounded
-from quiesce.fsm.running.performing import Performing
+from quiesce.fsm.running.operation_steps import Performing
 
 RETRY_PAUSE_S = 1.0
 

@@ -11,12 +11,12 @@ from attrs import frozen
 
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import Anchor, SnapshotRejected
+from quiesce.fsm.ports.parsing import check_choice
 from quiesce.fsm.ports.participant import IfDiverged, Participant, Restore
-from quiesce.fsm.ports.spelling import check_choice
 from quiesce.fsm.ports.store import NEWEST, SavedSnapshot, Wanted
 from quiesce.fsm.ports.token import RestoreToken
 from quiesce.fsm.running.operation import Operation
-from quiesce.fsm.running.performing import Performing, Setting
+from quiesce.fsm.running.operation_steps import Performing, Setting
 from quiesce.fsm.running.release import Release
 from quiesce.fsm.tables.restore import RESTORES
 

@@ -23,7 +23,7 @@ from quiesce.fsm.running.operation import (
     bounded,
     judge,
 )
-from quiesce.fsm.running.performing import Performing, Setting
+from quiesce.fsm.running.operation_steps import Performing, Setting
 from quiesce.fsm.running.release import Release
 from quiesce.fsm.tables.save import SAVES
 

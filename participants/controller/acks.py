@@ -13,7 +13,7 @@ from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import Refused
 from quiesce.participants.controller.cleanup import CleanupOwner
 from quiesce.participants.controller.gym_calls import answer_of
-from quiesce.participants.trouble import Trouble
+from quiesce.participants.error_log import Trouble
 
 _log = logger("quiesce.acks")
 BATCH = 256  # results per message

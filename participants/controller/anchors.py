@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import Anchor
-from quiesce.participants.controller.recovery_ledger import Totals
-from quiesce.participants.controller.replay_index import ReplayIndex
+from quiesce.participants.controller.ledger import Totals
+from quiesce.participants.controller.training_queue import ReplayIndex
 
 _log = logger("quiesce.controller")
 

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple, Protocol
 
 from quiesce.fsm.ports.extras import missing_extra
-from quiesce.fsm.ports.spelling import check_choice
+from quiesce.fsm.ports.parsing import check_choice
 from quiesce.participants.controller.trajectory import Trajectory, trajectories
 from quiesce.participants.data_plane.packed import PROMPT, PackedRow, as_tokens
 from quiesce.participants.data_plane.plane import Row

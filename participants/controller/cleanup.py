@@ -8,8 +8,8 @@ from typing import Protocol
 from quiesce.participants.controller.dispatch import DispatchGate
 from quiesce.participants.controller.forks import ForkedGroups
 from quiesce.participants.controller.gym_calls import GymCalls
+from quiesce.participants.controller.ledger import Ledger, Slot
 from quiesce.participants.controller.loader import Loader
-from quiesce.participants.controller.recovery_ledger import Ledger, Slot
 from quiesce.participants.data_plane.plane import DataPlane
 
 

@@ -35,6 +35,7 @@ from attrs import evolve
 
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import Anchor, InvariantError, Refused, Unavailable
+from quiesce.participants.cancellation import Cutoff
 from quiesce.participants.controller import restoring
 from quiesce.participants.controller.acks import AckOutbox
 from quiesce.participants.controller.anchors import AnchorCheck
@@ -44,20 +45,19 @@ from quiesce.participants.controller.dispatch import Bell, DispatchGate
 from quiesce.participants.controller.forks import ForkedGroups
 from quiesce.participants.controller.gym_calls import GymCalls, Recovers, answer_of
 from quiesce.participants.controller.join import NOT_IN_GYM, mismatch
+from quiesce.participants.controller.ledger import Ledger, Slot
 from quiesce.participants.controller.loader import Loader, starts_anew
 from quiesce.participants.controller.losses import RestoreLosses, discarded_work
 from quiesce.participants.controller.reconciler import Reconciler
 from quiesce.participants.controller.recoveries import Recoveries, Waiting
-from quiesce.participants.controller.recovery_ledger import Ledger, Slot
-from quiesce.participants.controller.replay_index import ReplayIndex
 from quiesce.participants.controller.restoring import GAVE_UP, RESTORED, Books, balance
 from quiesce.participants.controller.results import Assemble, put_row
 from quiesce.participants.controller.rollout import MASKED, Rollout
 from quiesce.participants.controller.routing import Route, candidates
 from quiesce.participants.controller.state import Found, Loaded, Records, RlCut
+from quiesce.participants.controller.training_queue import ReplayIndex
 from quiesce.participants.controller.training_rows import Rollbacks, assemble, marked, owned
 from quiesce.participants.controller.turns import live_turns, tokens_in
-from quiesce.participants.cutoff import Cutoff
 from quiesce.participants.data_plane.packed import (
     PackedRow,
     get_packed,
@@ -66,6 +66,7 @@ from quiesce.participants.data_plane.packed import (
     with_packed_lists,
 )
 from quiesce.participants.data_plane.plane import CAPTURE, TRAIN, Barrier, DataPlane
+from quiesce.participants.error_log import Trouble
 from quiesce.participants.gym.protocol.branching import NOT_FORKABLE
 from quiesce.participants.gym.protocol.merge import some
 from quiesce.participants.gym.protocol.placement import home, service_of
@@ -78,9 +79,9 @@ from quiesce.participants.gym.protocol.wire import (
     explained,
 )
 from quiesce.participants.gym.servers.policy.formats.reply_format import Action
+from quiesce.participants.histories.archive import KeptRollouts
 from quiesce.participants.histories.forking import ForkPoint, actions_for
 from quiesce.participants.histories.history import History
-from quiesce.participants.histories.kept import KeptRollouts
 from quiesce.participants.histories.live import (
     TIMEOUT_S,
     Forks,
@@ -88,7 +89,6 @@ from quiesce.participants.histories.live import (
     rows_at_hand,
     with_plain_rows,
 )
-from quiesce.participants.trouble import Trouble
 
 _log = logger("quiesce.controller")
 

@@ -8,7 +8,7 @@ from typing import Any
 from attrs import asdict, define, field, frozen
 
 from quiesce.fsm.ports import strict
-from quiesce.participants.controller.recovery_ledger import Ledger
+from quiesce.participants.controller.ledger import Ledger
 from quiesce.participants.controller.rollout import Rollout
 from quiesce.participants.histories.forking import ForkPoint
 

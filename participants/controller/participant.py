@@ -13,8 +13,8 @@ from quiesce.fsm.ports.outcome import DAMAGED, Skip, SkipReason, SnapshotRejecte
 from quiesce.fsm.ports.participant import Attempt, Facts, Participant, Pause, Restore
 from quiesce.fsm.ports.store import Fence, PartWriter, SavedPart
 from quiesce.participants.controller.controller import RlController
+from quiesce.participants.controller.ledger import references
 from quiesce.participants.controller.loader import OtherDataSet
-from quiesce.participants.controller.recovery_ledger import references
 from quiesce.participants.controller.restoring import NAMES, Books
 from quiesce.participants.controller.state import (
     Anchored,

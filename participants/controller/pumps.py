@@ -15,13 +15,13 @@ from quiesce.fsm.tables.save import OK
 from quiesce.participants.controller.controller import RlController
 from quiesce.participants.controller.gym_calls import answer_of
 from quiesce.participants.controller.outages import Outages
-from quiesce.participants.controller.recovering import SURELY_LOST, Recovering, event_of
+from quiesce.participants.controller.recovery_steps import SURELY_LOST, Recovering, event_of
 from quiesce.participants.controller.restoring import GAVE_UP
 from quiesce.participants.controller.results import ROWS_MISSING
 from quiesce.participants.controller.routing import NO_ANSWER
+from quiesce.participants.error_log import Trouble, Troubles
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.protocol.branching import NOT_FORKABLE
-from quiesce.participants.trouble import Trouble, Troubles
 
 _log = logger("quiesce.pump")
 

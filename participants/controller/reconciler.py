@@ -16,7 +16,7 @@ from quiesce.participants.controller.cleanup import CleanupOwner
 from quiesce.participants.controller.gym_calls import Reconciles, answer_of
 from quiesce.participants.controller.training_rows import owner_of
 from quiesce.participants.data_plane.plane import CAPTURE
-from quiesce.participants.trouble import Trouble
+from quiesce.participants.error_log import Trouble
 
 _log = logger("quiesce.controller")
 

@@ -7,7 +7,7 @@ from collections.abc import Collection, Iterable
 from attrs import frozen
 
 from quiesce.participants.controller.costs import Costs
-from quiesce.participants.controller.recovery_ledger import Ledger
+from quiesce.participants.controller.ledger import Ledger
 from quiesce.participants.gym.protocol.wire import RunReply, capture_key
 
 

@@ -20,10 +20,10 @@ from quiesce.participants.controller.join import (
     join,
     sentence,
 )
-from quiesce.participants.controller.recovery_ledger import Ledger, Totals
-from quiesce.participants.controller.replay_index import ReplayIndex
+from quiesce.participants.controller.ledger import Ledger, Totals
 from quiesce.participants.controller.rollout import Rollout, State
 from quiesce.participants.controller.state import Found, Loaded, Records
+from quiesce.participants.controller.training_queue import ReplayIndex
 from quiesce.participants.gym.protocol.merge import some
 from quiesce.participants.gym.protocol.placement import home, service_of
 from quiesce.participants.gym.protocol.wire import capture_key

@@ -9,7 +9,7 @@ from typing import Literal, TypedDict
 from quiesce.participants.gym.protocol.loose_json import mappings
 from quiesce.participants.gym.protocol.reply import Reply
 from quiesce.participants.gym.servers.http import sse
-from quiesce.participants.gym.servers.program.talk import SHELL
+from quiesce.participants.gym.servers.program.program_journal import SHELL
 from quiesce.participants.histories.messages import Message, without_base64
 from quiesce.participants.histories.replies import body_text
 from quiesce.participants.replay.journal import REPLY, STEP, Entry, Failure, Record

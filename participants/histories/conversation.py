@@ -10,13 +10,13 @@ from typing import Any, TypedDict
 from quiesce.participants.gym.protocol.loose_json import mapping
 from quiesce.participants.gym.protocol.reply import Reply
 from quiesce.participants.gym.servers.policy.formats import format_of
+from quiesce.participants.gym.servers.program.program_journal import Talk
 from quiesce.participants.gym.servers.program.requests import Request
-from quiesce.participants.gym.servers.program.talk import Talk
 from quiesce.participants.histories import replies
 from quiesce.participants.histories.calls import Call, Times, call_of
 from quiesce.participants.histories.history import History, requests_of, turns_of
 from quiesce.participants.histories.messages import Message, Repeat, message, text_of, value_of
-from quiesce.participants.histories.news import Conversations, News, Prompt
+from quiesce.participants.histories.prompt_diff import Conversations, News, Prompt
 from quiesce.participants.histories.replies import Tokens
 from quiesce.participants.replay.journal import Entry, Record
 

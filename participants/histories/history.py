@@ -14,7 +14,7 @@ from quiesce.participants.gym.protocol.wire import RunReply
 from quiesce.participants.replay.excerpts import without_excerpts
 from quiesce.participants.replay.journal import Beginning, Entry, Record
 from quiesce.participants.replay.records import journal_of
-from quiesce.participants.replay.texts import Patcher
+from quiesce.participants.replay.text_deltas import Patcher
 
 NO_JOURNAL = Record(Beginning("", 0, 0))
 

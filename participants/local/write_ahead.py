@@ -13,9 +13,9 @@ from attrs import define, field
 from quiesce.fsm.ports.daemons import SerialDaemon, to_daemon
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.store import Fence, LogAccess
+from quiesce.participants.error_log import Trouble
 from quiesce.participants.local.log_entries import Entry
 from quiesce.participants.local.log_files import POSITION_BYTES, LogFile
-from quiesce.participants.trouble import Trouble
 
 log = logger("quiesce.local")
 

@@ -18,7 +18,7 @@ import weakref
 from contextvars import Context
 from typing import Any, NamedTuple
 
-from quiesce.fsm.running import heap
+from quiesce.fsm.running import gc_control
 
 MANY = 256  # live runs; with fewer, a full collection is short and Python schedules it
 TURNOVER = 4  # ended runs per live run that trigger a collection
@@ -65,13 +65,13 @@ class Collector:
         self._live.add(run)
         run.add_done_callback(self._remove, context=Context())
         if len(self._live) >= MANY:
-            heap.put_off(self)
+            gc_control.put_off(self)
 
     def _remove(self, run: asyncio.Task[Any]) -> None:
         self._live.discard(run)
         self._ended += 1
         if len(self._live) < MANY:
-            heap.go_on(self)
+            gc_control.go_on(self)
 
     def tick(self) -> None:
         """Note that a run did some work, and do a full collection if one is due."""
@@ -83,7 +83,7 @@ class Collector:
 
     def _may_collect(self) -> bool:
         switched_on = gc.isenabled() and gc.get_threshold()[0] > 0
-        return switched_on and len(self._live) >= MANY and not heap.put_off_for_others(self)
+        return switched_on and len(self._live) >= MANY and not gc_control.put_off_for_others(self)
 
     def _is_due(self) -> bool:
         live, now = len(self._live), size_now()

@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 from msgspec import Struct
 
 from quiesce.participants.gym.protocol.reply import Reply
-from quiesce.participants.replay.texts import BASES, PROBE_CHARS, Patch, Repeat, find_repeats
+from quiesce.participants.replay.text_deltas import BASES, PROBE_CHARS, Patch, Repeat, find_repeats
 
 PROMPT_IDS = b'"prompt_token_ids"'
 MIN_REPLY_BYTES = 1024  # shorter replies are stored as they are

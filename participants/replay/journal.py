@@ -18,7 +18,7 @@ from quiesce.participants.gym.protocol.credentials import without_credentials
 from quiesce.participants.gym.protocol.growing import kept_of
 from quiesce.participants.gym.protocol.reply import Reply, call_id, call_number
 from quiesce.participants.replay.excerpts import ReplyPatcher, RequestPatch, with_excerpts
-from quiesce.participants.replay.texts import Patch
+from quiesce.participants.replay.text_deltas import Patch
 from quiesce.participants.replay.untracked import untrack
 
 STEP = "step"  # `Entry.server` of a recorded step, which runs inside the agent's process

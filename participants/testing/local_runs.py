@@ -31,7 +31,7 @@ from attrs import evolve, frozen
 from quiesce.participants.local import deltas, pickles
 from quiesce.participants.local.catch_up import Schedule
 from quiesce.participants.local.history import Change, History, Moved, Session
-from quiesce.participants.local.keeper import Keeper
+from quiesce.participants.local.history_store import Keeper
 from quiesce.participants.local.playing import play
 from quiesce.participants.local.run import LiveSession, SessionCall
 

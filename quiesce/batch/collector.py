@@ -23,7 +23,7 @@ from quiesce.participants.gym.protocol.reply import Reply
 from quiesce.participants.gym.protocol.wire import UNREACHABLE, RunReply, RunRequest, explained
 from quiesce.participants.gym.servers.runs.calls import error_code_of
 from quiesce.participants.gym.servers.runs.outages import model_outage
-from quiesce.participants.histories import kept
+from quiesce.participants.histories import archive
 from quiesce.participants.histories.conversation import tokens
 from quiesce.participants.histories.history import History
 
@@ -47,7 +47,7 @@ class Collector(JobController):
     def __init__(self, runtime: Runtime, tasks: TaskLog, samples: int) -> None:
         super().__init__(
             runtime.plane, runtime.barrier, runtime.gym, tasks, group_size=samples,
-            assemble=_result_row, keep_rollouts=runtime.root / kept.FOLDER,
+            assemble=_result_row, keep_rollouts=runtime.root / archive.FOLDER,
         )  # fmt: skip
         self._tasks = tasks
         self._last_errors: dict[str, str] = {}  # by id of unfinished rollout

@@ -11,8 +11,8 @@ from quiesce.jobs.local_launcher import local_servers
 from quiesce.jobs.results import Group
 from quiesce.jobs.side_rollouts import SideRollouts, saved_history
 from quiesce.participants.data_plane.memory import MemoryDataPlane
+from quiesce.participants.histories.archive import FOLDER
 from quiesce.participants.histories.forking import ForkPoint
-from quiesce.participants.histories.kept import FOLDER
 from quiesce.participants.histories.runner import Runner
 
 

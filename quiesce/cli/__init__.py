@@ -7,11 +7,10 @@ import sys
 
 from quiesce.cli.adopting import ADOPT
 from quiesce.cli.command import INTERRUPTED, OK, REFUSED, Command, Failed, say
-from quiesce.cli.declared import CHECK, DIAGRAM
 from quiesce.cli.demo import DEMO
 from quiesce.cli.listing import LIST
+from quiesce.cli.locations import explained
 from quiesce.cli.parsing import parse
-from quiesce.cli.places import explained
 from quiesce.cli.planning import PLAN
 from quiesce.cli.pruning import PRUNE
 from quiesce.cli.reading import ROLLOUT
@@ -20,6 +19,7 @@ from quiesce.cli.rollouts import ROLLOUTS
 from quiesce.cli.running import FORK, RUN
 from quiesce.cli.showing import SHOW
 from quiesce.cli.signing import SIGN
+from quiesce.cli.state_machines import CHECK, DIAGRAM
 from quiesce.cli.status import STATUS
 from quiesce.cli.tracing import TRACE
 from quiesce.cli.verifying import VERIFY

@@ -7,7 +7,7 @@ import argparse
 from attrs import asdict
 
 from quiesce.cli.command import OK, USAGE, Command, Failed, answer
-from quiesce.cli.places import root_of
+from quiesce.cli.locations import root_of
 from quiesce.storage.folder.rename_back import rename_back
 from quiesce.storage.format.names import long_id
 

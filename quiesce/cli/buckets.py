@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Literal
 
 from quiesce.cli.command import Failed
-from quiesce.cli.places import Place, chosen, place, surveyed
+from quiesce.cli.locations import Place, chosen, place, surveyed
 from quiesce.fsm.ports.extras import install_command
 from quiesce.fsm.ports.outcome import SnapshotRejected
 from quiesce.fsm.ports.secrets import redacted_url

@@ -14,8 +14,8 @@ from typing import Any
 
 from attrs import frozen
 
-from quiesce.fsm.ports import spelling
-from quiesce.fsm.ports.plain import plain
+from quiesce.fsm.ports import parsing
+from quiesce.fsm.ports.escaping import plain
 
 OK, REFUSED, USAGE, INTERRUPTED = 0, 1, 2, 130
 
@@ -115,16 +115,16 @@ def at_least(least: int, most: float = math.inf) -> Callable[[str], int]:
 
 def age_s(text: str) -> float:
     """Parse an age such as 7d. A unit is required, because the age decides what is deleted."""
-    if (found_s := spelling.duration_s(text)) is not None:
+    if (found_s := parsing.duration_s(text)) is not None:
         return found_s
-    if spelling.duration_s(f"{text}d") is not None and spelling.number(text) is not None:
+    if parsing.duration_s(f"{text}d") is not None and parsing.number(text) is not None:
         raise argparse.ArgumentTypeError(f"{text!r} needs a unit, such as {text}h or {text}d")
     raise argparse.ArgumentTypeError(f"{text!r} is not an age such as 90s, 30min, 12h, 7d or 2w")
 
 
 def duration_s(text: str) -> float:
     """Parse a positive duration such as 8h. A bare number means seconds."""
-    found_s = spelling.number(text) or spelling.duration_s(text)
+    found_s = parsing.number(text) or parsing.duration_s(text)
     if found_s is None or found_s <= 0:
         examples = "500ms, 30s, 10min or 8h"
         raise argparse.ArgumentTypeError(f"{text!r} is not a positive duration such as {examples}")

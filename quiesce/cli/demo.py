@@ -16,8 +16,8 @@ from attrs import fields
 from quiesce.cli.command import INTERRUPTED, OK, REFUSED, USAGE, Command, Failed, tell
 from quiesce.demo import sabotage
 from quiesce.demo.options import ALL, ENVS, LOSSES, MODEL_SERVERS, NEMO_GYM, PROGRAMS, Options
+from quiesce.fsm.ports.escaping import plain
 from quiesce.fsm.ports.extras import install_command, pip_install
-from quiesce.fsm.ports.plain import plain
 
 # The modules that each extra provides. "llm" is not an extra, because its weights must be installed
 # with --no-deps.

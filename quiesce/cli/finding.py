@@ -8,8 +8,8 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from quiesce.cli.command import Failed, say
+from quiesce.fsm.ports.parsing import suggestion
 from quiesce.fsm.ports.secrets import redacted_url
-from quiesce.fsm.ports.spelling import suggestion
 from quiesce.participants.histories.found import Found
 
 if TYPE_CHECKING:

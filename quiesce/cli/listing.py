@@ -10,7 +10,7 @@ from attrs import asdict
 
 from quiesce.cli.buckets import looked_into
 from quiesce.cli.command import OK, Command, answer, files, size
-from quiesce.cli.places import explained, say_if_taken_away, surveyed
+from quiesce.cli.locations import explained, say_if_taken_away, surveyed
 from quiesce.fsm.ports.outcome import DAMAGED, SnapshotRejected
 from quiesce.history import Told, told_of_snapshots
 from quiesce.storage.disk import durable
@@ -19,7 +19,7 @@ from quiesce.storage.folder.access import sign_command
 from quiesce.storage.folder.catalog import Catalog, CatalogEntry, utc
 from quiesce.storage.folder.reader import check_files, read_manifest
 from quiesce.storage.folder.root import read_identity
-from quiesce.storage.format.fit import check_root
+from quiesce.storage.format.compatibility import check_root
 from quiesce.storage.format.manifest import SIGN_COMMAND
 from quiesce.storage.format.names import MANIFEST
 

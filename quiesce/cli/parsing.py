@@ -11,8 +11,8 @@ from typing import NoReturn
 
 from quiesce.cli.command import USAGE, Command, tell
 from quiesce.cli.keys import add_key
+from quiesce.fsm.ports.parsing import nearest
 from quiesce.fsm.ports.secrets import redacted
-from quiesce.fsm.ports.spelling import nearest
 
 HELP = ("help", "--help", "-help", "-h", "-?")
 VERSION = ("version", "--version", "-version", "-V", "-v")

@@ -11,7 +11,7 @@ from attrs import asdict, evolve
 from quiesce import planning
 from quiesce.cli.command import OK, USAGE, Command, Failed, answer, at_least, duration_s
 from quiesce.fsm.ports.config import Drain, EngineConfig
-from quiesce.fsm.ports.spelling import number
+from quiesce.fsm.ports.parsing import number
 from quiesce.planning import WRITE_S, Cost, Job
 
 DEFAULTS = EngineConfig()

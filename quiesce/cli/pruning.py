@@ -21,7 +21,7 @@ from quiesce.cli.command import (
     say,
     size,
 )
-from quiesce.cli.places import root_of, surveyed
+from quiesce.cli.locations import root_of, surveyed
 from quiesce.fsm.ports.outcome import SnapshotRejected
 from quiesce.storage.folder.pruning import Pruned, Rule, prune, would_prune
 

@@ -8,7 +8,7 @@ from itertools import islice
 
 from quiesce.cli.command import MAX_LINES, OK, USAGE, Command, Failed, tell, tell_data
 from quiesce.cli.finding import add_source, one
-from quiesce.cli.places import path_of
+from quiesce.cli.locations import path_of
 
 END_TURNS = 5  # shown at each end of a long rollout
 NO_END = 10**9

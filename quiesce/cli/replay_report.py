@@ -10,7 +10,7 @@ from typing import Any
 from attrs import asdict, define, field
 
 from quiesce.cli.side_by_side import side_by_side
-from quiesce.fsm.ports.plain import plain
+from quiesce.fsm.ports.escaping import plain
 from quiesce.participants.testing.replay_check import verdict as outcomes
 from quiesce.participants.testing.replay_check.verdict import SKIPPED, Verdict
 

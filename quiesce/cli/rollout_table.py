@@ -10,7 +10,7 @@ from itertools import chain, islice
 from typing import Any
 
 from quiesce.finding.search import Run
-from quiesce.fsm.ports.plain import plain
+from quiesce.fsm.ports.escaping import plain
 from quiesce.participants.histories.found import Head, names_of
 
 Facts = Mapping[str, Any]  # a result of `facts_of`

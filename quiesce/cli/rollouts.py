@@ -10,7 +10,7 @@ from typing import get_args
 
 from quiesce.cli.command import OK, USAGE, Command, Failed, at_least, tell, tell_data
 from quiesce.cli.finding import add_source, search
-from quiesce.fsm.ports import spelling
+from quiesce.fsm.ports import parsing
 from quiesce.participants.gym.protocol.ends import OUTAGES
 from quiesce.participants.histories.found import State
 
@@ -64,8 +64,8 @@ def _some_of(choices: tuple[str, ...]) -> Callable[[str], list[str]]:
 def _range(text: str) -> tuple[float, float]:
     """Parse an inclusive range MIN..MAX, in which one end may be omitted, or a single number."""
     low, high = text.split("..", 1) if ".." in text else (text, text)
-    least = spelling.number(low) if low else -math.inf
-    most = spelling.number(high) if high else math.inf
+    least = parsing.number(low) if low else -math.inf
+    most = parsing.number(high) if high else math.inf
     if least is None or most is None or not (low or high) or "..." in text:
         raise argparse.ArgumentTypeError(f"{text!r} is not a range such as 1..5, 1.., ..5 or 1")
     if least > most:

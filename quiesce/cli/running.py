@@ -29,7 +29,7 @@ from quiesce.cli.command import (
     say,
     tell,
 )
-from quiesce.cli.places import path_of
+from quiesce.cli.locations import path_of
 from quiesce.fsm.ports.extras import missing_extra
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import QuiesceError, SnapshotRejected

@@ -10,7 +10,7 @@ from pathlib import Path
 from quiesce.cli.buckets import looked_into
 from quiesce.cli.command import OK, USAGE, Command, Failed, answer
 from quiesce.cli.listing import entry
-from quiesce.cli.places import Place, add_snapshot, path_of, place, say_if_taken_away, surveyed
+from quiesce.cli.locations import Place, add_snapshot, path_of, place, say_if_taken_away, surveyed
 from quiesce.cli.snapshot_text import lines
 from quiesce.fsm.ports.outcome import SnapshotRejected
 from quiesce.history import told_of_snapshots

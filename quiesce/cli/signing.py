@@ -10,7 +10,7 @@ from attrs import asdict
 from quiesce.cli.buckets import opened_root
 from quiesce.cli.command import OK, REFUSED, USAGE, Command, Failed, answer, say, tell
 from quiesce.cli.keys import key_argument
-from quiesce.cli.places import add_snapshot
+from quiesce.cli.locations import add_snapshot
 from quiesce.storage.folder.key import KEY_FILE, MAKE_ONE
 from quiesce.storage.folder.signing import Signed, sign
 

@@ -16,8 +16,8 @@ from quiesce import watch
 from quiesce._costs import STATUS_BYTES
 from quiesce._liveness import liveness
 from quiesce.cli.command import OK, Command, Failed, answer
-from quiesce.cli.places import path_of, place
-from quiesce.fsm.running.drive import Activity
+from quiesce.cli.locations import path_of, place
+from quiesce.fsm.running.execution import Activity
 from quiesce.participants.controller.costs import MEANINGS, RESTORE
 from quiesce.participants.controller.recoveries import Waiting
 from quiesce.storage.disk import durable

@@ -11,7 +11,7 @@ from typing import Any
 
 from quiesce import timeline
 from quiesce.cli.command import OK, Command, Failed, answer
-from quiesce.cli.places import add_snapshot, path_of, place
+from quiesce.cli.locations import add_snapshot, path_of, place
 from quiesce.fsm.ports.strict import BadInput
 from quiesce.history import HISTORY, saving_of, savings
 from quiesce.page import page

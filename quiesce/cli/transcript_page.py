@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from html import escape
 
 from quiesce.cli.transcript import Block, Section, amount, opening, spaced
-from quiesce.fsm.ports.plain import plain
+from quiesce.fsm.ports.escaping import plain
 
 JUMPS = 4  # the number of links to turns in the top bar
 STYLE = """

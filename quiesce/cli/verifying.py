@@ -9,7 +9,7 @@ from typing import Any
 
 from quiesce.cli.buckets import looked_into
 from quiesce.cli.command import OK, REFUSED, Command, Failed, files, say, tell, tell_data
-from quiesce.cli.places import Place, add_snapshot, say_if_taken_away
+from quiesce.cli.locations import Place, add_snapshot, say_if_taken_away
 from quiesce.fsm.ports.outcome import SnapshotRejected
 from quiesce.storage.disk import durable
 from quiesce.storage.folder.access import access_of, open_to_others

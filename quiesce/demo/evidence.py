@@ -7,7 +7,7 @@ from collections.abc import Iterable, Mapping
 from itertools import islice
 from typing import Any
 
-from quiesce.participants.controller.recovery_ledger import Ledger
+from quiesce.participants.controller.ledger import Ledger
 from quiesce.participants.controller.training_rows import owned
 
 Rows = Mapping[str, Mapping[str, Any]]  # training rows by rollout

@@ -17,7 +17,7 @@ from rich.text import Text
 from quiesce.demo.audit import Figures
 from quiesce.demo.progress import Progress, Rollout
 from quiesce.demo.story import Story
-from quiesce.fsm.ports.plain import plain
+from quiesce.fsm.ports.escaping import plain
 
 GRID_ROWS, CELL_WIDTH, BAR_WIDTH = 12, 16, 24
 STYLES = {

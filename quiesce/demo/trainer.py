@@ -47,7 +47,7 @@ from quiesce.participants.gym.client.actor import NemoGymActor, start_actor
 from quiesce.participants.gym.client.client import GymServer
 from quiesce.participants.gym.client.ray_handle import in_reach
 from quiesce.participants.gym.participant import Gym
-from quiesce.participants.histories.kept import FOLDER as KEPT_ROLLOUTS
+from quiesce.participants.histories.archive import FOLDER as KEPT_ROLLOUTS
 from quiesce.storage.folder.catalog import read_catalog
 
 

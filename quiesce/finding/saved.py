@@ -11,7 +11,7 @@ from attrs import evolve
 
 from quiesce import inspection
 from quiesce.finding import rows
-from quiesce.finding.kept_files import Warn
+from quiesce.finding.archive_files import Warn
 from quiesce.finding.servers import servers_with, sessions_of
 from quiesce.fsm.ports.outcome import SnapshotRejected
 from quiesce.fsm.ports.store import SavedPart
@@ -20,7 +20,7 @@ from quiesce.participants.controller.rollout import Rollout
 from quiesce.participants.gym.protocol import placement, wire
 from quiesce.participants.gym.servers.program.saved import SAVE_POINTS
 from quiesce.participants.gym.servers.runs import saved as agents
-from quiesce.participants.gym.servers.runs.known import KeptResult
+from quiesce.participants.gym.servers.runs.rollout_states import KeptResult
 from quiesce.participants.histories.forking import ForkPoint
 from quiesce.participants.histories.found import Found, Kind, generated
 from quiesce.participants.histories.history import History, turns_of
@@ -28,7 +28,7 @@ from quiesce.participants.local import records as local_records
 from quiesce.participants.local.catch_up import group_of
 from quiesce.rehearsal import predict_restore
 from quiesce.storage.folder.reader import opened, read_manifest
-from quiesce.storage.format.fit import check_formats
+from quiesce.storage.format.compatibility import check_formats
 from quiesce.storage.format.manifest import Manifest
 
 

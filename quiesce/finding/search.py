@@ -11,17 +11,17 @@ from attrs import evolve, frozen
 
 from quiesce.cli.buckets import looked_into
 from quiesce.cli.command import Failed
-from quiesce.cli.places import path_of, surveyed
+from quiesce.cli.locations import path_of, surveyed
 from quiesce.cli.status import trainer_has_stopped
-from quiesce.finding import kept_files
-from quiesce.finding.kept_files import KeptLine, Warn
+from quiesce.finding import archive_files
+from quiesce.finding.archive_files import KeptLine, Warn
 from quiesce.finding.saved import rollouts_in
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import SnapshotRejected
+from quiesce.participants.histories.archive import FOLDER
+from quiesce.participants.histories.archive_format import Depth
 from quiesce.participants.histories.found import Found, Head, names_of
 from quiesce.participants.histories.history import History
-from quiesce.participants.histories.kept import FOLDER
-from quiesce.participants.histories.kept_lines import Depth
 from quiesce.storage.disk.paths import is_root
 from quiesce.storage.folder.key import key_of
 
@@ -95,7 +95,7 @@ class Search:
                     if os.path.lexists(folder):
                         raise
                     continue
-                self.files = kept_files.files_in(where.root / FOLDER)
+                self.files = archive_files.files_in(where.root / FOLDER)
                 self.trainer_stopped = trainer_has_stopped(where.root)
                 if self.snapshot is None and not self.files:
                     raise Failed(
@@ -121,7 +121,7 @@ class Search:
             brief: Load only the summary figures, which is many times faster than the journal.
         """
         depth: Depth = "figures" if brief else "rows" if self._forkable else "journal"
-        kept, saved = run.kept and kept_files.load(run.kept, self._warn, depth), run.saved
+        kept, saved = run.kept and archive_files.load(run.kept, self._warn, depth), run.saved
         if kept and saved:
             return evolve(
                 kept, history=evolve(kept.history, sessions=saved.history.sessions),
@@ -142,7 +142,7 @@ class Search:
         """Yield the archived runs in the order they ended, and then the snapshot's runs."""
         saved = {run.head.rollout_id: run for run in (Run(f.head, f) for f in self.saved)}
         for file in self.files:
-            for line in kept_files.lines_in(file, self._warn):
+            for line in archive_files.lines_in(file, self._warn):
                 known = saved.get(line.head.rollout_id)
                 other: KeptLine | None = line
                 if known is not None and _is_line_of(line, known):
@@ -177,10 +177,10 @@ def _kept_files_at(given: str) -> list[Path]:
         return []
     if path.is_file() and path.suffix == ".jsonl":
         problems = list[str]()
-        if next(kept_files.lines_in(path, problems.append), None) is None and problems:
+        if next(archive_files.lines_in(path, problems.append), None) is None and problems:
             raise Failed(f"{given} has no kept rollout that this release can read ({problems[0]})")
         return [path]
-    files = kept_files.files_in(path)
+    files = archive_files.files_in(path)
     if not files and path.name == FOLDER and path.is_dir():
         raise Failed(f"{given} has no kept rollouts yet")
     return files

@@ -10,7 +10,7 @@ from attrs import frozen
 from quiesce.fsm.ports import strict
 from quiesce.fsm.ports.store import SavedPart
 from quiesce.participants.gym.protocol import placement
-from quiesce.participants.gym.servers.hold.growing import part_in, put_together
+from quiesce.participants.gym.servers.hold.chunked_records import part_in, put_together
 from quiesce.participants.gym.servers.resource.request_log import NOTHING_ASKED, Asked, SavedLog
 from quiesce.storage.format import names
 

@@ -34,7 +34,7 @@ from quiesce.participants.controller.loader import IfOther
 from quiesce.participants.controller.steps import Task
 from quiesce.participants.gym.protocol.values import to_builtins
 from quiesce.participants.gym.servers.policy.formats.reply_format import Action
-from quiesce.participants.histories.kept import FOLDER
+from quiesce.participants.histories.archive import FOLDER
 from quiesce.participants.histories.runner import Runner
 from quiesce.preemption import Notice
 from quiesce.storage.base.store import BaseStore

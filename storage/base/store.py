@@ -24,7 +24,7 @@ from quiesce.fsm.ports.store import NEWEST, Draft, Fence, Publication, SavedSnap
 from quiesce.storage.base.draft import BaseDraft
 from quiesce.storage.base.root import BaseRoot
 from quiesce.storage.format import names
-from quiesce.storage.format.fit import check_fit
+from quiesce.storage.format.compatibility import check_fit
 from quiesce.storage.format.manifest import to_publish
 from quiesce.storage.format.selection import Before, candidates, first_whole, left_surplus, surplus
 

@@ -12,7 +12,7 @@ from quiesce.storage.folder.access import sign_command
 from quiesce.storage.folder.reader import manifest_bytes, read_manifest
 from quiesce.storage.folder.root import Root, read_identity
 from quiesce.storage.format import names
-from quiesce.storage.format.fit import check_root
+from quiesce.storage.format.compatibility import check_root
 from quiesce.storage.format.manifest import Manifest, encode, is_signed
 
 

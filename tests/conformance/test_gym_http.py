@@ -19,7 +19,7 @@ from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.servers.agent.server import AgentServer
 from quiesce.participants.gym.servers.policy.server import PolicyServer
 from quiesce.participants.gym.servers.resource.server import ResourceServer
-from quiesce.participants.gym.servers.runs.known import KeptResult
+from quiesce.participants.gym.servers.runs.rollout_states import KeptResult
 from quiesce.participants.testing.conformance.hand_over import HandOverRules
 from quiesce.participants.testing.conformance.plugin import Plugin
 from quiesce.participants.testing.conformance.restoring import RestoreRules

@@ -7,13 +7,13 @@ import pytest
 from quiesce import history
 from quiesce.cli import command, listing
 from quiesce.fsm.ports import store, strict
-from quiesce.participants.controller import recovering
+from quiesce.participants.controller import recovery_steps
 from quiesce.participants.data_plane import plane as data_plane
-from quiesce.participants.gym.client import retiring
+from quiesce.participants.gym.client import retire_queue
 from quiesce.participants.gym.protocol import reply
 from quiesce.participants.gym.servers.hold import gate, writing
 from quiesce.participants.gym.servers.http import limits
-from quiesce.participants.gym.servers.program import commands, door, life, saver
+from quiesce.participants.gym.servers.program import attempt, commands, gateway, saver
 from quiesce.participants.gym.servers.resource import sessions
 from quiesce.participants.replay import event_loop
 from quiesce.participants.sandbox import workspace
@@ -37,15 +37,15 @@ ROWS = [
     ("Lines of output", command.MAX_LINES),
     ("Dimensions of a column", data_plane.MAX_DIMENSIONS),
     ("Digits of a number", reply.MAX_DIGITS),
-    ("Recoveries of one history", recovering.MAX_RECOVERIES),
-    ("Queued cleanup messages", retiring.MAX_WAITING),
+    ("Recoveries of one history", recovery_steps.MAX_RECOVERIES),
+    ("Queued cleanup messages", retire_queue.MAX_WAITING),
     ("Threads per agent server", event_loop.MAX_THREADS),
-    ("Requests of one program", door.MAX_REQUESTS),
+    ("Requests of one program", gateway.MAX_REQUESTS),
     ("Recorded output of one command", f"{shell.RECORDED_BYTES // MIB} MiB"),
     ("Recorded output of one start", f"{commands.RUN_BYTES // MIB} MiB"),
     ("Changed files of one", f"{workspace.MAX_BYTES >> 30} GiB"),
     ("Time to copy", f"{saver.SAVE_TIMEOUT_S:g} s"),
-    ("Wait for the other", f"{life.PATIENCE_S:g} s; {life.NESTED_PATIENCE_S:g} s"),
+    ("Wait for the other", f"{attempt.PATIENCE_S:g} s; {attempt.NESTED_PATIENCE_S:g} s"),
     ("Names or problems", gate.MAX_NAMES),
     ("Names or problems", strict.MAX_PROBLEMS),
 ]

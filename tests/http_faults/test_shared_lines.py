@@ -13,7 +13,7 @@ from quiesce import Config, Saved
 from quiesce.fsm.running.budget import now_s
 from quiesce.inspection import verify
 from quiesce.participants.gym.protocol import wire
-from quiesce.participants.gym.servers.hold import growing
+from quiesce.participants.gym.servers.hold import chunked_records
 from quiesce.participants.gym.servers.resource.server import ResourceServer
 from quiesce.participants.replay.scheduler import Scheduler
 from tests.gym_world import TOKEN, Counter
@@ -81,7 +81,7 @@ def test_the_first_save_after_a_restore_writes_no_call_again(tmp_path, precopy):
 @pytest.mark.parametrize("seed", range(12))
 def test_any_series_of_saves_and_restores_gives_the_same_rows(tmp_path, monkeypatch, seed):
     chance = random.Random(seed)
-    monkeypatch.setattr(growing, "LONG_BYTES", chance.choice([0, 150, 1500]))
+    monkeypatch.setattr(chunked_records, "LONG_BYTES", chance.choice([0, 150, 1500]))
     monkeypatch.setattr(SharingJob, "replays_sessions", seed % 2)
     release_at = chance.choice(["cut", "publish"])
     monkeypatch.setattr(SharingJob, "config", Config(drain="none", release_at=release_at))

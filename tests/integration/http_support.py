@@ -11,9 +11,13 @@ from typing import Any
 
 import uvicorn
 
-from quiesce.participants.gym.servers.http import heads
+from quiesce.participants.gym.servers.http import header_limits
 
-PARSERS = {"auto": heads.PROTOCOL, "h11": heads.H11Heads, "httptools": heads.HttptoolsHeads}
+PARSERS = {
+    "auto": header_limits.PROTOCOL,
+    "h11": header_limits.H11Heads,
+    "httptools": header_limits.HttptoolsHeads,
+}
 
 
 class Ports:
@@ -33,7 +37,7 @@ class Servers:
         self._sockets = [ports.sockets[name] for name in apps]
         self._servers = [
             uvicorn.Server(
-                heads.configuration(
+                header_limits.configuration(
                     app,
                     http=PARSERS[parser],
                     lifespan="off",

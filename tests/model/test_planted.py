@@ -19,8 +19,8 @@ from hypothesis.stateful import run_state_machine_as_test
 from quiesce.fsm.ports.outcome import Aborted, AbortReason, RestoreFailed, Saved
 from quiesce.fsm.ports.participant import hook_of
 from quiesce.fsm.ports.store import Fence, Publication
-from quiesce.fsm.running.drive import UNSTOPPABLE, Drive
 from quiesce.fsm.running.engine import SnapshotEngine
+from quiesce.fsm.running.execution import UNSTOPPABLE, Drive
 from quiesce.fsm.running.operation import HookFailed, Operation
 from quiesce.fsm.running.release import Release
 from quiesce.fsm.running.restore_steps import Restoring

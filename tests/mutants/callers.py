@@ -11,7 +11,7 @@ OF_RUN_TOKEN = "tests/security/test_run_token.py"
 OF_ADMISSION = "tests/security/test_admission.py"
 OF_REQUESTS = "tests/security/test_requests.py"
 TLS, OF_TLS = "participants/gym/client/tls.py", "tests/security/test_tls.py"
-PAGES, OF_PAGES = f"{SERVERS}/http/pages.py", "tests/security/test_web_pages.py"
+PAGES, OF_PAGES = f"{SERVERS}/http/origin_check.py", "tests/security/test_web_pages.py"
 
 # fmt: off
 ROWS = (

@@ -36,7 +36,7 @@ ROWS = (
     Safeguard(f"{SANDBOX}/processes.py", "set(expected.env) - now.env", "set[str]()",
               "P22: a setup that gives other variables is a mismatch",
               f"{OF_SETUP}::test_a_random_setup_whose_processes_remember_it_starts_over[variable]"),
-    Safeguard(f"{SANDBOX}/put_back.py", "is_read = self.running.has_services or", "is_read =",
+    Safeguard(f"{SANDBOX}/restore_plan.py", "is_read = self.running.has_services or", "is_read =",
               "P22: no service runs beside the files of another setup",
               f"{OF_SETUP}::test_a_random_setup_whose_processes_remember_it_starts_over[file]"),
     Safeguard(f"{SANDBOX}/workspace.py",

@@ -6,7 +6,7 @@ from tests.mutants.safeguard import Safeguard
 
 SERVERS = "participants/gym/servers"
 HEADS, ASGI, SINK = (
-    f"{SERVERS}/http/heads.py",
+    f"{SERVERS}/http/header_limits.py",
     f"{SERVERS}/http/asgi.py",
     f"{SERVERS}/policy/sink.py",
 )

@@ -12,11 +12,11 @@ RESERVE = f"{OF_SAVE}::test_stragglers_leave_the_time_that_writing_needs"
 
 # fmt: off
 ROWS = (
-    Safeguard("fsm/running/drive.py", "min(until_s, budget.deadline_s(step))", "until_s",
+    Safeguard("fsm/running/execution.py", "min(until_s, budget.deadline_s(step))", "until_s",
               "S14: no step outlasts the deadline", IN_TIME),
     Safeguard("fsm/running/operation.py", "min(wait_s, self.budget.share_s())", "wait_s",
               "S14: nor does a preflight", IN_TIME),
-    Safeguard("fsm/running/drive.py", "min(until_s, budget.target_s(step))", "until_s",
+    Safeguard("fsm/running/execution.py", "min(until_s, budget.target_s(step))", "until_s",
               "S14: stragglers are given up before the deadline", RESERVE),
     Safeguard(BUDGET, "2 * self.write_s", "0",
               "S14: the reserve follows what writing took", RESERVE),

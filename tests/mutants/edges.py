@@ -17,7 +17,7 @@ ROWS = (
     Safeguard("participants/replay/records.py", '"abandoned", "no_turn",', '"abandoned",',
               "W35: what was no turn is none after a restore",
               f"{HEARD}::test_a_loop_is_restored_after_calls_that_are_no_turns"),
-    Safeguard(f"{POLICY}/refusals.py", "refused and not self._answered", "refused",
+    Safeguard(f"{POLICY}/field_rejections.py", "refused and not self._answered", "refused",
               "W12: one odd call does not end the capture of its kind",
               f"{HEARD}::test_one_refusal_among_good_answers_is_not_learned"),
     Safeguard(f"{POLICY}/upstream.py", "level + doubted", "level + 1",

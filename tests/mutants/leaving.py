@@ -5,8 +5,8 @@ from __future__ import annotations
 from tests.mutants.safeguard import Safeguard
 
 SERVERS, PATCHES = "participants/gym/servers", "participants/replay/patches"
-ACTOR, RETIRING = "participants/gym/client/actor.py", "participants/gym/client/retiring.py"
-OF_RETIRING = "tests/unit/participants/gym/client/test_retiring.py"
+ACTOR, RETIRING = "participants/gym/client/actor.py", "participants/gym/client/retire_queue.py"
+OF_RETIRING = "tests/unit/participants/gym/client/test_retire_queue.py"
 OLDER_BOOKS = f"{OF_RETIRING}::test_a_message_of_older_books_ends_no_newer_run"
 WAY_OUT = "tests/security/test_way_out.py"
 NO_CONTROL = f"{WAY_OUT}::test_no_loop_sends_a_control_message"

@@ -5,7 +5,7 @@ from __future__ import annotations
 from tests.mutants.safeguard import Safeguard
 
 PLAYING, RUN = "participants/local/playing.py", "participants/local/run.py"
-KEEPER, CATCH_UP = "participants/local/keeper.py", "participants/local/catch_up.py"
+KEEPER, CATCH_UP = "participants/local/history_store.py", "participants/local/catch_up.py"
 OF_PLAYING = "tests/unit/participants/local/test_playing.py"
 OF_SESSIONS = "tests/unit/participants/local/test_sessions.py"
 OF_CATCH_UP = "tests/unit/participants/local/test_catch_up.py"

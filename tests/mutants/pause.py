@@ -8,7 +8,7 @@ STEPS = "fsm/running/pause_steps.py"
 ENGINE, GYM = "fsm/running/engine.py", "participants/gym/participant.py"
 FREEZING = "participants/gym/servers/policy/freezing.py"
 POLICY = "participants/gym/servers/policy/server.py"
-WAITING = "participants/gym/servers/agent/waiting.py"
+WAITING = "participants/gym/servers/agent/timeouts.py"
 OF_PAUSED = "tests/model/test_paused.py"
 OF_WEIGHTS = "tests/unit/participants/gym/test_weights.py"
 
@@ -44,7 +44,7 @@ ROWS = (
     Safeguard(ENGINE, "or not self._holds.pauses:", "or True:",
               "U5: frequent pauses do not starve the timer",
               f"{OF_PAUSED}::test_a_save_that_is_due_follows_the_pause_before_the_next_one"),
-    Safeguard("fsm/running/turn.py", "self._begun_in.set(self._block)", "pass",
+    Safeguard("fsm/running/locks.py", "self._begun_in.set(self._block)", "pass",
               "U5: nothing waits for the block from inside of it",
               f"{OF_PAUSED}::test_what_would_wait_for_the_block_is_refused_inside_it"),
     Safeguard(GYM, '{"straggler": "abort"}', "{}",

@@ -36,7 +36,7 @@ ROWS = (
     Safeguard(f"{CONTROLLER}/recoveries.py", "if capture_key(rollout_id, run) in continued:",
               "if True:", "L14: a rollout that waits for a dead server is not recovered",
               f"{REPORTS}rollouts_wait_while_their_server_is_dead_and_are_then_recovered_once[tools]"),
-    Safeguard("fsm/running/drive.py", "if name not in self.not_held", "if True",
+    Safeguard("fsm/running/execution.py", "if name not in self.not_held", "if True",
               "S17: local rollouts are not reported as held by a save",
               f"{LOCAL}a_save_counts_as_held_only_the_rollouts_that_it_holds[False-0]"),
     Safeguard("quiesce/_costs.py", "self._staying = staying, 0.0", "pass",

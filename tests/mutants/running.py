@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from tests.mutants.safeguard import Safeguard
 
-DRIVE = "fsm/running/drive.py"
+DRIVE = "fsm/running/execution.py"
 OPERATION = "fsm/running/operation.py"
 SAVE = "fsm/running/save_steps.py"
 RESTORE = "fsm/running/restore_steps.py"
@@ -12,7 +12,7 @@ RENEWAL = "fsm/running/renewal.py"
 RELEASE = "fsm/running/release.py"
 ENGINE = "fsm/running/engine.py"
 LEFTOVERS = "fsm/running/leftovers.py"
-OPENING = "fsm/running/opening.py"
+OPENING = "fsm/running/store_handle.py"
 OF_ENGINE = "tests/model/test_engine.py"
 OF_OUTSIDE = "tests/model/test_outside_control.py"
 OF_STAYING = "tests/model/test_stay_paused.py"

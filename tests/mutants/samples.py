@@ -17,7 +17,7 @@ ROWS = (
               f"{OF_FAILURES}::test_a_failure_is_an_outage_unless_the_same_request_is_answered"),
     Safeguard(f"{GYM}/servers/resource/sessions.py", "next(_REWINDS)", "self.rewind + 1",
               "T1: no tool call is applied to what a dropped session left in its app",
-              "tests/unit/participants/gym/servers/resource/test_asking.py"
+              "tests/unit/participants/gym/servers/resource/test_request_identity.py"
               "::test_a_rewound_session_never_has_the_name_of_one_that_was_dropped"),
     Safeguard(f"{CONTROLLER}/trajectory.py", "key=lambda one: len(one.prompt_ids)",
               "key=lambda one: -len(one.prompt_ids)",

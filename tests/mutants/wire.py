@@ -7,7 +7,7 @@ from tests.mutants.safeguard import Safeguard
 ASGI = "participants/gym/servers/http/asgi.py"
 PART = "storage/parts/part.py"
 RUNS = "participants/gym/servers/agent/runs.py"
-KNOWN = "participants/gym/servers/runs/known.py"
+KNOWN = "participants/gym/servers/runs/rollout_states.py"
 READING = "participants/gym/servers/policy/reading.py"
 UPSTREAM = "participants/gym/servers/policy/upstream.py"
 MCP = "participants/gym/servers/resource/mcp.py"

@@ -8,7 +8,7 @@ import httpx
 import pytest
 
 from quiesce.participants.gym.protocol.placement import home
-from quiesce.participants.gym.servers.runs.neighbours import Neighbours
+from quiesce.participants.gym.servers.runs.service_router import Neighbours
 from tests.gym_world import Counter
 from tests.http_faults.job import MODEL_S, ask
 from tests.recovery.job import REPLICAS, ROLLOUTS, Job, Sampling, generate, simulated

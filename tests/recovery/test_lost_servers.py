@@ -11,7 +11,7 @@ import time
 import pytest
 
 from quiesce.fsm.ports.outcome import Saved
-from quiesce.participants.controller import recovering
+from quiesce.participants.controller import recovery_steps
 from quiesce.participants.gym.protocol import recovery, wire
 from quiesce.participants.gym.protocol.placement import home
 from quiesce.participants.gym.servers.http import limits
@@ -353,7 +353,7 @@ async def test_waiting_for_an_agent_of_another_name_uses_up_no_start_over(root):
 
 @simulated
 async def test_a_rollout_that_kills_its_tool_server_is_given_up_in_the_end(root, monkeypatch):
-    monkeypatch.setattr(recovering, "MAX_RECOVERIES", 2)
+    monkeypatch.setattr(recovery_steps, "MAX_RECOVERIES", 2)
 
     class Deadly(Counter):
         async def add(self, request):

@@ -6,7 +6,7 @@ import asyncio
 
 import httpx
 
-from quiesce.participants.controller import recovering
+from quiesce.participants.controller import recovery_steps
 from quiesce.participants.gym.protocol import recovery, wire
 from tests.gym_world import Counter
 from tests.http_faults import job as base
@@ -130,7 +130,7 @@ async def test_a_server_that_hangs_in_a_recall_is_given_up_like_any_other(root):
 
 @simulated
 async def test_a_rollout_that_kills_one_replica_after_the_other_is_given_up(root, monkeypatch):
-    monkeypatch.setattr(recovering, "MAX_RECOVERIES", 2)
+    monkeypatch.setattr(recovery_steps, "MAX_RECOVERIES", 2)
     victims = asyncio.Queue()
 
     class Poisoned(Lone):
@@ -145,7 +145,7 @@ async def test_a_rollout_that_kills_one_replica_after_the_other_is_given_up(root
     trainer = job.start_trainer()
     trainer.rl.max_start_overs = 0
     await trainer.restore()
-    for _ in range(1 + recovering.MAX_RECOVERIES):
+    for _ in range(1 + recovery_steps.MAX_RECOVERIES):
         victim = await asyncio.wait_for(victims.get(), 3600)
         job.kill(victim)
         this_loop().call_later(1.5 * LOST_AFTER_S, job.start_server, victim)

@@ -7,7 +7,7 @@ import httpx
 import pytest
 
 from quiesce.participants.gym.protocol import wire
-from quiesce.participants.gym.servers.program import door
+from quiesce.participants.gym.servers.program import gateway
 from tests.program_world import TOKEN, DictSandbox, World, until
 
 ASKED = {"messages": [{"role": "user", "content": "beside"}]}
@@ -99,7 +99,7 @@ async def test_no_request_keeps_anybody_from_being_saved_or_restored(world, tmp_
 
 
 async def test_a_program_has_only_so_many_requests_at_once(world, monkeypatch):
-    monkeypatch.setattr(door, "MAX_REQUESTS", 2)
+    monkeypatch.setattr(gateway, "MAX_REQUESTS", 2)
     box = world.sandbox.boxes[0]
     second = asyncio.create_task(box.ask([{"role": "user", "content": "fix it"}]))
     await until(lambda: len(world.model.asked) == 2)

@@ -11,7 +11,7 @@ import pytest
 from uvicorn.server import ServerState
 
 from quiesce.participants.gym.protocol import wire
-from quiesce.participants.gym.servers.http import heads, limits
+from quiesce.participants.gym.servers.http import header_limits, limits
 from quiesce.participants.testing import virtual_time
 from tests.integration.http_support import PARSERS
 
@@ -84,7 +84,7 @@ class WebSocket(asyncio.Protocol):
 
 
 def connected(parser: str, app: Any = long_answer) -> Wire:
-    config = heads.configuration(app, http=PARSERS[parser], lifespan="off", ws=WebSocket)
+    config = header_limits.configuration(app, http=PARSERS[parser], lifespan="off", ws=WebSocket)
     config.load()
     return Wire(PARSERS[parser](config=config, server_state=ServerState(), app_state={}))
 
@@ -293,7 +293,7 @@ def test_who_is_refused_cannot_send_for_ever(parser: str, tried: Any) -> None:
 
 def test_a_uvicorn_that_parses_otherwise_is_refused_at_the_start() -> None:
     """Or the limits would be gone, and nobody would notice."""
-    base = heads.PROTOCOL.__mro__[1]
+    base = header_limits.PROTOCOL.__mro__[1]
     with pytest.raises(ImportError, match=r"install an older uvicorn than .* have no on_body"):
         type("Heads", (base, asyncio.Protocol), {"on_body": None})
 

@@ -26,7 +26,7 @@ from quiesce.gym import GymServer, HttpSink, NemoGymActor, PolicyServer, Resourc
 from quiesce.participants.gym.client import tls
 from quiesce.participants.gym.client.connections import Connections
 from quiesce.participants.gym.servers.policy.sink import receiver
-from quiesce.participants.gym.servers.runs.neighbours import Neighbours
+from quiesce.participants.gym.servers.runs.service_router import Neighbours
 from quiesce.participants.gym.servers.serve import serve
 from tests.docs.snippets import play
 from tests.fresh import REPOSITORY

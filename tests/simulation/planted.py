@@ -8,12 +8,12 @@ import textwrap
 from quiesce.participants.controller import join, training_rows
 from quiesce.participants.controller.controller import RlController
 from quiesce.participants.controller.reconciler import Reconciler
-from quiesce.participants.controller.recovering import Recovering
+from quiesce.participants.controller.recovery_steps import Recovering
 from quiesce.participants.gym.client.actor import NemoGymActor
 from quiesce.participants.gym.client.health import Health
-from quiesce.participants.gym.client.retiring import Retiring
+from quiesce.participants.gym.client.retire_queue import Retiring
 from quiesce.participants.gym.servers.policy.updates import Updates
-from quiesce.participants.gym.servers.resource.states import States
+from quiesce.participants.gym.servers.resource.codec_adapter import States
 
 # Each edit has a function, a text in its source, and the text that replaces it.
 BUGS = {

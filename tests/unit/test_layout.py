@@ -34,13 +34,18 @@ MAY_IMPORT = {
     "participants/gym/protocol": ("fsm/ports", "fsm/tables", "storage/format"),
     "participants/gym/client": (
         *("fsm/ports", "fsm/tables/hold", "storage/format", "participants/gym/protocol"),
-        "participants/cutoff",
+        "participants/cancellation",
     ),
     "participants/local": (
-        *("fsm/ports", "storage/disk", "participants/trouble", "participants/gym/protocol/values"),
+        *(
+            "fsm/ports",
+            "storage/disk",
+            "participants/error_log",
+            "participants/gym/protocol/values",
+        ),
     ),
     "participants/replay": (
-        *("fsm/ports/logs", "fsm/tables/run", "fsm/running/machine", "fsm/running/heap"),
+        *("fsm/ports/logs", "fsm/tables/run", "fsm/running/machine", "fsm/running/gc_control"),
         *("participants/gym/protocol/reply", "participants/gym/protocol/growing"),
         *("participants/gym/protocol/credentials", "participants/gym/protocol/values"),
     ),
@@ -52,8 +57,8 @@ MAY_IMPORT = {
         *("participants/gym/protocol", f"{SERVERS}/http"),
     ),
     f"{SERVERS}/runs": (
-        *("fsm/ports", "storage/format", "participants/replay", "participants/trouble"),
-        *("participants/cutoff", "participants/gym/client", "participants/gym/protocol"),
+        *("fsm/ports", "storage/format", "participants/replay", "participants/error_log"),
+        *("participants/cancellation", "participants/gym/client", "participants/gym/protocol"),
         *(f"{SERVERS}/http", f"{SERVERS}/hold"),
     ),
     f"{SERVERS}/agent": (
@@ -61,7 +66,7 @@ MAY_IMPORT = {
         *(f"{SERVERS}/http", f"{SERVERS}/hold", f"{SERVERS}/runs"),
     ),
     f"{SERVERS}/policy": (
-        *("fsm/ports", "participants/trouble", "participants/data_plane"),
+        *("fsm/ports", "participants/error_log", "participants/data_plane"),
         *("participants/gym/client", "participants/gym/protocol", "storage/disk"),
         *(f"{SERVERS}/http", f"{SERVERS}/hold"),
     ),
@@ -75,15 +80,15 @@ MAY_IMPORT = {
         *(f"{SERVERS}/http", f"{SERVERS}/hold"),
     ),
     "participants/histories": (
-        *("fsm/ports", "storage/disk", "storage/format", "participants/trouble"),
+        *("fsm/ports", "storage/disk", "storage/format", "participants/error_log"),
         *("participants/data_plane", "participants/replay", "participants/gym/protocol"),
         *(f"{SERVERS}/http", f"{SERVERS}/policy/formats", f"{SERVERS}/program"),
         "participants/gym/client/ray_handle",
     ),
     "participants/controller": (
-        *("fsm/ports", "fsm/tables", "participants/trouble", "participants/histories"),
+        *("fsm/ports", "fsm/tables", "participants/error_log", "participants/histories"),
         *("participants/data_plane", "participants/gym/protocol", f"{SERVERS}/policy/formats"),
-        "participants/cutoff",
+        "participants/cancellation",
     ),
     f"{SERVERS}/nemo": (
         *("fsm/ports", "participants/data_plane", "participants/replay", "participants/gym"),

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from quiesce.fsm.checking.model import rules
 from quiesce.fsm.checking.model.firing import Firing
-from quiesce.fsm.checking.model.programs import (
+from quiesce.fsm.checking.model.server import ASKED, Guard, Server
+from quiesce.fsm.checking.model.step_actions import (
     AT_ONCE,
     RANKS,
     RELEASES,
@@ -14,7 +15,6 @@ from quiesce.fsm.checking.model.programs import (
     SAVE_PROGRAMS,
     Programs,
 )
-from quiesce.fsm.checking.model.server import ASKED, Guard, Server
 from quiesce.fsm.checking.model.world import (
     OFF,
     ON,

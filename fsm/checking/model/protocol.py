@@ -6,7 +6,6 @@ from collections.abc import Iterator
 
 from quiesce.fsm.checking.model import rules
 from quiesce.fsm.checking.model.coordinator import Coordinator, Move
-from quiesce.fsm.checking.model.programs import ON_DISK, Programs
 from quiesce.fsm.checking.model.server import (
     ASKED,
     DOWN,
@@ -22,6 +21,7 @@ from quiesce.fsm.checking.model.server import (
     Guard,
     Server,
 )
+from quiesce.fsm.checking.model.step_actions import ON_DISK, Programs
 from quiesce.fsm.checking.model.world import (
     NO_FOLDER,
     NOTICED,

@@ -8,7 +8,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from quiesce.fsm.checking.model.programs import (
+from quiesce.fsm.checking.model.server import NEWER, OURS, TAKE, Server
+from quiesce.fsm.checking.model.step_actions import (
     AFTER_CUT,
     BEFORE_ACTIVATION,
     BEFORE_BLOCK,
@@ -17,7 +18,6 @@ from quiesce.fsm.checking.model.programs import (
     RELEASING,
     UNDOING,
 )
-from quiesce.fsm.checking.model.server import NEWER, OURS, TAKE, Server
 from quiesce.fsm.checking.model.world import (
     NO_FOLDER,
     OFF,

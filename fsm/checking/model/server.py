@@ -9,7 +9,7 @@ import enum
 from typing import NamedTuple
 
 from quiesce.fsm.checking.model.firing import Firing
-from quiesce.fsm.checking.model.programs import RELEASES
+from quiesce.fsm.checking.model.step_actions import RELEASES
 from quiesce.fsm.tables import hold
 from quiesce.fsm.tables.table import Row, Table
 

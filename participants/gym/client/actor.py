@@ -28,11 +28,11 @@ from quiesce.participants.gym.client.client import (
     to_their_ends,
     together,
 )
+from quiesce.participants.gym.client.failover import Recalling
 from quiesce.participants.gym.client.health import Health
-from quiesce.participants.gym.client.notified import Notified
-from quiesce.participants.gym.client.presence import Presence
-from quiesce.participants.gym.client.recalling import Recalling
-from quiesce.participants.gym.client.retiring import Retiring
+from quiesce.participants.gym.client.held_servers import Notified
+from quiesce.participants.gym.client.liveness import Presence
+from quiesce.participants.gym.client.retire_queue import Retiring
 from quiesce.participants.gym.client.timings import Timing
 from quiesce.participants.gym.protocol import branching, merge, placement, recovery, weights, wire
 from quiesce.participants.gym.protocol.credentials import bearer

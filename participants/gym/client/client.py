@@ -17,8 +17,8 @@ from attrs import field, frozen
 
 from quiesce.fsm.ports import strict
 from quiesce.fsm.ports.outcome import Refused, Unavailable
+from quiesce.fsm.ports.parsing import check_choice
 from quiesce.fsm.ports.secrets import redacted_url
-from quiesce.fsm.ports.spelling import check_choice
 from quiesce.participants.gym.client import tls
 from quiesce.participants.gym.client.connections import Caller, Connections
 from quiesce.participants.gym.client.timings import Timings

@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from typing import Final, Literal
 
 from quiesce.fsm.ports.outcome import QuiesceError
-from quiesce.fsm.ports.spelling import check_choice
+from quiesce.fsm.ports.parsing import check_choice
 
 Cause = Literal["sandbox", "tool_server", "model_server"]
 End = Literal["result", "agent_error", Cause]

@@ -20,7 +20,7 @@ from quiesce.participants.gym.servers.http.listening import (
     tell,
     tell_without_token,
 )
-from quiesce.participants.gym.servers.http.pages import SameOrigin
+from quiesce.participants.gym.servers.http.origin_check import SameOrigin
 from quiesce.participants.replay.event_loop import ParkingLoop
 
 PORT_IN_USE = 2  # exit code
@@ -57,7 +57,7 @@ def serve(
     """
     import uvicorn
 
-    from quiesce.participants.gym.servers.http.heads import configuration
+    from quiesce.participants.gym.servers.http.header_limits import configuration
 
     try:
         context = None if host.startswith(UNIX) else tls.for_servers()

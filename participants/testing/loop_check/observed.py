@@ -15,7 +15,7 @@ from quiesce.participants.gym.servers.agent.server import AgentServer
 from quiesce.participants.gym.servers.agent.transport import JournalTransport
 from quiesce.participants.gym.servers.http.asgi import App
 from quiesce.participants.gym.servers.resource.request_log import is_made_again
-from quiesce.participants.gym.servers.runs.neighbours import Neighbours
+from quiesce.participants.gym.servers.runs.service_router import Neighbours
 from quiesce.participants.replay.journal import STEP, Entry, Failure
 from quiesce.participants.testing.in_process import body_of
 

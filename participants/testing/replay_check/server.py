@@ -21,8 +21,8 @@ from quiesce.participants.gym.servers.agent.runs import LoopRun
 from quiesce.participants.gym.servers.agent.server import AgentServer, Loop
 from quiesce.participants.gym.servers.agent.transport import JournalTransport
 from quiesce.participants.gym.servers.hold.gate import Gate
-from quiesce.participants.gym.servers.runs.known import SavedRun, digest_of
-from quiesce.participants.gym.servers.runs.neighbours import Neighbours
+from quiesce.participants.gym.servers.runs.rollout_states import SavedRun, digest_of
+from quiesce.participants.gym.servers.runs.service_router import Neighbours
 from quiesce.participants.histories.history import History
 from quiesce.participants.replay.context import CURRENT
 from quiesce.participants.replay.journal import STEP, TIMER, Entry, Event, Failure, Journal

@@ -13,10 +13,10 @@ from quiesce.demo.events import EventLog
 from quiesce.demo.programs.repositories import TESTS
 from quiesce.demo.programs.sandboxes import ENV, INSIDE, sandbox
 from quiesce.participants.gym.protocol import wire
+from quiesce.participants.gym.servers.program.program_journal import SHELL
 from quiesce.participants.gym.servers.program.runs import ProgramRun
 from quiesce.participants.gym.servers.program.server import Finished, ProgramServer
-from quiesce.participants.gym.servers.program.talk import SHELL
-from quiesce.participants.gym.servers.runs.known import SavedRun
+from quiesce.participants.gym.servers.runs.rollout_states import SavedRun
 from quiesce.participants.sandbox.port import SandboxError
 
 if TYPE_CHECKING:

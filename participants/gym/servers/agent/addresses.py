@@ -13,7 +13,7 @@ import httpx
 
 from quiesce.participants.gym.protocol.reply import Reply
 from quiesce.participants.gym.servers.agent.runs import LoopRun
-from quiesce.participants.gym.servers.runs.neighbours import Neighbours
+from quiesce.participants.gym.servers.runs.service_router import Neighbours
 from quiesce.participants.replay.journal import Address, Entry
 
 

@@ -29,7 +29,7 @@ from quiesce.participants.gym.servers.agent.rebuilding import (
 )
 from quiesce.participants.gym.servers.agent.runs import ALIGNING, LoopRun
 from quiesce.participants.gym.servers.agent.streams import NO_SUBSCRIPTION
-from quiesce.participants.gym.servers.agent.waiting import in_own_time, within_read_timeout
+from quiesce.participants.gym.servers.agent.timeouts import in_own_time, within_read_timeout
 from quiesce.participants.gym.servers.hold.state import GateView
 from quiesce.participants.gym.servers.http.sse import subscribes
 from quiesce.participants.gym.servers.runs.calls import (
@@ -39,8 +39,8 @@ from quiesce.participants.gym.servers.runs.calls import (
     Outcome,
     replaced,
 )
-from quiesce.participants.gym.servers.runs.known import RESOURCE, RETRY, STATELESS, STEP
-from quiesce.participants.gym.servers.runs.neighbours import Neighbours
+from quiesce.participants.gym.servers.runs.rollout_states import RESOURCE, RETRY, STATELESS, STEP
+from quiesce.participants.gym.servers.runs.service_router import Neighbours
 from quiesce.participants.replay.journal import Entry, Failure
 
 log = logger("quiesce.gym.agent")

@@ -13,7 +13,14 @@ from quiesce.fsm.tables.run import CANCEL, FINISH
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.servers.agent.branching import NO_BRANCH, Branch
 from quiesce.participants.gym.servers.hold.state import GateView
-from quiesce.participants.gym.servers.runs.known import GATE, MODEL, RESOURCE, STATELESS, STEP, Run
+from quiesce.participants.gym.servers.runs.rollout_states import (
+    GATE,
+    MODEL,
+    RESOURCE,
+    STATELESS,
+    STEP,
+    Run,
+)
 from quiesce.participants.gym.servers.runs.write_ahead import WriteAhead
 from quiesce.participants.replay.event_loop import parking
 from quiesce.participants.replay.journal import Entry, Journal, Record

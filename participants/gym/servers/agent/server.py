@@ -15,14 +15,14 @@ from starlette.requests import Request
 
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import Refused
-from quiesce.fsm.ports.spelling import check_choice
+from quiesce.fsm.ports.parsing import check_choice
 from quiesce.participants.gym.protocol import branching, weights, wire
 from quiesce.participants.gym.protocol.loose_json import mapping
 from quiesce.participants.gym.servers.agent import control_messages
 from quiesce.participants.gym.servers.agent.branching import NO_BRANCH, Branch
 from quiesce.participants.gym.servers.agent.runs import PARKED_AT, LoopRun
+from quiesce.participants.gym.servers.agent.timeouts import stand_still
 from quiesce.participants.gym.servers.agent.transport import JournalTransport
-from quiesce.participants.gym.servers.agent.waiting import stand_still
 from quiesce.participants.gym.servers.hold.part import Export, Read
 from quiesce.participants.gym.servers.hold.routes import Route
 from quiesce.participants.gym.servers.hold.state import now_s
@@ -32,15 +32,15 @@ from quiesce.participants.gym.servers.http.asgi import (
     log_raised,
 )
 from quiesce.participants.gym.servers.runs import outages
-from quiesce.participants.gym.servers.runs.known import (
+from quiesce.participants.gym.servers.runs.rollout_states import (
     MODEL,
     STEP,
     KeptResult,
     SavedRun,
 )
-from quiesce.participants.gym.servers.runs.neighbours import Neighbours
 from quiesce.participants.gym.servers.runs.saved import AgentPart, checked
 from quiesce.participants.gym.servers.runs.server import NO_RUN_TOKEN, Mode, RunServer
+from quiesce.participants.gym.servers.runs.service_router import Neighbours
 from quiesce.participants.gym.servers.runs.write_ahead import WriteAhead
 from quiesce.participants.replay.context import GUARD
 from quiesce.participants.replay.journal import Journal, Record

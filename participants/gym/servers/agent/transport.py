@@ -23,13 +23,13 @@ from quiesce.participants.gym.servers.agent.cookies import for_service_name
 from quiesce.participants.gym.servers.agent.runs import LoopRun, error_of
 from quiesce.participants.gym.servers.agent.streams import response_of
 from quiesce.participants.gym.servers.hold.state import GateView
-from quiesce.participants.gym.servers.runs.neighbours import Neighbours
+from quiesce.participants.gym.servers.runs.service_router import Neighbours
 from quiesce.participants.replay.context import CURRENT, JOB
 from quiesce.participants.replay.digests import BodyDigests
 from quiesce.participants.replay.excerpts import without_excerpts
 from quiesce.participants.replay.journal import STEP, Entry, Failure, ReplayMismatch
 from quiesce.participants.replay.steps import outside
-from quiesce.participants.replay.texts import Patch, Patcher
+from quiesce.participants.replay.text_deltas import Patch, Patcher
 
 
 class JournalTransport(httpx.AsyncBaseTransport):

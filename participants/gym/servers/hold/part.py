@@ -15,10 +15,10 @@ from attrs import asdict, field, frozen
 from quiesce.fsm.ports.daemons import to_daemon
 from quiesce.fsm.ports.outcome import Refused, SnapshotRejected
 from quiesce.fsm.ports.store import Fence, Location
-from quiesce.fsm.running import heap
+from quiesce.fsm.running import gc_control
 from quiesce.participants.gym.protocol import placement, wire
 from quiesce.participants.gym.protocol.tracked import TrackedDict, TrackedDicts
-from quiesce.participants.gym.servers.hold.growing import key_of
+from quiesce.participants.gym.servers.hold.chunked_records import key_of
 from quiesce.storage.disk import durable
 from quiesce.storage.folder.root import incarnation_name, read_identity
 from quiesce.storage.parts.part import SavedFolder
@@ -251,7 +251,7 @@ def read_part(
                     yield record
 
     try:
-        with heap.building():
+        with gc_control.building():
             # Do not reuse other replicas' files, which mostly hold rollouts that this server does
             # not get.
             return check(read), {} if stage.among else lines

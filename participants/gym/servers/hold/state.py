@@ -13,7 +13,7 @@ from typing import Any, Literal, Protocol
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import Refused
 from quiesce.fsm.ports.store import Fence
-from quiesce.fsm.running import heap
+from quiesce.fsm.running import gc_control
 from quiesce.fsm.running.machine import Machine
 from quiesce.fsm.tables import hold
 from quiesce.fsm.tables.hold import HOLD
@@ -197,7 +197,7 @@ class Hold:
         self._machine.fire(event)
         self._over, self._waiting_since_s = threading.Event(), []
         self._renew(lease_s)
-        heap.put_off(self, held=True)
+        gc_control.put_off(self, held=True)
         self.part.begin()
         self._turn()
 
@@ -208,7 +208,7 @@ class Hold:
             self.part.drop()
         self._machine.fire(event)
         self._over.set()
-        heap.go_on(self)
+        gc_control.go_on(self)
         self._turn()
 
     def _waits(self) -> dict[str, int]:

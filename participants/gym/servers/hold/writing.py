@@ -17,11 +17,11 @@ from attrs import evolve, frozen
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import BadValue, Refused
 from quiesce.fsm.ports.store import FileEntry, RestoredRecords
-from quiesce.fsm.running import heap
+from quiesce.fsm.running import gc_control
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.protocol.deltas import DeltaSender, with_lists
 from quiesce.participants.gym.protocol.tracked import Changes
-from quiesce.participants.gym.servers.hold.growing import rollout_of
+from quiesce.participants.gym.servers.hold.chunked_records import rollout_of
 from quiesce.participants.gym.servers.hold.part import (
     Export,
     Keyed,
@@ -95,7 +95,7 @@ class Writer:
     async def _ahead(self, message: wire.Precopy) -> wire.Report:
         async with self._one:
             self._stop_ahead = stop = threading.Event()
-            with heap.undisturbed():
+            with gc_control.undisturbed():
                 turns = _Turns(stop)
                 for _ in self._part.before_ahead(message):
                     if turns.due():

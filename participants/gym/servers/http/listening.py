@@ -13,9 +13,9 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
 
-from quiesce.fsm.ports.plain import plain
+from quiesce.fsm.ports.escaping import plain
 from quiesce.participants.gym.servers.http.asgi import LOOPBACK, is_loopback
-from quiesce.participants.gym.servers.http.pages import SameOrigin
+from quiesce.participants.gym.servers.http.origin_check import SameOrigin
 
 UNIX = "unix:"
 BACKLOG = 2048
@@ -30,7 +30,7 @@ async def serving(app: Any, port: int, host: str = LOOPBACK) -> AsyncIterator[st
     """
     import uvicorn
 
-    from quiesce.participants.gym.servers.http.heads import configuration
+    from quiesce.participants.gym.servers.http.header_limits import configuration
 
     app = SameOrigin(app)
     with listening(host, port) as listener:

@@ -13,7 +13,7 @@ from quiesce.fsm.ports.secrets import hidden_from_children
 from quiesce.participants.data_plane.plane import CaptureSink
 from quiesce.participants.gym.servers.agent.server import AgentServer
 from quiesce.participants.gym.servers.http.asgi import App, is_loopback
-from quiesce.participants.gym.servers.http.pages import SameOrigin
+from quiesce.participants.gym.servers.http.origin_check import SameOrigin
 from quiesce.participants.gym.servers.nemo.addresses import addresses_of, policy_of
 from quiesce.participants.gym.servers.nemo.inventory import Inventory
 from quiesce.participants.gym.servers.nemo.known import (
@@ -142,7 +142,7 @@ def _checked(sessions: Iterable[str]) -> str | tuple[str, ...]:
 
 def _with_limits(protocol: Any) -> Any:
     """Return quiesce's HTTP protocol, combined with NeMo Gym 0.7's own for TCP keepalive."""
-    from quiesce.participants.gym.servers.http.heads import PROTOCOL
+    from quiesce.participants.gym.servers.http.header_limits import PROTOCOL
 
     if not isinstance(protocol, functools.partial):
         return PROTOCOL

@@ -22,6 +22,7 @@ from quiesce.fsm.ports.outcome import Refused
 from quiesce.participants.data_plane.packed import PackedRow, SharedPrefix, put_capture
 from quiesce.participants.data_plane.plane import CaptureSink
 from quiesce.participants.data_plane.tokens import TOKEN_TYPE
+from quiesce.participants.error_log import Trouble
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.protocol.loose_json import json_of
 from quiesce.participants.gym.protocol.offload import offload_if
@@ -33,7 +34,6 @@ from quiesce.participants.gym.servers.policy.formats.reply_format import Output
 from quiesce.participants.gym.servers.policy.labels import CallVersions, version_columns
 from quiesce.participants.gym.servers.policy.loop_request import LoopRequest
 from quiesce.participants.gym.servers.policy.reading import ModelReply
-from quiesce.participants.trouble import Trouble
 
 log = logger("quiesce.gym.policy")
 

@@ -14,6 +14,7 @@ from quiesce.fsm.ports.daemons import to_daemon
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import Refused
 from quiesce.fsm.ports.store import Fence
+from quiesce.participants.error_log import Trouble
 from quiesce.participants.gym.client.client import to_their_ends
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.protocol.weights import CANNOT_FREEZE
@@ -24,7 +25,6 @@ from quiesce.participants.gym.servers.policy.model_servers import (
     PauseRoutes,
     within,
 )
-from quiesce.participants.trouble import Trouble
 from quiesce.storage.disk import durable
 
 log = logger("quiesce.gym.policy")

@@ -14,14 +14,14 @@ from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.protocol.growing import GrowingList
 from quiesce.participants.gym.protocol.reply import Reply, call_id, call_number
 from quiesce.participants.gym.protocol.tracked import TrackedDict
-from quiesce.participants.gym.servers.hold.growing import (
+from quiesce.participants.gym.servers.hold.chunked_records import (
     GrowingRecords,
     SavedParts,
     part_in,
     part_key,
     put_together,
 )
-from quiesce.participants.gym.servers.hold.last_seen import LastSeen
+from quiesce.participants.gym.servers.hold.export_cache import LastSeen
 from quiesce.participants.gym.servers.hold.part import Export, Keyed, Read, own_line
 from quiesce.participants.gym.servers.policy.prompts import Prompts
 from quiesce.participants.gym.servers.policy.reply_stream import ReplyStream

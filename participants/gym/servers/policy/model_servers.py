@@ -10,8 +10,8 @@ import httpx
 from attrs import field, frozen
 
 from quiesce.fsm.ports.outcome import Refused
+from quiesce.fsm.ports.parsing import check_choice
 from quiesce.fsm.ports.secrets import redacted_url
-from quiesce.fsm.ports.spelling import check_choice
 from quiesce.participants.gym.client.connections import NEW_CONNECTION
 from quiesce.participants.gym.client.urls import base_url
 from quiesce.participants.gym.protocol import wire

@@ -17,7 +17,7 @@ from starlette.responses import Response
 
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import Refused
-from quiesce.fsm.ports.spelling import check_choice
+from quiesce.fsm.ports.parsing import check_choice
 from quiesce.participants.data_plane.plane import CaptureSink
 from quiesce.participants.gym.protocol import recovery, weights, wire
 from quiesce.participants.gym.protocol.deltas import DeltaReceiver
@@ -27,8 +27,8 @@ from quiesce.participants.gym.protocol.reply import Reply, body_digest, call_id,
 from quiesce.participants.gym.protocol.tracked import TrackedDict
 from quiesce.participants.gym.servers.hold.gate import Gate
 from quiesce.participants.gym.servers.hold.part import Export, Part, Read
+from quiesce.participants.gym.servers.hold.recovery_cache import Spares
 from quiesce.participants.gym.servers.hold.routes import ControlPlane, Route, inventory_route
-from quiesce.participants.gym.servers.hold.spares import Spares
 from quiesce.participants.gym.servers.hold.state import GateView
 from quiesce.participants.gym.servers.http import correction, limits
 from quiesce.participants.gym.servers.http.asgi import (
@@ -40,7 +40,7 @@ from quiesce.participants.gym.servers.http.asgi import (
     no_request,
 )
 from quiesce.participants.gym.servers.http.caller import Caller, call_in, caller_of
-from quiesce.participants.gym.servers.http.kept import KeptReplies
+from quiesce.participants.gym.servers.http.reply_cache import KeptReplies
 from quiesce.participants.gym.servers.policy import ledger as ledgers
 from quiesce.participants.gym.servers.policy.asking import generates
 from quiesce.participants.gym.servers.policy.capture import Capture

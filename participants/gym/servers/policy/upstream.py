@@ -20,6 +20,7 @@ from starlette.responses import Response, StreamingResponse
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import Refused
 from quiesce.fsm.ports.secrets import redacted_url
+from quiesce.participants.error_log import Trouble
 from quiesce.participants.gym.client.connections import (
     NEW_CONNECTION,
     Connections,
@@ -35,7 +36,7 @@ from quiesce.participants.gym.protocol.reply import UNCOMPRESSED, Reply, headers
 from quiesce.participants.gym.servers.http import correction, sse
 from quiesce.participants.gym.servers.http.asgi import encoded
 from quiesce.participants.gym.servers.http.paths import below
-from quiesce.participants.gym.servers.policy import refusals
+from quiesce.participants.gym.servers.policy import field_rejections
 from quiesce.participants.gym.servers.policy.asking import ModelRequest, asked_for, generates
 from quiesce.participants.gym.servers.policy.formats import UNKNOWN, format_of
 from quiesce.participants.gym.servers.policy.formats.reply_format import ReplyFormat
@@ -47,7 +48,6 @@ from quiesce.participants.gym.servers.policy.reading import (
     unless_aborted,
 )
 from quiesce.participants.gym.servers.policy.reply_stream import ReplyStream
-from quiesce.participants.trouble import Trouble
 
 log = logger("quiesce.gym.policy")
 
@@ -90,7 +90,7 @@ class Upstream:
         self._asks = asks
         self._headers = [(name.lower(), value) for name, value in self.client.headers.raw]
         self._url_below = functools.lru_cache(MAX_KINDS)(self._url_below_upstream)
-        self._learned = functools.lru_cache(MAX_KINDS)(lambda *_: refusals.Learned())
+        self._learned = functools.lru_cache(MAX_KINDS)(lambda *_: field_rejections.Learned())
         self._losing = Trouble(log)
         self._outside_calls = self._outside_calls_ended = 0  # calls without a rollout
 
@@ -182,7 +182,7 @@ class Upstream:
         """
         known, options = own.format, own.options or {}
         asks = known.asks_for(options) if self._asks else [{}]
-        learned = self._learned(known.name, refusals.kind_of(options))
+        learned = self._learned(known.name, field_rejections.kind_of(options))
         level, refused, doubted = learned.first_level(), False, False
         while True:
             asked = asked_for(own, asks[level])
@@ -196,9 +196,9 @@ class Upstream:
                 continue
             if not stream.may_start_over():
                 break
-            if refusals.is_refusal(answer, asked):
+            if field_rejections.is_refusal(answer, asked):
                 level, refused = level + 1, True
-            elif refusals.is_vague(answer, asked):
+            elif field_rejections.is_vague(answer, asked):
                 # Retry once unchanged, so that a transient error loses no tokens.
                 level, doubted = level + doubted, True
             else:

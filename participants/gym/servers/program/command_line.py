@@ -12,7 +12,7 @@ from typing import Any
 
 from attrs import frozen
 
-from quiesce.fsm.ports.spelling import suggestion
+from quiesce.fsm.ports.parsing import suggestion
 from quiesce.participants.sandbox.port import Launch
 
 # Clients refuse to start without an API key, although the gateway needs none.

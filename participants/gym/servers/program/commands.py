@@ -10,10 +10,10 @@ from itertools import takewhile
 from typing import Literal
 
 from quiesce.participants.gym.protocol.reply import Reply
-from quiesce.participants.gym.servers.program.past import Past
+from quiesce.participants.gym.servers.program.program_journal import SHELL
+from quiesce.participants.gym.servers.program.recorded_history import Past
 from quiesce.participants.gym.servers.program.runs import ProgramRun
 from quiesce.participants.gym.servers.program.saver import Saver
-from quiesce.participants.gym.servers.program.talk import SHELL
 from quiesce.participants.replay.journal import Entry, ReplayMismatch
 
 COMMAND_BYTES = 1 << 21  # limit per record; the shell stand-in sends at most half as much output

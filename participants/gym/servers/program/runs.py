@@ -9,10 +9,10 @@ from attrs import evolve
 
 from quiesce.fsm.ports.logs import logger
 from quiesce.participants.gym.protocol import wire
+from quiesce.participants.gym.servers.program.program_journal import Talk
 from quiesce.participants.gym.servers.program.saved import SavedProgram, SavePoint
 from quiesce.participants.gym.servers.program.stopwatch import RETRYING, Stopwatch
-from quiesce.participants.gym.servers.program.talk import Talk
-from quiesce.participants.gym.servers.runs.known import RETRY, Run, SavedRun
+from quiesce.participants.gym.servers.runs.rollout_states import RETRY, Run, SavedRun
 from quiesce.participants.replay.journal import Beginning, Journal, Record
 from quiesce.participants.sandbox.port import State
 

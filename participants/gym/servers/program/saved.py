@@ -19,11 +19,11 @@ from quiesce.fsm.ports import strict
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.protocol.tracked import TrackedDict
 from quiesce.participants.gym.servers.hold.part import Export, Keyed, Read, own_line
-from quiesce.participants.gym.servers.program.past import Way
-from quiesce.participants.gym.servers.program.steps import Steps
-from quiesce.participants.gym.servers.program.talk import Talk
+from quiesce.participants.gym.servers.program.program_journal import Talk
+from quiesce.participants.gym.servers.program.recorded_history import Way
+from quiesce.participants.gym.servers.program.turn_files import Steps
 from quiesce.participants.gym.servers.runs import saved as of_runs
-from quiesce.participants.gym.servers.runs.known import KeptResult, Known, Run, SavedRun
+from quiesce.participants.gym.servers.runs.rollout_states import KeptResult, Known, Run, SavedRun
 from quiesce.participants.sandbox.contents import Contents
 from quiesce.participants.sandbox.port import State
 

@@ -11,16 +11,16 @@ from attrs import evolve, frozen
 from quiesce.fsm.ports.daemons import to_daemon
 from quiesce.participants.gym.protocol.values import as_json
 from quiesce.participants.gym.servers.hold.gate import Gate
-from quiesce.participants.gym.servers.program import steps
+from quiesce.participants.gym.servers.program import turn_files
 from quiesce.participants.gym.servers.program.budget import Budget, Limits
 from quiesce.participants.gym.servers.program.conversations import Conversations
 from quiesce.participants.gym.servers.program.lost_calls import LostCalls
-from quiesce.participants.gym.servers.program.main_line import MainLine
-from quiesce.participants.gym.servers.program.past import Way
+from quiesce.participants.gym.servers.program.main_conversation import MainLine
 from quiesce.participants.gym.servers.program.patterns import CommandPatterns
+from quiesce.participants.gym.servers.program.recorded_history import Way
 from quiesce.participants.gym.servers.program.runs import ProgramRun
 from quiesce.participants.gym.servers.program.saved import SavePoint
-from quiesce.participants.gym.servers.runs.neighbours import Neighbours
+from quiesce.participants.gym.servers.runs.service_router import Neighbours
 from quiesce.participants.sandbox.contents import Contents
 from quiesce.participants.sandbox.port import IncompleteState, Sandbox, State
 
@@ -112,22 +112,24 @@ class Saver:
         self._setting.saved(state)
         return state
 
-    async def _steps(self, number: int) -> steps.Steps | None:
+    async def _steps(self, number: int) -> turn_files.Steps | None:
         """Return the files of all turns so far, or None if any turn's were not retained (P20)."""
         sandbox, last = self._setting.sandbox, self._run.saved.point
         is_of_use = self.replayable and "replay" in self._setting.resume
-        if not (is_of_use and isinstance(sandbox, steps.Splitting)) or (last and not last.steps):
+        if not (is_of_use and isinstance(sandbox, turn_files.Splitting)) or (
+            last and not last.steps
+        ):
             return None
         if (parts := await sandbox.split(self._name, self.contents)) is None:
             return None
-        before = (last and last.steps) or steps.Steps(parts[0])
+        before = (last and last.steps) or turn_files.Steps(parts[0])
         now = await to_daemon(before.then, number, *parts, self.contents)
-        if now.replaced_bytes <= steps.MAX_BYTES:
+        if now.replaced_bytes <= turn_files.MAX_BYTES:
             return now
         self._run.warn(
             "steps",
-            f"earlier versions of its files exceed {steps.MAX_BYTES} bytes and are dropped. After "
-            "a restore it may start over when it summarizes its history",
+            f"earlier versions of its files exceed {turn_files.MAX_BYTES} bytes and are dropped. "
+            "After a restore it may start over when it summarizes its history",
         )
         return None
 

@@ -16,7 +16,7 @@ import httpx
 from attrs import evolve, field, frozen
 
 from quiesce.fsm.ports.daemons import to_daemon
-from quiesce.fsm.ports.spelling import check_choice
+from quiesce.fsm.ports.parsing import check_choice
 from quiesce.participants.gym.protocol import placement, wire
 from quiesce.participants.gym.protocol.ends import MODEL_SERVER, SANDBOX, Outage
 from quiesce.participants.gym.servers.hold.part import Export, Read
@@ -24,20 +24,20 @@ from quiesce.participants.gym.servers.hold.routes import Route
 from quiesce.participants.gym.servers.http.asgi import LOOPBACK, address_of, log_raised
 from quiesce.participants.gym.servers.http.listening import serving
 from quiesce.participants.gym.servers.program import saved
+from quiesce.participants.gym.servers.program.attempt import Life
 from quiesce.participants.gym.servers.program.budget import Limit, Limits, OwnLimits
 from quiesce.participants.gym.servers.program.command_line import Command, CommandLine, arguments_of
-from quiesce.participants.gym.servers.program.door import Door
-from quiesce.participants.gym.servers.program.forgetting import Forgetting
-from quiesce.participants.gym.servers.program.life import Life
-from quiesce.participants.gym.servers.program.past import Way
+from quiesce.participants.gym.servers.program.gateway import Door
 from quiesce.participants.gym.servers.program.patterns import CommandPatterns
+from quiesce.participants.gym.servers.program.recorded_history import Way
 from quiesce.participants.gym.servers.program.runs import ProgramRun, log
 from quiesce.participants.gym.servers.program.saver import Setting
+from quiesce.participants.gym.servers.program.state_gc import Forgetting
 from quiesce.participants.gym.servers.program.stopwatch import HELD
 from quiesce.participants.gym.servers.runs import outages
-from quiesce.participants.gym.servers.runs.known import GATE, KeptResult, SavedRun
-from quiesce.participants.gym.servers.runs.neighbours import Neighbours
+from quiesce.participants.gym.servers.runs.rollout_states import GATE, KeptResult, SavedRun
 from quiesce.participants.gym.servers.runs.server import RunServer
+from quiesce.participants.gym.servers.runs.service_router import Neighbours
 from quiesce.participants.replay.journal import ReplayMismatch
 from quiesce.participants.sandbox.contents import Contents
 from quiesce.participants.sandbox.port import Exit, Launch, Program, Sandbox, SandboxError, State

@@ -7,9 +7,9 @@ import hashlib
 
 from quiesce.participants.gym.protocol import recovery
 from quiesce.participants.gym.protocol.reply import Reply
+from quiesce.participants.gym.servers.resource.codec_adapter import States
 from quiesce.participants.gym.servers.resource.request_log import RequestLog
 from quiesce.participants.gym.servers.resource.sessions import Session
-from quiesce.participants.gym.servers.resource.states import States
 
 CHAIN_LETTERS = 16
 _OF_THE_MOMENT = frozenset({"date", "content-length", recovery.CHAIN})

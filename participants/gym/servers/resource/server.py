@@ -20,14 +20,14 @@ from starlette.responses import Response
 
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import Refused
-from quiesce.fsm.ports.spelling import check_choice
+from quiesce.fsm.ports.parsing import check_choice
 from quiesce.participants.gym.protocol import branching, recovery, wire
 from quiesce.participants.gym.protocol.reply import Reply
 from quiesce.participants.gym.protocol.tracked import TrackedDict
 from quiesce.participants.gym.servers.hold.gate import Gate
 from quiesce.participants.gym.servers.hold.part import Export, Part, Read
+from quiesce.participants.gym.servers.hold.recovery_cache import Spares
 from quiesce.participants.gym.servers.hold.routes import ControlPlane, Route, inventory_route
-from quiesce.participants.gym.servers.hold.spares import Spares
 from quiesce.participants.gym.servers.hold.state import GateView
 from quiesce.participants.gym.servers.http import limits
 from quiesce.participants.gym.servers.http.asgi import (
@@ -39,10 +39,13 @@ from quiesce.participants.gym.servers.http.asgi import (
     log_raised,
 )
 from quiesce.participants.gym.servers.http.caller import Caller, caller_of, number_in
-from quiesce.participants.gym.servers.http.kept import KeptReplies
+from quiesce.participants.gym.servers.http.reply_cache import KeptReplies
 from quiesce.participants.gym.servers.http.sse import subscribes
 from quiesce.participants.gym.servers.resource import sessions as saved
-from quiesce.participants.gym.servers.resource.asking import (
+from quiesce.participants.gym.servers.resource.calls import Calls, Outlived
+from quiesce.participants.gym.servers.resource.codec_adapter import States
+from quiesce.participants.gym.servers.resource.mcp import is_handshake, refusing_questions
+from quiesce.participants.gym.servers.resource.request_identity import (
     Asking,
     ToolRequest,
     answer_of,
@@ -50,12 +53,9 @@ from quiesce.participants.gym.servers.resource.asking import (
     headers_in,
     named_apart,
 )
-from quiesce.participants.gym.servers.resource.calls import Calls, Outlived
-from quiesce.participants.gym.servers.resource.mcp import is_handshake, refusing_questions
 from quiesce.participants.gym.servers.resource.request_log import AnsweredOtherwise, RequestLog
 from quiesce.participants.gym.servers.resource.rewinding import chained, rewind, with_chain
 from quiesce.participants.gym.servers.resource.sessions import Answer, Mode, Session, SessionCodec
-from quiesce.participants.gym.servers.resource.states import States
 
 log = logger("quiesce.gym.resource")
 

@@ -17,14 +17,14 @@ from quiesce.fsm.ports.outcome import Refused
 from quiesce.participants.gym.protocol import recovery, wire
 from quiesce.participants.gym.protocol.reply import Reply
 from quiesce.participants.gym.protocol.tracked import TrackedDict
-from quiesce.participants.gym.servers.hold.growing import (
+from quiesce.participants.gym.servers.hold.chunked_records import (
     GrowingRecords,
     SavedParts,
     part_in,
     part_key,
     put_together,
 )
-from quiesce.participants.gym.servers.hold.last_seen import LastSeen
+from quiesce.participants.gym.servers.hold.export_cache import LastSeen
 from quiesce.participants.gym.servers.hold.part import Export, Keyed, Read, Still, own_line
 from quiesce.participants.gym.servers.resource.request_log import (
     NOTHING_ASKED,

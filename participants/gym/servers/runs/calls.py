@@ -18,8 +18,8 @@ from quiesce.participants.gym.protocol.reply import Reply, headers_of
 from quiesce.participants.gym.servers.hold.state import GateView
 from quiesce.participants.gym.servers.http import correction
 from quiesce.participants.gym.servers.http.sse import is_stream
-from quiesce.participants.gym.servers.runs.known import GATE, MODEL, RETRY, Run
-from quiesce.participants.gym.servers.runs.neighbours import Neighbours
+from quiesce.participants.gym.servers.runs.rollout_states import GATE, MODEL, RETRY, Run
+from quiesce.participants.gym.servers.runs.service_router import Neighbours
 from quiesce.participants.replay.journal import Entry, Failure
 
 FAILED_GENERATIONS = 3  # the attempts of one call, before its agent gets the error

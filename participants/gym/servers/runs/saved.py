@@ -16,15 +16,15 @@ from quiesce.fsm.ports import strict
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.protocol.branching import ALIGNING
 from quiesce.participants.gym.protocol.tracked import TrackedDict
-from quiesce.participants.gym.servers.hold.growing import (
+from quiesce.participants.gym.servers.hold.chunked_records import (
     GrowingRecords,
     part_in,
     part_key,
     put_together,
 )
-from quiesce.participants.gym.servers.hold.last_seen import LastSeen
+from quiesce.participants.gym.servers.hold.export_cache import LastSeen
 from quiesce.participants.gym.servers.hold.part import Export, Keyed, Read, own_line
-from quiesce.participants.gym.servers.runs.known import (
+from quiesce.participants.gym.servers.runs.rollout_states import (
     KeptResult,
     Known,
     Run,

@@ -19,8 +19,8 @@ from quiesce.participants.gym.protocol import branching, recovery, wire
 from quiesce.participants.gym.protocol.tracked import TrackedDict
 from quiesce.participants.gym.servers.hold.gate import Gate
 from quiesce.participants.gym.servers.hold.part import Export, Part
+from quiesce.participants.gym.servers.hold.recovery_cache import Spares
 from quiesce.participants.gym.servers.hold.routes import ControlPlane, Route, inventory_route
-from quiesce.participants.gym.servers.hold.spares import Spares
 from quiesce.participants.gym.servers.http import limits
 from quiesce.participants.gym.servers.http.admission import Admission
 from quiesce.participants.gym.servers.http.asgi import (
@@ -31,7 +31,7 @@ from quiesce.participants.gym.servers.http.asgi import (
     no_request,
     not_found,
 )
-from quiesce.participants.gym.servers.runs.known import (
+from quiesce.participants.gym.servers.runs.rollout_states import (
     GATE,
     RESULT,
     KeptResult,
@@ -41,8 +41,8 @@ from quiesce.participants.gym.servers.runs.known import (
     digest_of,
     result_of,
 )
-from quiesce.participants.gym.servers.runs.neighbours import Neighbours
 from quiesce.participants.gym.servers.runs.saved import AgentPart
+from quiesce.participants.gym.servers.runs.service_router import Neighbours
 from quiesce.participants.gym.servers.runs.write_ahead import WriteAhead
 from quiesce.participants.replay.records import record_of
 

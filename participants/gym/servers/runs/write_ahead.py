@@ -14,12 +14,12 @@ from attrs import define
 
 from quiesce.fsm.ports.daemons import to_daemon
 from quiesce.fsm.ports.logs import logger
+from quiesce.participants.error_log import Trouble
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.servers.hold import journal_files
-from quiesce.participants.gym.servers.runs.known import Run, SavedRun
+from quiesce.participants.gym.servers.runs.rollout_states import Run, SavedRun
 from quiesce.participants.gym.servers.runs.saved import journal_line, runs_in
 from quiesce.participants.replay.journal import Record
-from quiesce.participants.trouble import Trouble
 
 log = logger("quiesce.gym.agent")
 

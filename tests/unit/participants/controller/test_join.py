@@ -18,11 +18,11 @@ from quiesce.participants.controller.join import (
     join,
     sentence,
 )
-from quiesce.participants.controller.recovery_ledger import Ledger, Totals
-from quiesce.participants.controller.replay_index import ReplayIndex
+from quiesce.participants.controller.ledger import Ledger, Totals
 from quiesce.participants.controller.restoring import Books, resolve
 from quiesce.participants.controller.rollout import Rollout
 from quiesce.participants.controller.state import Found, Loaded
+from quiesce.participants.controller.training_queue import ReplayIndex
 from quiesce.participants.gym.protocol import merge, wire
 
 NAME, ROW = "p2_g1", "p2_g1/call-7"

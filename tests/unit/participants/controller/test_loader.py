@@ -9,7 +9,7 @@ import pytest
 from quiesce.fsm.ports import strict
 from quiesce.fsm.ports.outcome import InvariantError
 from quiesce.participants.controller.loader import ListLoader
-from quiesce.participants.controller.replay_index import ReplayIndex
+from quiesce.participants.controller.training_queue import ReplayIndex
 
 TASKS = [{"seed": number} for number in range(3)]
 

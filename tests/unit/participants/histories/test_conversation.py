@@ -23,8 +23,8 @@ from quiesce.participants.gym.servers.policy.formats.reply_format import (
     ReplyFormat,
     ToolCall,
 )
+from quiesce.participants.gym.servers.program.program_journal import SHELL, Talk
 from quiesce.participants.gym.servers.program.requests import Request
-from quiesce.participants.gym.servers.program.talk import SHELL, Talk
 from quiesce.participants.histories.conversation import (
     NO_JOURNAL,
     NO_REQUESTS,

@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.protocol.reply import Reply
-from quiesce.participants.gym.servers.runs.known import SavedRun
+from quiesce.participants.gym.servers.runs.rollout_states import SavedRun
 from quiesce.participants.gym.servers.runs.saved import journal_line, runs_in
 from quiesce.participants.histories.history import requests_of
 from quiesce.participants.replay import excerpts
@@ -22,7 +22,7 @@ from quiesce.participants.replay.excerpts import PatchedReply
 from quiesce.participants.replay.journal import Beginning, Entry, Journal, Record
 from quiesce.participants.replay.records import journal_of, record_of
 from quiesce.participants.replay.rewinding import cut, rewound
-from quiesce.participants.replay.texts import Patcher, find_repeats
+from quiesce.participants.replay.text_deltas import Patcher, find_repeats
 
 IDS = random.Random(1).choices(range(150_000), k=40_000)
 BLOCKS = [

@@ -15,7 +15,7 @@ from hypothesis import given
 
 from quiesce.fsm.ports import strict
 from quiesce.fsm.ports.store import Fence
-from quiesce.fsm.running import heap
+from quiesce.fsm.running import gc_control
 from quiesce.participants.gym.protocol import wire
 from quiesce.storage.format.jsontext import loads
 from tests.unit.fsm.ports.test_strict import VALUES
@@ -130,7 +130,7 @@ def test_what_is_no_json_is_refused(data: bytes) -> None:
 
 def test_what_was_built_is_not_looked_at_again() -> None:
     """Not by a collection of young objects: there may be millions, while rollouts wait."""
-    with heap.building():
+    with gc_control.building():
         built = [[number] for number in range(10_000)]
     young = {id(thing) for generation in (0, 1) for thing in gc.get_objects(generation)}
     assert not young.intersection(map(id, built))

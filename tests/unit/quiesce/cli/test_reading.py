@@ -19,8 +19,8 @@ from attrs import evolve
 
 from quiesce.cli import main
 from quiesce.participants.gym.protocol.reply import Reply
+from quiesce.participants.histories.archive import KeptRollouts
 from quiesce.participants.histories.history import History
-from quiesce.participants.histories.kept import KeptRollouts
 from quiesce.participants.replay.journal import GIVEN, Fork
 from tests.security.test_text import HARMFUL, harmful_in
 from tests.unit.participants.histories.told import history_of, model_call, says, tool_call

@@ -16,7 +16,7 @@ from attrs import evolve
 
 from quiesce.cli import main
 from quiesce.cli.side_by_side import side_by_side
-from quiesce.participants.histories.kept import KeptRollouts
+from quiesce.participants.histories.archive import KeptRollouts
 from quiesce.participants.testing.replay_check.verdict import Act
 from tests.branches import job as branches
 from tests.http_faults.processes import disk, run

@@ -11,9 +11,9 @@ import pytest
 from attrs import evolve
 
 from quiesce.cli import main
-from quiesce.finding import kept_files
+from quiesce.finding import archive_files
+from quiesce.participants.histories.archive import KeptRollouts
 from quiesce.participants.histories.history import History
-from quiesce.participants.histories.kept import KeptRollouts
 from quiesce.participants.replay.journal import Fork
 from tests.crashes.whole import told
 from tests.recovery.job import Job, simulated
@@ -128,8 +128,8 @@ def test_json_and_jsonl_say_the_same(folder: str) -> None:
 
 
 def test_only_the_journals_that_are_shown_are_parsed(folder: str, monkeypatch) -> None:
-    load, depths = kept_files.load, []
-    monkeypatch.setattr(kept_files, "load", lambda *of: depths.append(of[-1]) or load(*of))
+    load, depths = archive_files.load, []
+    monkeypatch.setattr(archive_files, "load", lambda *of: depths.append(of[-1]) or load(*of))
     told(["rollouts", folder, "--id", "p10*"])
     assert depths == ["figures", "journal"]
     told(["rollouts", folder, "--sort", "tokens", "--limit", "1"])

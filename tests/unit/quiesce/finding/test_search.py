@@ -15,10 +15,10 @@ from obstore.store import LocalStore
 from quiesce import FolderStore, SnapshotRejected
 from quiesce.finding import search
 from quiesce.finding.search import Search, read
-from quiesce.participants.gym.servers.hold import growing
+from quiesce.participants.gym.servers.hold import chunked_records
 from quiesce.participants.gym.servers.resource import sessions
+from quiesce.participants.histories.archive import KeptRollouts
 from quiesce.participants.histories.found import Found
-from quiesce.participants.histories.kept import KeptRollouts
 from quiesce.participants.testing import virtual_time
 from quiesce.storage.bucket.store import BucketStore
 from tests.branches import job as branches
@@ -27,7 +27,7 @@ from tests.fresh import REPOSITORY
 from tests.http_faults.job import MODEL_S
 from tests.recovery.job import TURNS, Job, simulated
 from tests.released import kept, named, unpack
-from tests.unit.participants.histories.test_kept import ended
+from tests.unit.participants.histories.test_archive import ended
 from tests.unit.participants.local.job import life
 
 RELEASED = REPOSITORY / "tests" / "released"
@@ -75,7 +75,7 @@ async def test_unfinished_rollouts_are_read_beside_their_job(root: Path) -> None
 
 @simulated
 async def test_a_session_in_parts_is_one_line(root: Path, monkeypatch) -> None:
-    monkeypatch.setattr(growing, "LONG_BYTES", 1)
+    monkeypatch.setattr(chunked_records, "LONG_BYTES", 1)
     job = Job(root, codec=None, mode="replay")
     await job.begin(save_after=1)
     await asyncio.sleep(MODEL_S)

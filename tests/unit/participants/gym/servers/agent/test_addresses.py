@@ -8,7 +8,7 @@ import httpx
 import pytest
 from starlette.responses import JSONResponse, RedirectResponse
 
-from quiesce.participants.gym.servers.runs.neighbours import Neighbours
+from quiesce.participants.gym.servers.runs.service_router import Neighbours
 from quiesce.participants.replay.journal import Address, Beginning, Record
 from tests.gym_world import World, fence, until
 

@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 from quiesce.participants.gym.client.connections import NEW_CONNECTION
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.servers.http.sse import event_of
-from quiesce.participants.gym.servers.policy import reading, refusals
+from quiesce.participants.gym.servers.policy import field_rejections, reading
 from quiesce.participants.gym.servers.policy.formats import FORMATS
 from quiesce.participants.gym.servers.policy.upstream import TRIES
 from quiesce.participants.testing.virtual_time import run
@@ -255,7 +255,7 @@ REFUSALS = {
 @pytest.mark.parametrize("refusal", REFUSALS.values(), ids=REFUSALS)
 async def test_no_loop_hears_a_refusal_of_our_fields(tmp_path, refusal):
     job = Job(tmp_path, lambda asked: generation(asked) if asked == STREAMED else refusal())
-    heard = await job.hears(*[STREAMED] * (refusals.IN_A_ROW + 1))
+    heard = await job.hears(*[STREAMED] * (field_rejections.IN_A_ROW + 1))
     assert {reply.content for reply in heard} == {stripped("hi") + DONE}
     assert [json.loads(sent.content) for sent in job.requests[-2:]] == [STREAMED] * 2, "learned"
 
@@ -298,7 +298,7 @@ async def test_a_server_that_has_learned_our_fields_is_asked_for_them_again(tmp_
     def model(asked):
         return REFUSALS["400"]() if asked != PLAIN and not job.column() else generation(asked)
 
-    monkeypatch.setattr(refusals, "RECHECK_CALLS", 3)
+    monkeypatch.setattr(field_rejections, "RECHECK_CALLS", 3)
     job = Job(tmp_path, model)
     await job.hears(*[PLAIN] * 4)
     assert job.column() == [[], [], [7], [7]]

@@ -9,7 +9,7 @@ import pytest
 
 from quiesce.participants.gym.servers.program import budget, server, stopwatch
 from quiesce.participants.gym.servers.program.command_line import CommandLine
-from quiesce.participants.gym.servers.runs.known import MODEL, RETRY
+from quiesce.participants.gym.servers.runs.rollout_states import MODEL, RETRY
 from tests.program_world import DictSandbox, World, saved_at, starts_over, until
 from tests.waiting import settle
 

@@ -7,7 +7,7 @@ import pytest
 from attrs import evolve
 
 from quiesce.participants.gym.servers.policy.formats import format_of
-from quiesce.participants.gym.servers.program import life
+from quiesce.participants.gym.servers.program import attempt
 from quiesce.participants.gym.servers.program.saver import Saver
 from quiesce.sandbox import SandboxError
 from tests.program_world import TOOLS, DictSandbox, World, saved_at, starts_over, until
@@ -157,7 +157,7 @@ async def test_a_saved_call_that_never_comes_is_a_mismatch(root, monkeypatch):
             await box.talk("a title", tools=[])
         await box.talk()
 
-    monkeypatch.setattr(life, "PATIENCE_S", 0.0)
+    monkeypatch.setattr(attempt, "PATIENCE_S", 0.0)
     sandbox = DictSandbox(program)
     await saved_at(root, sandbox, 3)
     await starts_over(root, sandbox, "has not made call-1 again", resume="replay")

@@ -7,7 +7,7 @@ import httpx
 import pytest
 
 from quiesce import Config
-from quiesce.participants.gym.servers.program import commands, life, saver
+from quiesce.participants.gym.servers.program import attempt, commands, saver
 from quiesce.sandbox import IncompleteState, SandboxError
 from tests.program_world import TOOLS, DictSandbox, World, until
 from tests.waiting import settle
@@ -334,7 +334,7 @@ async def test_a_command_that_asked_the_model_is_replayed_without_its_calls(root
 
         await box.talk(tool=lambda at: box.sh(f"fix it {at}", judge if at == 1 else None))
 
-    monkeypatch.setattr(life, "NESTED_PATIENCE_S", 0.0)
+    monkeypatch.setattr(attempt, "NESTED_PATIENCE_S", 0.0)
     sandbox = DictSandbox(program)
     async with World(root, sandbox) as world:
         await world.stop_at(3)

@@ -9,7 +9,7 @@ from collections.abc import Iterable, Sequence
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import Refused, Unavailable
 from quiesce.fsm.ports.store import Fence
-from quiesce.participants.cutoff import Cutoff
+from quiesce.participants.cancellation import Cutoff
 from quiesce.participants.gym.client.client import GymClient, GymServer, cancel_all, now_s
 from quiesce.participants.gym.protocol import placement, wire
 

@@ -82,7 +82,7 @@ def must_know(programs: Programs, tables: Iterable[Table]) -> None:
             if line.step is not None and line.step not in programs:
                 raise TableError(
                     f"table {table.name!r}: state {line.name!r} runs step {line.step!r}, which the "
-                    f"model does not know: write its actions in fsm/checking/model/programs.py"
+                    f"model does not know: write its actions in fsm/checking/model/step_actions.py"
                 )
 
 

@@ -36,12 +36,12 @@ from quiesce.participants.gym.servers.http.asgi import (
 )
 from quiesce.participants.gym.servers.policy.formats import PATHS, UNKNOWN, format_of
 from quiesce.participants.gym.servers.program import commands
+from quiesce.participants.gym.servers.program.attempt import Life
 from quiesce.participants.gym.servers.program.budget import LimitReached
 from quiesce.participants.gym.servers.program.keep_alive import KeepAlive
-from quiesce.participants.gym.servers.program.life import Life
 from quiesce.participants.gym.servers.program.requests import Request
-from quiesce.participants.gym.servers.runs.neighbours import Neighbours
 from quiesce.participants.gym.servers.runs.outages import failure_of
+from quiesce.participants.gym.servers.runs.service_router import Neighbours
 from quiesce.participants.replay.journal import ReplayMismatch
 
 MAX_REQUESTS = 128  # concurrent requests per program

@@ -12,14 +12,14 @@ from typing import Any
 
 from attrs import frozen
 
-from quiesce.participants.gym.servers.program.main_line import MainLine
+from quiesce.participants.gym.servers.program.main_conversation import MainLine
+from quiesce.participants.gym.servers.program.program_journal import Talk
 from quiesce.participants.gym.servers.program.requests import (
     Request,
     adds_an_instruction,
     settled,
     texts_in,
 )
-from quiesce.participants.gym.servers.program.talk import Talk
 from quiesce.participants.replay.journal import ReplayMismatch
 
 _WORD = re.compile(r"\w+(?:\.\d+)?|\W+")

@@ -17,7 +17,7 @@ from quiesce.fsm.ports.outcome import (
     SaveOutcome,
     Unresolved,
 )
-from quiesce.fsm.running.drive import Drive
+from quiesce.fsm.running.execution import Drive
 from quiesce.fsm.running.pause_steps import Pausing
 from quiesce.fsm.running.restore_steps import Restoring
 from quiesce.fsm.running.save_steps import Saving

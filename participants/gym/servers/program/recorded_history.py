@@ -7,9 +7,9 @@ from collections.abc import Collection, Sequence
 from typing import Literal
 
 from quiesce.participants.gym.protocol.reply import Reply
-from quiesce.participants.gym.servers.program.main_line import MainLine
+from quiesce.participants.gym.servers.program.main_conversation import MainLine
+from quiesce.participants.gym.servers.program.program_journal import SHELL, Talk
 from quiesce.participants.gym.servers.program.requests import Request, without_cache_marks
-from quiesce.participants.gym.servers.program.talk import SHELL, Talk
 from quiesce.participants.replay.journal import Entry, ReplayMismatch
 
 Way = Literal["replay", "handoff"]

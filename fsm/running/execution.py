@@ -17,7 +17,7 @@ from quiesce.fsm.ports.outcome import AbortReason, Cause, SnapshotRejected
 from quiesce.fsm.ports.participant import hook_of
 from quiesce.fsm.running.machine import Machine
 from quiesce.fsm.running.operation import HookFailed, Operation, being_cancelled, judge
-from quiesce.fsm.running.performing import Performing
+from quiesce.fsm.running.operation_steps import Performing
 from quiesce.fsm.tables.save import CANCELLED, LATE, OK
 from quiesce.fsm.tables.table import NO_DEADLINE, RUN, Table
 

@@ -14,7 +14,7 @@ from attrs import define, field, frozen
 from quiesce.fsm.ports.outcome import BadValue, Refused
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.protocol.values import as_json
-from quiesce.participants.gym.servers.hold.growing import SavedParts
+from quiesce.participants.gym.servers.hold.chunked_records import SavedParts
 from quiesce.participants.replay.journal import Journal, Record
 from quiesce.participants.replay.records import record_of
 from quiesce.participants.replay.rewinding import rewound

@@ -18,9 +18,9 @@ from pathlib import Path
 
 from quiesce.fsm.ports.daemons import DAEMONS
 from quiesce.fsm.ports.logs import logger
+from quiesce.participants.error_log import Trouble
+from quiesce.participants.histories.archive_format import line_of
 from quiesce.participants.histories.history import History
-from quiesce.participants.histories.kept_lines import line_of
-from quiesce.participants.trouble import Trouble
 from quiesce.storage.disk import durable
 from quiesce.storage.disk.paths import given_path
 

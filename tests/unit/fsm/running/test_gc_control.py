@@ -9,7 +9,7 @@ import weakref
 import pytest
 
 from quiesce import Anchor, Attempt, Config, Engine, MemoryStore, Participant, Restore, Saved
-from quiesce.fsm.running import heap
+from quiesce.fsm.running import gc_control
 
 USUAL = gc.get_threshold()
 
@@ -17,8 +17,8 @@ USUAL = gc.get_threshold()
 @pytest.fixture(autouse=True)
 def nobody_else() -> None:
     """Other tests drop servers that are still held."""
-    for holder in list(heap._waiting):
-        heap.go_on(holder)
+    for holder in list(gc_control._waiting):
+        gc_control.go_on(holder)
 
 
 class Holder:
@@ -35,34 +35,34 @@ def put_off() -> bool:
 
 def test_until_the_last_one_goes_on():
     first, second = Holder(), Holder()
-    heap.put_off(first)
-    heap.put_off(second)
-    heap.put_off(second)
-    heap.go_on(second)
+    gc_control.put_off(first)
+    gc_control.put_off(second)
+    gc_control.put_off(second)
+    gc_control.go_on(second)
     assert put_off()
-    heap.go_on(first)
-    heap.go_on(first)
+    gc_control.go_on(first)
+    gc_control.go_on(first)
     assert gc.get_threshold() == USUAL
 
 
 def test_garbage_does_not_grow_without_limit_while_somebody_is_held():
     left = weakref.WeakSet[Holder]()
     held = Holder()
-    heap.put_off(held, held=True)
-    for _ in range(3 * heap.YOUNG):
+    gc_control.put_off(held, held=True)
+    for _ in range(3 * gc_control.YOUNG):
         holder = Holder()
         holder.itself = holder
         left.add(holder)
     del holder
-    assert len(left) <= heap.YOUNG
-    heap.go_on(held)
+    assert len(left) <= gc_control.YOUNG
+    gc_control.go_on(held)
     assert gc.get_threshold() == USUAL
 
 
 def test_one_that_vanished_does_not_put_them_off_for_good():
-    heap.put_off(Holder())
+    gc_control.put_off(Holder())
     gc.collect()
-    with heap.undisturbed():
+    with gc_control.undisturbed():
         assert put_off()
     assert gc.get_threshold() == USUAL
 
@@ -75,7 +75,7 @@ def test_a_restore_is_undisturbed():
 
         async def fence(self, _: Restore) -> None:
             young, _middle, full = gc.get_threshold()
-            seen.append(young == heap.YOUNG and full > 1_000_000)
+            seen.append(young == gc_control.YOUNG and full > 1_000_000)
 
     async def main():
         engine = Engine(Config(), MemoryStore(), [Seeing()])

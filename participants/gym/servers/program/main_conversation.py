@@ -14,8 +14,8 @@ from typing import Any
 from quiesce.participants.gym.protocol.loose_json import mapping
 from quiesce.participants.gym.protocol.reply import Reply
 from quiesce.participants.gym.servers.program import replies
+from quiesce.participants.gym.servers.program.program_journal import Talk
 from quiesce.participants.gym.servers.program.requests import adds_an_instruction, texts_in
-from quiesce.participants.gym.servers.program.talk import Talk
 
 _SYSTEM = ("system", "developer")
 

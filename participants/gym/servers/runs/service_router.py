@@ -10,7 +10,7 @@ from contextvars import Context
 
 import httpx
 
-from quiesce.participants.cutoff import Cutoff
+from quiesce.participants.cancellation import Cutoff
 from quiesce.participants.gym.client.connections import Connections
 from quiesce.participants.gym.client.urls import base_url
 from quiesce.participants.gym.protocol import placement, recovery, wire

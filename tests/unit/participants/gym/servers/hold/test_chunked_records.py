@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 from quiesce.participants.gym.protocol.growing import GrowingList
-from quiesce.participants.gym.servers.hold import growing
-from quiesce.participants.gym.servers.hold.growing import (
+from quiesce.participants.gym.servers.hold import chunked_records
+from quiesce.participants.gym.servers.hold.chunked_records import (
     GrowingRecords,
     part_in,
     part_key,
@@ -70,7 +70,7 @@ def _line(name: str, part: GrowingList[int], number: int) -> bytes:
 
 @pytest.fixture
 def saved(monkeypatch) -> Saved:
-    monkeypatch.setattr(growing, "LONG_BYTES", 60)
+    monkeypatch.setattr(chunked_records, "LONG_BYTES", 60)
     return Saved()
 
 

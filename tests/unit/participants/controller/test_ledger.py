@@ -8,7 +8,7 @@ import pytest
 
 from quiesce.fsm.ports import strict
 from quiesce.fsm.ports.outcome import InvariantError
-from quiesce.participants.controller.recovery_ledger import Ledger, Slot
+from quiesce.participants.controller.ledger import Ledger, Slot
 from quiesce.participants.gym.protocol.wire import Finished
 
 

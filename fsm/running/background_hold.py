@@ -6,7 +6,7 @@ import asyncio
 import logging
 
 from quiesce.fsm.ports.logs import logger
-from quiesce.fsm.running.drive import Drive
+from quiesce.fsm.running.execution import Drive
 from quiesce.fsm.tables.save import CANCELLED, HOLD_LOST
 
 log = logger("quiesce.engine")

@@ -2,7 +2,7 @@
 
 import pytest
 
-from quiesce.fsm.ports.spelling import duration_s, nearest, number
+from quiesce.fsm.ports.parsing import duration_s, nearest, number
 
 
 @pytest.mark.parametrize(

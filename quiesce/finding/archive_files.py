@@ -9,9 +9,9 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import NamedTuple
 
+from quiesce.participants.histories.archive import SEGMENT
+from quiesce.participants.histories.archive_format import Depth, found_in, head_of
 from quiesce.participants.histories.found import Found, Head
-from quiesce.participants.histories.kept import SEGMENT
-from quiesce.participants.histories.kept_lines import Depth, found_in, head_of
 
 Warn = Callable[[str], None]
 BUFFER_BYTES = 1 << 20

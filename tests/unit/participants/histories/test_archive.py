@@ -16,10 +16,10 @@ import pytest
 from attrs import evolve
 
 from quiesce import FolderStore
-from quiesce.finding.kept_files import files_in
+from quiesce.finding.archive_files import files_in
 from quiesce.finding.search import read
+from quiesce.participants.histories.archive import KeptRollouts
 from quiesce.participants.histories.history import History
-from quiesce.participants.histories.kept import KeptRollouts
 from quiesce.storage.disk import durable
 from tests.crashes.whole import told
 from tests.folders import save
