@@ -20,7 +20,7 @@ from pathlib import Path
 from attrs import evolve
 
 from quiesce.participants.gym.protocol.reply import Reply
-from quiesce.participants.histories.archive import KeptRollouts
+from quiesce.participants.histories.archive import RolloutArchive
 from quiesce.participants.histories.history import History
 from quiesce.participants.replay.journal import Beginning, Entry, Record
 from quiesce.participants.replay.text_deltas import Patcher
@@ -57,7 +57,7 @@ def history_of(turns: int) -> History:
 
 
 async def keep(folder: Path, history: History, times: int) -> str:
-    keeper, began_s = KeptRollouts(folder), time.process_time()
+    keeper, began_s = RolloutArchive(folder), time.process_time()
     for number in range(times):
         await keeper.keep(evolve(history, rollout_id=f"p{number}"), 1)
     cpu_s = time.process_time() - began_s

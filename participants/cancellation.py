@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
 
-class Cutoff:
+class CallCanceller:
     """Tracks the calls in flight to each server, so that they can be timed out on demand."""
 
     def __init__(self) -> None:

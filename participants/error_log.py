@@ -7,7 +7,7 @@ from collections import defaultdict
 from functools import partial
 
 
-class Trouble:
+class ThrottledLog:
     """Logs only the first of a series of consecutive errors.
 
     Attributes:
@@ -35,7 +35,7 @@ class Trouble:
         self.count = 0
 
 
-class Troubles:
+class ServerErrorLog:
     """Logs each kind of error once per server, for servers that many callers use.
 
     A server's series ends only when a caller that had failed gets a response, or when no such
@@ -44,8 +44,8 @@ class Troubles:
     """
 
     def __init__(self, log: logging.Logger) -> None:
-        self._kinds: dict[str, dict[str, Trouble]] = defaultdict(
-            lambda: defaultdict(partial(Trouble, log))
+        self._kinds: dict[str, dict[str, ThrottledLog]] = defaultdict(
+            lambda: defaultdict(partial(ThrottledLog, log))
         )
         self._asking: dict[str, set[str]] = defaultdict(set)
 

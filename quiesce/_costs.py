@@ -40,7 +40,7 @@ class LocalNote:
     unsaved_calls: int = field(default=0, validator=[validators.ge(0), validators.lt(2**63)])
 
 
-class Accounts:
+class CostTracker:
     """The cost counters of one engine.
 
     Args:

@@ -13,7 +13,7 @@ from quiesce.fsm.ports.outcome import InvariantError, SnapshotRejected
 from quiesce.participants.controller import restoring
 from quiesce.participants.controller.loader import Place
 from quiesce.participants.controller.participant import check_index
-from quiesce.participants.controller.restoring import Books
+from quiesce.participants.controller.restoring import ControllerState
 from quiesce.participants.controller.state import Found, Loaded
 from quiesce.participants.data_plane.participant import CAPTURE_ROW, TRAINING_ROW, check_counts
 from quiesce.participants.gym.protocol import merge
@@ -61,7 +61,7 @@ def _gym(manifest: Manifest, parts: Parts) -> dict[str, Any]:
 
 
 def _controller(
-    manifest: Manifest, books: Books, gym: dict[str, Any], has: Mapping[str, Any] | None
+    manifest: Manifest, books: ControllerState, gym: dict[str, Any], has: Mapping[str, Any] | None
 ) -> Loaded:
     """Simulate the controller's restore, and return its result.
 

@@ -23,7 +23,7 @@ from typing import Any
 
 from attrs import asdict
 
-from quiesce._costs import Accounts, LocalNote, notes_in
+from quiesce._costs import CostTracker, LocalNote, notes_in
 from quiesce._liveness import liveness, this_process
 from quiesce.fsm.ports import observer
 from quiesce.fsm.ports.logs import logger
@@ -80,7 +80,7 @@ class Watch(observer.Observer):
         self._raised: str | None = None
         self._blocked_s = 0.0
         self._disk = _Disk()
-        self.accounts = Accounts(engine.participants, self._write)
+        self.accounts = CostTracker(engine.participants, self._write)
         self.interval_s: float | None = None  # between periodic saves; None if they are off
         self.listeners: list[Callable[[Outcome], None]] = []  # called with each outcome
 

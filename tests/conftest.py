@@ -13,8 +13,8 @@ import pytest
 
 from quiesce import watch
 from quiesce.demo.local_ray import private_home
-from quiesce.fsm.running.execution import Drive
-from quiesce.participants.gym.servers.hold.export_cache import LastSeen, Still
+from quiesce.fsm.running.execution import Execution
+from quiesce.participants.gym.servers.hold.export_cache import ExportCache, Still
 from tests import own_mounts
 from tests.http_faults.processes import was_killed
 from tests.traces import problems
@@ -73,30 +73,30 @@ def disks_are_slow_at_most(monkeypatch: pytest.MonkeyPatch) -> None:
 def overlooked(monkeypatch: pytest.MonkeyPatch) -> Iterator[list[Any]]:
     """In a pause Gym servers look only at what has stirred. Here they look at the others, too,
     whenever they look, and must find nothing new. The list must be empty at the end of the test."""
-    look, look_at_all, found = LastSeen.look, LastSeen.look_at_all, list[Any]()
+    look, look_at_all, found = ExportCache.look, ExportCache.look_at_all, list[Any]()
 
-    def look_at_others(part: LastSeen, still: Still) -> None:
+    def look_at_others(part: ExportCache, still: Still) -> None:
         said, news = _said(part), set().union(*part._news)
         for name in dict.fromkeys(chain(*[book.entries for book in part._books])):
             if name not in news and still(name):
                 part.see(name)
         found.extend((said, now) for now in [_said(part)] if now != said)
 
-    def looked(self: LastSeen, still: Still = lambda _: True) -> None:
+    def looked(self: ExportCache, still: Still = lambda _: True) -> None:
         look(self, still)
         look_at_others(self, still)
 
-    def looked_at_all(self: LastSeen, still: Still = lambda _: True) -> Iterator[None]:
+    def looked_at_all(self: ExportCache, still: Still = lambda _: True) -> Iterator[None]:
         look_at_others(self, still)
         yield from look_at_all(self, still)
 
-    monkeypatch.setattr(LastSeen, "look", looked)
-    monkeypatch.setattr(LastSeen, "look_at_all", looked_at_all)
+    monkeypatch.setattr(ExportCache, "look", looked)
+    monkeypatch.setattr(ExportCache, "look_at_all", looked_at_all)
     yield found
     assert not found, f"changed without a word: {found}"
 
 
-def _said(part: LastSeen) -> dict[str, Any]:
+def _said(part: ExportCache) -> dict[str, Any]:
     return {name: dict(book.entries) for name, book in part.export().lists.items()}
 
 
@@ -105,13 +105,13 @@ def traces(monkeypatch: pytest.MonkeyPatch) -> Iterator[list[str]]:
     """Every attempt of every engine is replayed when it ends. The list has what was wrong; it must
     be empty at the end of the test."""
     found: list[str] = []
-    go = Drive.go
+    go = Execution.go
 
-    async def validated(self: Drive, *args: Any) -> None:
+    async def validated(self: Execution, *args: Any) -> None:
         await go(self, *args)
         if self.machine.over and not was_killed():
             found.extend(problems(self.machine.table, self.trace, self.operation))
 
-    monkeypatch.setattr(Drive, "go", validated)
+    monkeypatch.setattr(Execution, "go", validated)
     yield found
     assert found == [], "\n".join(found)

@@ -6,17 +6,17 @@ import asyncio
 import logging
 
 from quiesce.fsm.ports.logs import logger
-from quiesce.fsm.running.execution import Drive
+from quiesce.fsm.running.execution import Execution
 from quiesce.fsm.tables.save import CANCELLED, HOLD_LOST
 
 log = logger("quiesce.engine")
 
 
-class Held:
-    """Continues a `Drive` in a task until its holds are released, abandoned or lost (S11, R8)."""
+class BackgroundHold:
+    """Continues an `Execution` in a task until it is released, abandoned or lost (S11, R8)."""
 
-    def __init__(self, drive: Drive) -> None:
-        self.drive = drive
+    def __init__(self, execution: Execution) -> None:
+        self.execution = execution
         self._task = asyncio.ensure_future(self._keep_up())
 
     @property
@@ -29,7 +29,7 @@ class Held:
         A save then releases all participants. The first half of a split restore only stops
         renewing.
         """
-        self.drive.performing.let_go.set()
+        self.execution.performing.let_go.set()
         await asyncio.wait({self._task})
         self._task.result()
 
@@ -52,13 +52,17 @@ class Held:
 
     async def leave(self) -> None:
         """Stop without releasing anything, so that the holds end when their leases expire."""
-        self.drive.post(CANCELLED)
+        self.execution.post(CANCELLED)
         await asyncio.wait({self._task})
 
     async def _keep_up(self) -> None:
-        drive = self.drive
-        await drive.go()
-        if any(row.event == HOLD_LOST and row.source != row.target for row in drive.machine.fired):
+        execution = self.execution
+        await execution.go()
+        if any(
+            row.event == HOLD_LOST and row.source != row.target for row in execution.machine.fired
+        ):
             # For a restore this is normal, because the other process's activation ends the holds.
-            level = logging.WARNING if drive.operation.kind == "save" else logging.INFO
-            log.log(level, "%s is not held any more: %s", drive.operation.label, drive.cause)
+            level = logging.WARNING if execution.operation.kind == "save" else logging.INFO
+            log.log(
+                level, "%s is not held any more: %s", execution.operation.label, execution.cause
+            )

@@ -46,25 +46,25 @@ from quiesce.fsm.ports.pause_block import inside_pause
 from quiesce.fsm.ports.store import Fence, Store
 from quiesce.fsm.ports.token import RestoreToken
 from quiesce.fsm.running import gc_control, outcome_builder, restore_steps
-from quiesce.fsm.running.background_hold import Held
+from quiesce.fsm.running.background_hold import BackgroundHold
 from quiesce.fsm.running.budget import MADE_WAY, Budget, now_s
-from quiesce.fsm.running.execution import Activity, Drive, preflight
+from quiesce.fsm.running.execution import Activity, Execution, preflight
 from quiesce.fsm.running.leftovers import Leftovers
-from quiesce.fsm.running.locks import Holds, Turn
+from quiesce.fsm.running.locks import HoldLock, OperationLock
 from quiesce.fsm.running.operation import SLOW_STORE, Operation, together
-from quiesce.fsm.running.operation_steps import AnchorSource, Barrier, Setting
-from quiesce.fsm.running.pause_steps import ActivePause, Pausing, check_why
+from quiesce.fsm.running.operation_steps import AnchorSource, Barrier, EngineContext
+from quiesce.fsm.running.pause_steps import ActivePause, PauseSteps, check_why
 from quiesce.fsm.running.restore_steps import (
     AnchorWanted,
-    Choices,
     IfBad,
     IfForeign,
     IfNone,
-    Restoring,
+    RestoreOptions,
+    RestoreSteps,
     SnapshotWanted,
 )
-from quiesce.fsm.running.save_steps import Saving, ask_first
-from quiesce.fsm.running.store_handle import Opening
+from quiesce.fsm.running.save_steps import SaveSteps, ask_first
+from quiesce.fsm.running.store_handle import StoreHandle
 from quiesce.fsm.running.trace import Trace
 from quiesce.fsm.tables.hold import INVALID_PHASE
 from quiesce.fsm.tables.pause import HOLDING, PAUSE
@@ -139,18 +139,18 @@ class SnapshotEngine:
         kept_anchors: KeptAnchors | None = None,
     ) -> None:
         self.config, self.store = config, store
-        self._setting = Setting(config, store, self._trainer_anchor, barrier)
+        self._setting = EngineContext(config, store, self._trainer_anchor, barrier)
         self.participants = tuple(participants)
         ranks(self.participants)
         self.observer = Observer()
         self._last_trace: Trace | None = None
-        self._lock, self._holds = Turn(), Holds()
+        self._lock, self._holds = OperationLock(), HoldLock()
         self._leftovers = Leftovers()
-        self._drive: Drive | None = None
+        self._execution: Execution | None = None
         self._asking: Operation | None = None  # a save in its preflight
         self._chore: asyncio.Timeout | None = None
-        self._held: Held | None = None
-        self._opening = Opening(self.store)
+        self._held: BackgroundHold | None = None
+        self._opening = StoreHandle(self.store)
         self._handed_over = False
         self._hurrying: Budget | None = None  # of the deadline save that holds the locks
         self._anchor, self._kept_anchors = anchor, kept_anchors
@@ -300,7 +300,7 @@ class SnapshotEngine:
         if until not in (None, HANDED_OVER) or (token is not None and until is not None):
             raise ValueError(f"until must be {HANDED_OVER!r}, and not with a token: {until!r}")
         wanted = restore_steps.wanted(snapshot, anchor)
-        choices = Choices(wanted, if_none, if_bad, if_foreign, if_diverged)
+        choices = RestoreOptions(wanted, if_none, if_bad, if_foreign, if_diverged)
         if until is not None and if_diverged != "start_over":
             raise ValueError("pass if_diverged with the token, to the engine that goes on")
         restore_steps.check_token(token, choices)
@@ -343,13 +343,13 @@ class SnapshotEngine:
                 return Skipped(skip.reason, skip.detail)
             finally:
                 self._asking = None
-            drive = Drive(self._table(then, budget), saving)
-            await self._go(drive, STAYING)
-        if drive.machine.state == STAYING:
-            self._held = Held(drive)
-        outcome = await self._outcome(drive, saving)
+            execution = Execution(self._table(then, budget), saving)
+            await self._go(execution, STAYING)
+        if execution.machine.state == STAYING:
+            self._held = BackgroundHold(execution)
+        outcome = await self._outcome(execution, saving)
         if budget is not None:
-            drive.operation.budget = None  # `let_go` may come long after the deadline
+            execution.operation.budget = None  # `let_go` may come long after the deadline
             return outcome  # the next plain save prunes
         if saving.publication is not None and saving.publication.durable:
             await self._prune()
@@ -361,11 +361,11 @@ class SnapshotEngine:
         # With a deadline, no release may take the time that the seal needs.
         return SAVE if budget or self.config.release_at == "publish" else SAVE_RELEASE_AT_CUT
 
-    async def _preflight(self, operation: Operation) -> Saving:
+    async def _preflight(self, operation: Operation) -> SaveSteps:
         """Raise `Skip` if there is any reason not to save, before anything is paused (S7)."""
         if self._held is not None:
             if not self._held.over:
-                raise Skip(SkipReason.STAYING_PAUSED, self._held.drive.operation.label)
+                raise Skip(SkipReason.STAYING_PAUSED, self._held.execution.operation.label)
             await self.let_go()  # the hold was lost, so it has already ended
         await self._leftovers.settle(operation)
         if self._setting.held_off:
@@ -377,17 +377,17 @@ class SnapshotEngine:
             raise Skip(SkipReason.NO_TRAINER_ANCHOR)
         operation.fence = await self.store.fence()
         operation.label = f"save-{operation.fence.incarnation}-{operation.fence.sequence}"
-        saving = Saving(self._setting, operation, anchor, self._last_saved)
+        saving = SaveSteps(self._setting, operation, anchor, self._last_saved)
         await saving.preflight()
         return saving
 
-    async def _outcome(self, drive: Drive, saving: Saving) -> SaveOutcome:
+    async def _outcome(self, execution: Execution, saving: SaveSteps) -> SaveOutcome:
         published = saving.publication is not None and saving.publication.published
         if self._held is None:
             self._leftovers.released(saving.releasing)
         if published:
-            self._last_saved = drive.operation.fence
-        outcome = outcome_builder.of_save(drive, saving)
+            self._last_saved = execution.operation.fence
+        outcome = outcome_builder.of_save(execution, saving)
         if published:
             with suppress(TimeoutError):
                 async with self._doing_chore():
@@ -413,21 +413,23 @@ class SnapshotEngine:
 
     # -- restore -------------------------------------------------------------------------------
 
-    async def _restore(self, choices: Choices, until: Until | None) -> Restored | RestoreToken:
+    async def _restore(
+        self, choices: RestoreOptions, until: Until | None
+    ) -> Restored | RestoreToken:
         await self.open()
-        restoring = Restoring(self._setting, self._operation("restore"), choices)
+        restoring = RestoreSteps(self._setting, self._operation("restore"), choices)
         table = RESTORE if until is None else RESTORE_HANDING_OVER
-        drive = Drive(table, restoring)
-        await self._go(drive, until)
-        if until is None or drive.machine.over:
-            return outcome_builder.of_restore(drive, restoring)
-        return await self._hand_over(drive, restoring)
+        execution = Execution(table, restoring)
+        await self._go(execution, until)
+        if until is None or execution.machine.over:
+            return outcome_builder.of_restore(execution, restoring)
+        return await self._hand_over(execution, restoring)
 
-    async def _hand_over(self, drive: Drive, restoring: Restoring) -> RestoreToken:
+    async def _hand_over(self, execution: Execution, restoring: RestoreSteps) -> RestoreToken:
         """Release the store and return the token, while renewing the leases in the background."""
-        token = restoring.token(drive.left_s("restore_timeout_s"))
-        self._held = Held(drive)
-        if drive.cancelled:
+        token = restoring.token(execution.left_s("restore_timeout_s"))
+        self._held = BackgroundHold(execution)
+        if execution.cancelled:
             raise asyncio.CancelledError
         self.observer.closing()
         self._handed_over = True
@@ -441,12 +443,12 @@ class SnapshotEngine:
         # Validate the token before calling any participant, so that a second use of it cannot
         # disturb the first.
         snapshot = await self._opening.take_over(token.fence, token.snapshot)
-        choices = Choices(if_diverged=if_diverged)
-        restoring = Restoring(self._setting, self._operation("restore"), choices)
+        choices = RestoreOptions(if_diverged=if_diverged)
+        restoring = RestoreSteps(self._setting, self._operation("restore"), choices)
         restoring.go_on_from(token, snapshot)
-        drive = Drive(RESTORE_TAKING_OVER, restoring, {"restore_timeout_s": token.left_s})
-        await self._go(drive)
-        return outcome_builder.of_restore(drive, restoring)
+        execution = Execution(RESTORE_TAKING_OVER, restoring, {"restore_timeout_s": token.left_s})
+        await self._go(execution)
+        return outcome_builder.of_restore(execution, restoring)
 
     # -- save with a deadline (S14 to S16) -------------------------------------------------------
 
@@ -555,18 +557,20 @@ class SnapshotEngine:
 
     def _cut_short(self, budget: Budget) -> None:
         """Cancel or speed up the running work once it has used the time that it is allowed."""
-        waited_s, drive = now_s() - budget.begun_s, self._drive
+        waited_s, execution = now_s() - budget.begun_s, self._execution
         if self._chore is not None:
             if waited_s >= budget.answer_s and not self._chore.expired():
                 self._chore.reschedule(now_s())
-        elif drive is not None and isinstance(drive.performing, Saving):  # this includes pauses
-            step = drive.machine.step or ""
+        elif execution is not None and isinstance(
+            execution.performing, SaveSteps
+        ):  # this includes pauses
+            step = execution.machine.step or ""
             allowed_s = dict.fromkeys(STOPPING, 0.0) | dict.fromkeys(WRITING, budget.reserve_s)
             allowed_s["confirm"] = budget.answer_s
             if step in RULES.releasing:
-                drive.performing.releasing.hurry(budget.answer_s)
+                execution.performing.releasing.hurry(budget.answer_s)
             elif waited_s >= allowed_s.get(step, math.inf):
-                drive.cancel_step(Cause(step, AbortReason.CANCELLED, None, MADE_WAY))
+                execution.cancel_step(Cause(step, AbortReason.CANCELLED, None, MADE_WAY))
 
     # -- pause (specs/pause.md) ------------------------------------------------------------------
 
@@ -595,19 +599,19 @@ class SnapshotEngine:
         left_s = left_s if timeout_s is None else seconds("timeout_s", timeout_s)
         while True:
             async with self._holds.for_pause(why):
-                pausing = Pausing(self._setting, await self._begin_pause(why), why, generations)
-                drive, end_s = (
-                    Drive(PAUSE, pausing, {"prepare_timeout_s": left_s}),
+                pausing = PauseSteps(self._setting, await self._begin_pause(why), why, generations)
+                execution, end_s = (
+                    Execution(PAUSE, pausing, {"prepare_timeout_s": left_s}),
                     now_s() + left_s,
                 )
                 try:
-                    await self._park(drive, pausing)
+                    await self._park(execution, pausing)
                 except PauseFailed as failed:
                     left_s = end_s - now_s() - PAUSE_RETRY_DELAY_S
                     if failed.outcome.cause.code != Unresponsive.CODE or left_s <= 0:
                         raise
                 else:
-                    held, active = Held(drive), ActivePause(pausing)
+                    held, active = BackgroundHold(execution), ActivePause(pausing)
                     try:
                         with self._holds.inside(), inside_pause(active.fence):
                             yield active
@@ -633,27 +637,29 @@ class SnapshotEngine:
         operation.label = f"pause-{fence.incarnation}-{fence.sequence} ({why})"
         return operation
 
-    async def _park(self, drive: Drive, pausing: Pausing) -> None:
+    async def _park(self, execution: Execution, pausing: PauseSteps) -> None:
         """Run PAUSE until all rollouts are held, or release them and raise `PauseFailed`."""
         async with self.observer.watching():
             with gc_control.undisturbed():
-                await self._go(drive, HOLDING)
-            if not drive.machine.over and not drive.cancelled:
+                await self._go(execution, HOLDING)
+            if not execution.machine.over and not execution.cancelled:
                 return
-            drive.post(CANCELLED)  # in case the cancellation arrived just as the drain ended
-            await drive.go()
+            execution.post(CANCELLED)  # in case the cancellation arrived just as the drain ended
+            await execution.go()
             outcome = outcome_builder.of_failed_pause(
-                drive, pausing, self._leftovers.released(pausing.releasing)
+                execution, pausing, self._leftovers.released(pausing.releasing)
             )
         self.observer.ended(outcome)
         raise PauseFailed(outcome)
 
-    async def _end_pause(self, held: Held, pausing: Pausing, active: ActivePause) -> None:
+    async def _end_pause(
+        self, held: BackgroundHold, pausing: PauseSteps, active: ActivePause
+    ) -> None:
         with gc_control.undisturbed():
             cancelled = await held.let_go_shielded()
         async with self.observer.watching():
             unreleased = self._leftovers.released(pausing.releasing)
-            active.outcome = outcome_builder.of_pause(held.drive, pausing, unreleased)
+            active.outcome = outcome_builder.of_pause(held.execution, pausing, unreleased)
         self.observer.ended(active.outcome)
         if cancelled:
             raise asyncio.CancelledError
@@ -700,11 +706,11 @@ class SnapshotEngine:
             return {}
         await held.let_go()
         self._held = None
-        saving = held.drive.performing
+        saving = held.execution.performing
         silent: Mapping[str, frozenset[str]] = {}
-        if isinstance(saving, Saving):
+        if isinstance(saving, SaveSteps):
             silent = self._leftovers.released(saving.releasing)
-        outcome_builder.raise_bug(held.drive)
+        outcome_builder.raise_bug(held.execution)
         return silent
 
     @property
@@ -719,8 +725,8 @@ class SnapshotEngine:
 
     def activity(self) -> Activity | None:
         """Return what the engine is doing now, or None if it is idle."""
-        if self._drive is not None and not self._drive.machine.over:
-            return self._drive.activity()
+        if self._execution is not None and not self._execution.machine.over:
+            return self._execution.activity()
         if (asking := self._asking) is not None:
             return preflight(asking, {**asking.waiting, **self._leftovers.waiting})
         return None
@@ -781,12 +787,12 @@ class SnapshotEngine:
         operation.left_behind = self._leftovers.take
         return operation
 
-    async def _go(self, drive: Drive, until: str | None = None) -> None:
-        self._drive, self._last_trace = drive, drive.operation.trace
+    async def _go(self, execution: Execution, until: str | None = None) -> None:
+        self._execution, self._last_trace = execution, execution.operation.trace
         try:
-            await drive.go(until)
+            await execution.go(until)
         except BaseException:
-            self._drive = None
+            self._execution = None
             raise
 
 

@@ -17,7 +17,7 @@ from quiesce.fsm.ports.outcome import AbortReason, Cause, SnapshotRejected
 from quiesce.fsm.ports.participant import hook_of
 from quiesce.fsm.running.machine import Machine
 from quiesce.fsm.running.operation import HookFailed, Operation, being_cancelled, judge
-from quiesce.fsm.running.operation_steps import Performing
+from quiesce.fsm.running.operation_steps import OperationSteps
 from quiesce.fsm.tables.save import CANCELLED, LATE, OK
 from quiesce.fsm.tables.table import NO_DEADLINE, RUN, Table
 
@@ -62,7 +62,7 @@ def preflight(operation: Operation, waiting: Mapping[str, tuple[str, ...]]) -> A
     return Activity(operation.kind, label, state, "preflight", since_s, None, dict(waiting), state)
 
 
-class Drive:
+class Execution:
     """Runs one operation from its initial state to a terminal state, whatever happens outside.
 
     Args:
@@ -78,7 +78,7 @@ class Drive:
     """
 
     def __init__(
-        self, table: Table, performing: Performing, left_s: Mapping[str, float] | None = None
+        self, table: Table, performing: OperationSteps, left_s: Mapping[str, float] | None = None
     ) -> None:
         self.performing, self.operation = performing, performing.operation
         self.machine, self.trace = Machine(table), performing.operation.trace

@@ -9,7 +9,7 @@ from contextvars import ContextVar
 from typing import Any
 
 
-class Turn:
+class OperationLock:
     """A lock that raises instead of deadlocking when its owner acquires it again."""
 
     def __init__(self) -> None:
@@ -33,7 +33,7 @@ class Turn:
                 self._owner = None
 
 
-class Holds:
+class HoldLock:
     """The lock that an operation needs to hold participants.
 
     Attributes:

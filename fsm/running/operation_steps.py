@@ -24,7 +24,7 @@ Barrier = Callable[[], AbstractAsyncContextManager[None]]
 
 
 @define
-class Setting:
+class EngineContext:
     """The state that all operations of one engine share.
 
     Attributes:
@@ -42,7 +42,7 @@ class Setting:
     cutting: asyncio.Lock = field(factory=asyncio.Lock)
 
 
-class Performing:
+class OperationSteps:
     """The steps of one operation. A subclass has a coroutine named after each step of its tables.
 
     Attributes:
@@ -61,7 +61,7 @@ class Performing:
                 if deadline != NO_DEADLINE and not hasattr(EngineConfig, deadline):
                     raise TableError(f"{where} has a deadline that EngineConfig lacks: {deadline}")
 
-    def __init__(self, setting: Setting, operation: Operation) -> None:
+    def __init__(self, setting: EngineContext, operation: Operation) -> None:
         self.setting, self.operation = setting, operation
         self.post: Callable[[str, Cause | None], None] = lambda *_: None
         self.let_go = asyncio.Event()

@@ -9,8 +9,8 @@ from quiesce.fsm.ports.outcome import Cause, Paused
 from quiesce.fsm.ports.participant import Generations, Participant, Pause
 from quiesce.fsm.ports.store import Fence
 from quiesce.fsm.running.operation import HookFailed, Operation, bounded, to_their_ends
-from quiesce.fsm.running.operation_steps import Setting
-from quiesce.fsm.running.save_steps import Saving
+from quiesce.fsm.running.operation_steps import EngineContext
+from quiesce.fsm.running.save_steps import SaveSteps
 from quiesce.fsm.tables.pause import PAUSE
 
 log = logger("quiesce.engine")
@@ -18,7 +18,7 @@ log = logger("quiesce.engine")
 MAX_WHY = 100  # characters; the reason is sent in every message to a server
 
 
-class Pausing(Saving, tables=[PAUSE]):
+class PauseSteps(SaveSteps, tables=[PAUSE]):
     """The steps of one pause: those of a save without a folder, plus `hold` and `confirm`.
 
     Attributes:
@@ -26,7 +26,7 @@ class Pausing(Saving, tables=[PAUSE]):
     """
 
     def __init__(
-        self, setting: Setting, operation: Operation, why: str, generations: Generations
+        self, setting: EngineContext, operation: Operation, why: str, generations: Generations
     ) -> None:
         super().__init__(setting, operation, None)
         self.why, self.generations = why, generations
@@ -87,7 +87,7 @@ class ActivePause:
         outcome: How the pause ended, or None until the block has ended.
     """
 
-    def __init__(self, pausing: Pausing) -> None:
+    def __init__(self, pausing: PauseSteps) -> None:
         self._pausing = pausing
         self.outcome: Paused | None = None
 

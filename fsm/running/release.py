@@ -7,7 +7,7 @@ import asyncio
 from quiesce.fsm.ports.outcome import NotReleased, Refused
 from quiesce.fsm.ports.participant import Participant
 from quiesce.fsm.running.operation import HookFailed, Operation, bounded
-from quiesce.fsm.running.operation_steps import Performing
+from quiesce.fsm.running.operation_steps import OperationSteps
 
 RETRY_PAUSE_S = 1.0
 
@@ -24,7 +24,7 @@ class Release:
     dispatch opens first to the confirmed servers and later to the rest.
     """
 
-    def __init__(self, performing: Performing, hook: str) -> None:
+    def __init__(self, performing: OperationSteps, hook: str) -> None:
         self.operation, self._config = performing.operation, performing.setting.config
         self._call, self._hook = performing.call, hook
         self._opened: dict[str, frozenset[str]] = {}

@@ -16,7 +16,7 @@ from quiesce.fsm.ports.participant import IfDiverged, Participant, Restore
 from quiesce.fsm.ports.store import NEWEST, SavedSnapshot, Wanted
 from quiesce.fsm.ports.token import RestoreToken
 from quiesce.fsm.running.operation import Operation
-from quiesce.fsm.running.operation_steps import Performing, Setting
+from quiesce.fsm.running.operation_steps import EngineContext, OperationSteps
 from quiesce.fsm.running.release import Release
 from quiesce.fsm.tables.restore import RESTORES
 
@@ -30,7 +30,7 @@ log = logger("quiesce.engine")
 
 
 @frozen
-class Choices:
+class RestoreOptions:
     """The snapshot that a restore should take (R9), and the fallbacks that it may use (R2, H1).
 
     By default, a missing or bad snapshot and servers of another job are refused.
@@ -71,7 +71,7 @@ def wanted(snapshot: SnapshotWanted, anchor: AnchorWanted | None) -> Wanted:
     return NEWEST
 
 
-def check_token(token: object, choices: Choices) -> None:
+def check_token(token: object, choices: RestoreOptions) -> None:
     """Raise ValueError if the token is invalid, or is combined with a choice of snapshot."""
     if token is not None and not isinstance(token, RestoreToken):
         raise ValueError(
@@ -82,17 +82,17 @@ def check_token(token: object, choices: Choices) -> None:
         raise ValueError("the token's restore has its snapshot already: choose where it begins")
 
 
-class Restoring(Performing, tables=RESTORES):
+class RestoreSteps(OperationSteps, tables=RESTORES):
     """The steps of one restore."""
 
     def __init__(
         self,
-        setting: Setting,
+        setting: EngineContext,
         operation: Operation,
-        choices: Choices | None = None,
+        choices: RestoreOptions | None = None,
     ) -> None:
         super().__init__(setting, operation)
-        self.choices = choices or Choices()
+        self.choices = choices or RestoreOptions()
         self.snapshot: SavedSnapshot | None = None
         self._begun = False  # whether this process has called `Store.begin_restore`
         self.activation = Release(self, "resume")

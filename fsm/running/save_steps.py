@@ -23,7 +23,7 @@ from quiesce.fsm.running.operation import (
     bounded,
     judge,
 )
-from quiesce.fsm.running.operation_steps import Performing, Setting
+from quiesce.fsm.running.operation_steps import EngineContext, OperationSteps
 from quiesce.fsm.running.release import Release
 from quiesce.fsm.tables.save import SAVES
 
@@ -57,12 +57,12 @@ async def ask_first(
         raise Skip(SkipReason.PARTICIPANT, str(cause)) from failed
 
 
-class Saving(Performing, tables=SAVES):
+class SaveSteps(OperationSteps, tables=SAVES):
     """The steps of one save attempt."""
 
     def __init__(
         self,
-        setting: Setting,
+        setting: EngineContext,
         operation: Operation,
         anchor: Anchor | None,
         last_saved: Fence | None = None,

@@ -14,7 +14,7 @@ log = logger("quiesce.engine")
 SAY_AFTER_S = 10.0
 
 
-class Opening:
+class StoreHandle:
     """Opens a store once, however many callers request it, and closes it.
 
     Opening runs in its own task. Otherwise a caller that is cancelled halfway could leave the root

@@ -13,7 +13,7 @@ from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import Refused
 from quiesce.participants.controller.cleanup import CleanupOwner
 from quiesce.participants.controller.gym_calls import answer_of
-from quiesce.participants.error_log import Trouble
+from quiesce.participants.error_log import ThrottledLog
 
 _log = logger("quiesce.acks")
 BATCH = 256  # results per message
@@ -23,7 +23,7 @@ SEND_TIMEOUT_S = 10.0
 class AckOutbox:
     def __init__(self, rl: CleanupOwner) -> None:
         self._rl = rl
-        self.trouble = Trouble(_log)
+        self.trouble = ThrottledLog(_log)
         self._busy = asyncio.Lock()  # One sender at a time, so that no result is sent twice.
 
     async def flush(self, limit_s: float) -> int:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import Anchor
 from quiesce.participants.controller.ledger import Totals
-from quiesce.participants.controller.training_queue import ReplayIndex
+from quiesce.participants.controller.training_queue import TrainingQueue
 
 _log = logger("quiesce.controller")
 
@@ -23,11 +23,11 @@ class AnchorCheck:
         self._claimed_before = frozenset[str]()
         self._warned = False
 
-    def observe(self, anchor: Anchor | None, replay: ReplayIndex) -> None:
+    def observe(self, anchor: Anchor | None, replay: TrainingQueue) -> None:
         if anchor != self._anchor:
             self._anchor, self._claimed_before = anchor, frozenset(replay.claims)
 
-    def late_steps(self, replay: ReplayIndex) -> tuple[int, ...]:
+    def late_steps(self, replay: TrainingQueue) -> tuple[int, ...]:
         """Return the steps that claimed their rows after the anchor's checkpoint was written.
 
         Only steps that the anchor's number covers are included. The checkpoint cannot contain them.
@@ -37,7 +37,7 @@ class AnchorCheck:
         later = map(int, replay.claims.keys() - self._claimed_before)
         return tuple(sorted(step for step in later if step <= self._anchor.step))
 
-    def warn_of_mismatch(self, replay: ReplayIndex, totals: Totals) -> None:
+    def warn_of_mismatch(self, replay: TrainingQueue, totals: Totals) -> None:
         """Warn at every snapshot that cannot be restored, and once for any other mismatch."""
         if self._anchor is None or not (replay.claims or totals.trained or totals.trained_step):
             return

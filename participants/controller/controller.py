@@ -35,13 +35,13 @@ from attrs import evolve
 
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import Anchor, InvariantError, Refused, Unavailable
-from quiesce.participants.cancellation import Cutoff
+from quiesce.participants.cancellation import CallCanceller
 from quiesce.participants.controller import restoring
 from quiesce.participants.controller.acks import AckOutbox
 from quiesce.participants.controller.anchors import AnchorCheck
 from quiesce.participants.controller.arrays import with_arrays
 from quiesce.participants.controller.costs import UNUSED, Costs
-from quiesce.participants.controller.dispatch import Bell, DispatchGate
+from quiesce.participants.controller.dispatch import ChangeNotifier, DispatchGate
 from quiesce.participants.controller.forks import ForkedGroups
 from quiesce.participants.controller.gym_calls import GymCalls, Recovers, answer_of
 from quiesce.participants.controller.join import NOT_IN_GYM, mismatch
@@ -50,12 +50,12 @@ from quiesce.participants.controller.loader import Loader, starts_anew
 from quiesce.participants.controller.losses import RestoreLosses, discarded_work
 from quiesce.participants.controller.reconciler import Reconciler
 from quiesce.participants.controller.recoveries import Recoveries, Waiting
-from quiesce.participants.controller.restoring import GAVE_UP, RESTORED, Books, balance
+from quiesce.participants.controller.restoring import GAVE_UP, RESTORED, ControllerState, balance
 from quiesce.participants.controller.results import Assemble, put_row
-from quiesce.participants.controller.rollout import MASKED, Rollout
+from quiesce.participants.controller.rollout import MASKED, LedgerEntry
 from quiesce.participants.controller.routing import Route, candidates
 from quiesce.participants.controller.state import Found, Loaded, Records, RlCut
-from quiesce.participants.controller.training_queue import ReplayIndex
+from quiesce.participants.controller.training_queue import TrainingQueue
 from quiesce.participants.controller.training_rows import Rollbacks, assemble, marked, owned
 from quiesce.participants.controller.turns import live_turns, tokens_in
 from quiesce.participants.data_plane.packed import (
@@ -66,7 +66,7 @@ from quiesce.participants.data_plane.packed import (
     with_packed_lists,
 )
 from quiesce.participants.data_plane.plane import CAPTURE, TRAIN, Barrier, DataPlane
-from quiesce.participants.error_log import Trouble
+from quiesce.participants.error_log import ThrottledLog
 from quiesce.participants.gym.protocol.branching import NOT_FORKABLE
 from quiesce.participants.gym.protocol.merge import some
 from quiesce.participants.gym.protocol.placement import home, service_of
@@ -79,7 +79,7 @@ from quiesce.participants.gym.protocol.wire import (
     explained,
 )
 from quiesce.participants.gym.servers.policy.formats.reply_format import Action
-from quiesce.participants.histories.archive import KeptRollouts
+from quiesce.participants.histories.archive import RolloutArchive
 from quiesce.participants.histories.forking import ForkPoint, actions_for
 from quiesce.participants.histories.history import History
 from quiesce.participants.histories.live import (
@@ -158,19 +158,19 @@ class RlController:
         self._servers, self._turns = tuple(servers or ()), turns
         self.max_start_overs = max_start_overs
         self._first = loader.state_dict()  # the position for a start without a snapshot
-        self.ledger, self.replay, self.forks = Ledger(), ReplayIndex(), ForkedGroups()
+        self.ledger, self.replay, self.forks = Ledger(), TrainingQueue(), ForkedGroups()
         self.group_size, self.costs = group_size, Costs()
         self.losses, self.recoveries = RestoreLosses(self.costs), Recoveries(self.costs)
         self._anchors = AnchorCheck()
         self.adrift = set[str]()  # rollouts that may currently be on no agent server
-        self.backoffs = Cutoff()  # the retry delays of those rollouts, by agent server
+        self.backoffs = CallCanceller()  # the retry delays of those rollouts, by agent server
         self.incarnation = 0
         self._replaced: int | None = None  # the incarnation before the restore in progress
-        self.gate, self.bell = DispatchGate(), Bell()
+        self.gate, self.bell = DispatchGate(), ChangeNotifier()
         self.outbox, self.reconciler = AckOutbox(self), Reconciler(self)
-        self._clearing = Trouble(_log)
+        self._clearing = ThrottledLog(_log)
         self.committing = False
-        self._kept = None if keep_rollouts is None else KeptRollouts(keep_rollouts)
+        self._kept = None if keep_rollouts is None else RolloutArchive(keep_rollouts)
         # One fork at a time, because a group's name is reserved only after its rows are stored.
         self._forking = asyncio.Lock()
         self._assemble, self._route = assemble, route
@@ -223,7 +223,7 @@ class RlController:
             self.ledger.dispatch(slot, rollout_id, server)
             return request
 
-    async def candidates(self, entry: Rollout) -> Sequence[str]:
+    async def candidates(self, entry: LedgerEntry) -> Sequence[str]:
         """Return the agent servers that may take the rollout's next run, best first.
 
         Servers that were declared lost are passed over if the best one is among them and another is
@@ -573,7 +573,7 @@ class RlController:
 
     # -- requests, histories and forks -----------------------------------------------------------
 
-    def in_flight(self, request: RunRequest) -> Rollout | None:
+    def in_flight(self, request: RunRequest) -> LedgerEntry | None:
         """Return the ledger entry of this request's run, or None if it is no longer in flight.
 
         That is so once the run has finished, or was dropped, replaced or ended by a restore.
@@ -583,7 +583,7 @@ class RlController:
             return None
         return entry if request.run == RunId(self.incarnation, entry.attempt_index) else None
 
-    def _request(self, entry: Rollout) -> RunRequest:
+    def _request(self, entry: LedgerEntry) -> RunRequest:
         point = self.forks.points.get(entry.group)
         may_begin = point is not None and entry.expect in ("fresh", "recovery")
         return RunRequest(
@@ -736,7 +736,9 @@ class RlController:
         counts = self.conservation()
         place = self.loader.state_dict()
         late_steps = self._anchors.late_steps(self.replay)
-        books = Books(self.ledger, self.replay, place, self.costs.saved(), self.forks, late_steps)
+        books = ControllerState(
+            self.ledger, self.replay, place, self.costs.saved(), self.forks, late_steps
+        )
         finished = [entry for entry in self.ledger.entries() if not entry.unfinished]
         return RlCut(
             books.records(),
@@ -746,7 +748,11 @@ class RlController:
         )
 
     async def load(self, state: Records | None, found: Found | None) -> Loaded:
-        books = Books.read(state) if state is not None else Books(loader=self._first)
+        books = (
+            ControllerState.read(state)
+            if state is not None
+            else ControllerState(loader=self._first)
+        )
         loaded = Loaded()
         if found is not None:
             # Use the keys that were restored, not those that remain. A row that was deleted since
@@ -819,7 +825,9 @@ class RlController:
         servers = {*self.recoveries.unreachable, *adrift.values()} if rollouts else ()
         return Waiting(len(rollouts), tuple(sorted(servers)))
 
-    def _generated(self, keys: Iterable[str], members: Iterable[Rollout] | None = None) -> set[str]:
+    def _generated(
+        self, keys: Iterable[str], members: Iterable[LedgerEntry] | None = None
+    ) -> set[str]:
         """Return these capture rows without those that unfinished forks copied from a parent."""
         own = set(keys)
         entries = self.ledger.entries() if members is None else members
@@ -883,7 +891,7 @@ class RlController:
             self._servers = tuple(await self.gym.agents())
         return self._servers
 
-    def _replace(self, books: Books) -> None:
+    def _replace(self, books: ControllerState) -> None:
         """Replace the state. If the new one is inconsistent, raise ValueError and keep the old."""
         before = self.loader.state_dict()
         try:

@@ -7,7 +7,7 @@ from collections.abc import Coroutine
 from typing import Any
 
 
-class Bell:
+class ChangeNotifier:
     """Wakes all tasks that wait for a change.
 
     Call `heard()` before checking the state, and wait on its event afterwards. That way no
@@ -33,7 +33,7 @@ class DispatchGate:
     """
 
     def __init__(self) -> None:
-        self._bell = Bell()
+        self._bell = ChangeNotifier()
         self.closed = True
         self._unavailable: frozenset[str] = frozenset()
 

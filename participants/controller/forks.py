@@ -9,7 +9,7 @@ from attrs import asdict, define, field, frozen
 
 from quiesce.fsm.ports import strict
 from quiesce.participants.controller.ledger import Ledger
-from quiesce.participants.controller.rollout import Rollout
+from quiesce.participants.controller.rollout import LedgerEntry
 from quiesce.participants.histories.forking import ForkPoint
 
 
@@ -40,7 +40,7 @@ class ForkedGroups:
         return f"p{prompt}f{self.made}"
 
     @staticmethod
-    def has(member: Rollout) -> bool:
+    def has(member: LedgerEntry) -> bool:
         """Return whether this rollout belongs to a forked group."""
         return member.group.startswith(f"p{member.prompt}f")
 
@@ -52,7 +52,7 @@ class ForkedGroups:
         if not any(entry.unfinished for entry in ledger.group(group)):
             self.points.pop(group, None)
 
-    def shared_rows(self, entries: Iterable[Rollout], there: Collection[str]) -> Iterator[str]:
+    def shared_rows(self, entries: Iterable[LedgerEntry], there: Collection[str]) -> Iterator[str]:
         """Yield the capture row keys in `there` that unfinished forks copied from their parents.
 
         A fork that starts over needs these rows again, although no server names them.
@@ -61,7 +61,7 @@ class ForkedGroups:
             if entry.unfinished and (point := self.points.get(entry.group)):
                 yield from filter(there.__contains__, point.keys(entry.rollout_id))
 
-    def columns(self, entry: Rollout, rows: Iterable[str]) -> dict[str, Any]:
+    def columns(self, entry: LedgerEntry, rows: Iterable[str]) -> dict[str, Any]:
         """Return the extra columns of a fork's training row, given its capture row keys."""
         if (point := self.points.get(entry.group)) is None:
             return {}

@@ -22,7 +22,7 @@ from typing import Any
 from attrs import evolve, field, frozen
 
 from quiesce.participants.controller.forks import ForkedGroups
-from quiesce.participants.controller.rollout import Rollout
+from quiesce.participants.controller.rollout import LedgerEntry
 from quiesce.participants.gym.protocol.placement import service_of
 
 # The reason of a rollout that had not started at the cut. Saved ledgers hold this text.
@@ -69,7 +69,9 @@ class GymPart:
         return {*self.continuations, *self.finished, *self.restarts, *self.rows}
 
 
-def join(entry: Rollout, gym: GymPart, capture: Collection[str], train: Collection[str]) -> Rollout:
+def join(
+    entry: LedgerEntry, gym: GymPart, capture: Collection[str], train: Collection[str]
+) -> LedgerEntry:
     """Return the entry after the restore, either finished or set up for its next run.
 
     `expect` says what that run starts from. `capture` and `train` are the keys of the rows that
@@ -98,7 +100,7 @@ def join(entry: Rollout, gym: GymPart, capture: Collection[str], train: Collecti
     return entry.next_run("recovery" if recovers else "continuation", part["last_call"])
 
 
-def mismatch(entry: Rollout, server: str, attempt_index: int) -> str:
+def mismatch(entry: LedgerEntry, server: str, attempt_index: int) -> str:
     """Return why this saved run is not the entry's history, or "" if it is."""
     if server != entry.server and service_of(server) != service_of(entry.server):
         return OTHER_SERVER
@@ -107,12 +109,12 @@ def mismatch(entry: Rollout, server: str, attempt_index: int) -> str:
     return "" if earliest <= attempt_index <= entry.attempt_index else OTHER_RUN
 
 
-def sentence(before: Rollout, after: Rollout) -> str:
+def sentence(before: LedgerEntry, after: LedgerEntry) -> str:
     """Return a human-readable description of what the restore did with a ledger entry."""
     return f"{before.rollout_id}: {_what_became(before, after)}"
 
 
-def _what_became(before: Rollout, after: Rollout) -> str:
+def _what_became(before: LedgerEntry, after: LedgerEntry) -> str:
     if after.state == "dropped":
         as_named = before.state == "dropped" or after.reason == OTHER_PROMPTS
         return f"dropped, {after.reason if as_named else 'its group started over too often'}"

@@ -16,7 +16,7 @@ from attrs import evolve, field, frozen
 
 from quiesce.fsm.ports import strict
 from quiesce.fsm.ports.outcome import InvariantError
-from quiesce.participants.controller.rollout import MASKED, OVER, Rollout, State
+from quiesce.participants.controller.rollout import MASKED, OVER, LedgerEntry, State
 from quiesce.participants.data_plane.participant import TRAINING_ROW
 from quiesce.participants.gym.protocol.values import to_builtins
 from quiesce.participants.gym.protocol.wire import Finished
@@ -68,7 +68,7 @@ class Totals:
 class Written(Sequence[Any]):
     """Serializes ledger entries lazily, because thousands at once would stall the trainer."""
 
-    def __init__(self, entries: tuple[Rollout, ...]) -> None:
+    def __init__(self, entries: tuple[LedgerEntry, ...]) -> None:
         self._entries = entries
 
     def __len__(self) -> int:
@@ -81,8 +81,8 @@ class Written(Sequence[Any]):
 class Ledger:
     """All rollouts that still need work or cleanup. Groups are in the order of their prompts."""
 
-    def __init__(self, entries: Iterable[Rollout] = (), totals: Totals | None = None) -> None:
-        self._entries: dict[str, Rollout] = {}
+    def __init__(self, entries: Iterable[LedgerEntry] = (), totals: Totals | None = None) -> None:
+        self._entries: dict[str, LedgerEntry] = {}
         self._groups: dict[str, list[str]] = {}
         # Indexes over the entries. The dicts serve as ordered sets.
         self._expected: dict[str, None] = {}
@@ -100,13 +100,13 @@ class Ledger:
 
     # -- reading -------------------------------------------------------------------------------
 
-    def get(self, rollout_id: str) -> Rollout | None:
+    def get(self, rollout_id: str) -> LedgerEntry | None:
         return self._entries.get(rollout_id)
 
-    def entries(self) -> tuple[Rollout, ...]:
+    def entries(self) -> tuple[LedgerEntry, ...]:
         return tuple(self._entries.values())
 
-    def group(self, group: str) -> tuple[Rollout, ...]:
+    def group(self, group: str) -> tuple[LedgerEntry, ...]:
         """Return a group's entries, or () if the group is unknown or has been removed."""
         return tuple(self._entries[rollout_id] for rollout_id in self._groups.get(group, ()))
 
@@ -126,7 +126,7 @@ class Ledger:
             Finished(entry.rollout_id, entry.attempt_index, entry.result_digest) for entry in owing
         )
 
-    def uncleared(self) -> tuple[Rollout, ...]:
+    def uncleared(self) -> tuple[LedgerEntry, ...]:
         """Return the rollouts that have rows which are no longer needed."""
         return tuple(self._entries[rollout_id] for rollout_id in self._uncleared)
 
@@ -146,7 +146,7 @@ class Ledger:
     @classmethod
     def read(cls, records: Iterable[object], totals: object) -> Ledger:
         """Parse a saved ledger. Raise ValueError for invalid keys or a duplicate rollout."""
-        entries = (strict.read(Rollout, record, "a record of the ledger") for record in records)
+        entries = (strict.read(LedgerEntry, record, "a record of the ledger") for record in records)
         return cls(entries, strict.read(Totals, totals, "the ledger's totals"))
 
     # -- changes, each inside a barrier mutation -------------------------------------------------
@@ -163,7 +163,7 @@ class Ledger:
         _must(group not in self._groups and bool(servers), f"group {group} is reserved twice")
         for number, server in enumerate(servers):
             self._put(
-                Rollout(
+                LedgerEntry(
                     rollout_id=f"{group}_g{number}",
                     group=group,
                     generation=number,
@@ -172,7 +172,7 @@ class Ledger:
                 )
             )
 
-    def dispatch(self, slot: Slot, rollout_id: str, server: str | None = None) -> Rollout:
+    def dispatch(self, slot: Slot, rollout_id: str, server: str | None = None) -> LedgerEntry:
         """Mark the run as sent to `server`, by default the one that it was assigned to."""
         slot.check("dispatch")
         entry = self._entries[rollout_id]
@@ -257,7 +257,7 @@ class Ledger:
             self._change(evolve(entry, state="dropped", reason=reason, rows=capture))
         self.totals = self.totals.after_drop(reason)
 
-    def cleared(self, slot: Slot, rollouts: Iterable[Rollout]) -> None:
+    def cleared(self, slot: Slot, rollouts: Iterable[LedgerEntry]) -> None:
         """Record that the rows which these entries named have been deleted from the data plane.
 
         If an entry has changed since, the rows that were added to it still have to be cleared.
@@ -280,7 +280,7 @@ class Ledger:
 
     # -- helpers -------------------------------------------------------------------------------
 
-    def _change(self, entry: Rollout) -> Rollout:
+    def _change(self, entry: LedgerEntry) -> LedgerEntry:
         """Store an entry with a new state, after checking that the transition is allowed."""
         name, before, of = entry.rollout_id, self._entries[entry.rollout_id], FOLLOWS[entry.state]
         _must(before.state in of, f"{name} is {before.state}; {entry.state} follows only {of}")
@@ -288,7 +288,7 @@ class Ledger:
         self._put(entry)
         return entry
 
-    def _put(self, entry: Rollout) -> None:
+    def _put(self, entry: LedgerEntry) -> None:
         """Store an entry and update the indexes. Every change of an entry goes through here."""
         name = entry.rollout_id
         if name not in self._entries:
@@ -303,7 +303,7 @@ class Ledger:
         if entry.settled:
             self._forget(entry)
 
-    def _forget(self, entry: Rollout) -> None:
+    def _forget(self, entry: LedgerEntry) -> None:
         del self._entries[entry.rollout_id]
         siblings = self._groups[entry.group]
         siblings.remove(entry.rollout_id)
@@ -339,7 +339,7 @@ def _must(condition: bool, otherwise: str) -> None:
         raise InvariantError(otherwise)
 
 
-def references(entries: Iterable[Rollout]) -> dict[str, Any]:
+def references(entries: Iterable[LedgerEntry]) -> dict[str, Any]:
     """Return a saved ledger's references to other parts, in the format of `quiesce verify`.
 
     `_needs` lists the training rows that must exist, and `_live` lists the rollouts whose capture

@@ -15,7 +15,7 @@ from quiesce.fsm.ports.store import Fence, PartWriter, SavedPart
 from quiesce.participants.controller.controller import RlController
 from quiesce.participants.controller.ledger import references
 from quiesce.participants.controller.loader import OtherDataSet
-from quiesce.participants.controller.restoring import NAMES, Books
+from quiesce.participants.controller.restoring import NAMES, ControllerState
 from quiesce.participants.controller.state import (
     Anchored,
     Found,
@@ -189,7 +189,7 @@ class Controller(Participant):
             said = {"records": index.records, "counts": index.counts}
             if not records.keys() >= set(NAMES):
                 return said
-            books = Books.read(records)
+            books = ControllerState.read(records)
         except ValueError as error:
             raise SnapshotRejected(INSPECTED, cls.name, str(error)) from error
         return {**said, "_books": books, **references(books.ledger.entries())}

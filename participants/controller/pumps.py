@@ -15,11 +15,11 @@ from quiesce.fsm.tables.save import OK
 from quiesce.participants.controller.controller import RlController
 from quiesce.participants.controller.gym_calls import answer_of
 from quiesce.participants.controller.outages import Outages
-from quiesce.participants.controller.recovery_steps import SURELY_LOST, Recovering, event_of
+from quiesce.participants.controller.recovery_steps import SURELY_LOST, RecoverySteps, event_of
 from quiesce.participants.controller.restoring import GAVE_UP
 from quiesce.participants.controller.results import ROWS_MISSING
 from quiesce.participants.controller.routing import NO_ANSWER
-from quiesce.participants.error_log import Trouble, Troubles
+from quiesce.participants.error_log import ServerErrorLog, ThrottledLog
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.protocol.branching import NOT_FORKABLE
 
@@ -81,8 +81,8 @@ class RolloutPump:
         self.rl, self.concurrency, self.max_open_groups = rl, concurrency, max_open_groups
         self._attempts, self._delay_s, self._sleep = send_attempts, retry_delay_s, sleep
         self._running: dict[str, asyncio.Task[None]] = {}
-        self._of_servers, self._of_the_plane = Troubles(_log), Trouble(_log)
-        self._recovering = Recovering(rl)
+        self._of_servers, self._of_the_plane = ServerErrorLog(_log), ThrottledLog(_log)
+        self._recovering = RecoverySteps(rl)
         self._outages = Outages(rl, lambda attempt: sleep(self._delay(attempt)), self._persist)
         self._answered = False  # whether any run has ever had a response
         self._bad_tasks = 0  # since the last task that could be sent

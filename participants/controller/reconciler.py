@@ -16,7 +16,7 @@ from quiesce.participants.controller.cleanup import CleanupOwner
 from quiesce.participants.controller.gym_calls import Reconciles, answer_of
 from quiesce.participants.controller.training_rows import owner_of
 from quiesce.participants.data_plane.plane import CAPTURE
-from quiesce.participants.error_log import Trouble
+from quiesce.participants.error_log import ThrottledLog
 
 _log = logger("quiesce.controller")
 
@@ -29,7 +29,7 @@ class Reconciler:
     """Deletes leftovers once a minute, and whenever the last unfinished rollout has ended."""
 
     def __init__(self, rl: CleanupOwner) -> None:
-        self._rl, self._trouble = rl, Trouble(_log)
+        self._rl, self._trouble = rl, ThrottledLog(_log)
         self._gym = cast("Reconciles", rl.gym) if hasattr(rl.gym, "inventory") else None
         self._due_at_s: float | None = None
         self._has_played = False  # whether any run was active since the last idle period

@@ -17,7 +17,7 @@ from quiesce.fsm.tables.recover import AWAY, LOST, SILENT
 from quiesce.fsm.tables.save import FAILED, OK
 from quiesce.participants.controller.controller import RlController
 from quiesce.participants.controller.gym_calls import Recovers, answer_of
-from quiesce.participants.controller.rollout import Rollout
+from quiesce.participants.controller.rollout import LedgerEntry
 from quiesce.participants.controller.routing import NO_ANSWER
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.protocol.placement import home, service_of
@@ -41,7 +41,7 @@ def event_of(reason: str) -> str:
     return LOST if reason in SURELY_LOST | PERHAPS_LOST else FAILED
 
 
-class Recovering:
+class RecoverySteps:
     """Decides what happens to a run that got no result, and carries that out.
 
     A Gym actor without a `recover` method reports nothing about its servers. Its runs are then
@@ -58,7 +58,7 @@ class Recovering:
         """Whether the Gym actor can report the health of its servers."""
         return self._gym is not None
 
-    async def recall(self, entry: Rollout, reason: str, *, excused: bool) -> str:
+    async def recall(self, entry: LedgerEntry, reason: str, *, excused: bool) -> str:
         """Check the servers' health, have lost state read from the snapshot, and return the event.
 
         Args:
@@ -149,18 +149,18 @@ class Recovering:
         for name in outlook.lost:
             self._rl.gate.admit(name)  # Let waiting runs through, so that they learn of the loss.
 
-    def _count(self, entry: Rollout, event: str, times: int = 1) -> str:
+    def _count(self, entry: LedgerEntry, event: str, times: int = 1) -> str:
         """Count a recovery. Return `event`, or `FAILED` if the history has had too many (L9)."""
         self._times[entry.rollout_id] += times
         return event if self._times[entry.rollout_id] <= MAX_RECOVERIES else FAILED
 
-    async def _replicas(self, entry: Rollout) -> list[str]:
+    async def _replicas(self, entry: LedgerEntry) -> list[str]:
         """Return the replicas of the entry's agent that are neither lost nor unreachable."""
         service, away = service_of(entry.server), self._outlook.lost | self._outlook.silent
         agents = await self._rl.agents()
         return [name for name in agents if service_of(name) == service and name not in away]
 
-    async def _is_stranded(self, entry: Rollout) -> bool:
+    async def _is_stranded(self, entry: LedgerEntry) -> bool:
         """Return whether no replica can continue the rollout, but another agent can restart it."""
         try:
             others = set(await self._rl.candidates(entry.anew(NO_ANSWER)))

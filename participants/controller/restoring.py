@@ -21,9 +21,9 @@ from quiesce.participants.controller.join import (
     sentence,
 )
 from quiesce.participants.controller.ledger import Ledger, Totals
-from quiesce.participants.controller.rollout import Rollout, State
+from quiesce.participants.controller.rollout import LedgerEntry, State
 from quiesce.participants.controller.state import Found, Loaded, Records
-from quiesce.participants.controller.training_queue import ReplayIndex
+from quiesce.participants.controller.training_queue import TrainingQueue
 from quiesce.participants.gym.protocol.merge import some
 from quiesce.participants.gym.protocol.placement import home, service_of
 from quiesce.participants.gym.protocol.wire import capture_key
@@ -35,7 +35,7 @@ RESTORED = "restored"  # A restore has replaced the state since the operation be
 
 
 @frozen
-class Books:
+class ControllerState:
     """The controller's complete state, as it is saved.
 
     Attributes:
@@ -45,14 +45,14 @@ class Books:
     """
 
     ledger: Ledger = field(factory=Ledger)
-    replay: ReplayIndex = field(factory=ReplayIndex)
+    replay: TrainingQueue = field(factory=TrainingQueue)
     loader: Mapping[str, Any] | None = None
     costs: Note = field(factory=Note)
     forks: ForkedGroups = field(factory=ForkedGroups)
     late_steps: tuple[int, ...] = ()
 
     @classmethod
-    def read(cls, records: Records) -> Books:
+    def read(cls, records: Records) -> ControllerState:
         """Parse saved records. Raise ValueError, naming what is missing or invalid."""
         for name in NAMES:
             if name not in records or (name != "ledger" and len(records[name]) != 1):
@@ -60,7 +60,7 @@ class Books:
         if not isinstance(loader := records["loader"][0], Mapping):
             raise ValueError(f"the loader's place is {loader!r}")
         ledger = Ledger.read(records["ledger"], records["totals"][0])
-        replay = strict.read(ReplayIndex, records["replay"][0], "the replay index")
+        replay = strict.read(TrainingQueue, records["replay"][0], "the replay index")
         costs = (records.get("costs") or [{}])[0]  # Older snapshots have no costs.
         forks = ForkedGroups.read(records.get("forks", ()))
         late = tuple(records.get("late_steps", ()))
@@ -81,7 +81,7 @@ class Books:
 
 
 def resolve(
-    books: Books,
+    books: ControllerState,
     found: Found,
     capture: Collection[str],
     train: Collection[str],
@@ -90,7 +90,7 @@ def resolve(
     max_start_overs: int,
     rows_saved: bool = False,
     other_prompts: bool = False,
-) -> tuple[Books, Loaded]:
+) -> tuple[ControllerState, Loaded]:
     """Return the restored state, and the decisions that the other participants must apply.
 
     Every unfinished rollout gets its next run number.
@@ -148,7 +148,7 @@ def too_late(step: int) -> Refused:
     )
 
 
-def balance(ledger: Ledger, replay: ReplayIndex, drawn: int, forked: int = 0) -> dict[str, int]:
+def balance(ledger: Ledger, replay: TrainingQueue, drawn: int, forked: int = 0) -> dict[str, int]:
     """Check that every group is accounted for, and return the number in each state.
 
     The sum drawn + forked must equal trained + claimed + buffered + in flight + reserved + dropped,
@@ -163,7 +163,7 @@ def balance(ledger: Ledger, replay: ReplayIndex, drawn: int, forked: int = 0) ->
     return {"drawn": drawn, **({"forked": forked} if forked else {}), **places}
 
 
-def _at_anchor(books: Books, anchor_step: int | None) -> tuple[Totals, list[Rollout]]:
+def _at_anchor(books: ControllerState, anchor_step: int | None) -> tuple[Totals, list[LedgerEntry]]:
     """Mark the steps that the anchor contains as trained, and undo later claims (R6)."""
     totals = books.ledger.totals
     anchor = totals.trained_step if anchor_step is None else anchor_step
@@ -188,7 +188,7 @@ def _at_anchor(books: Books, anchor_step: int | None) -> tuple[Totals, list[Roll
 
 
 def _discarded_steps(
-    claims: Mapping[str, Sequence[str]], entries: Sequence[Rollout]
+    claims: Mapping[str, Sequence[str]], entries: Sequence[LedgerEntry]
 ) -> dict[str, tuple[str, ...]]:
     """Return the training rows of each claimed step that `_at_anchor` has marked as trained."""
     rows = defaultdict[str, list[str]](list)
@@ -200,8 +200,8 @@ def _discarded_steps(
 
 
 def _with_unreceived_as_unsent(
-    entries: Sequence[Rollout], gym: GymPart, capture: Collection[str]
-) -> list[Rollout]:
+    entries: Sequence[LedgerEntry], gym: GymPart, capture: Collection[str]
+) -> list[LedgerEntry]:
     """Mark new runs as unsent if Gym does not know them and they have no turns.
 
     Such a run was sent as the save began. It waited at its paused server, and never started.
@@ -217,7 +217,7 @@ def _with_unreceived_as_unsent(
     ]
 
 
-def _moved(entry: Rollout, gym: GymPart, servers: Sequence[str]) -> Rollout:
+def _moved(entry: LedgerEntry, gym: GymPart, servers: Sequence[str]) -> LedgerEntry:
     """Return the entry with the agent server that it should continue on (R10).
 
     That is the server that staged it, or else its previous server, or else its `home` among the
@@ -232,12 +232,12 @@ def _moved(entry: Rollout, gym: GymPart, servers: Sequence[str]) -> Rollout:
     return evolve(entry, server=home(entry.rollout_id, alike or servers))
 
 
-def _dropped(entry: Rollout, reason: str) -> Rollout:
+def _dropped(entry: LedgerEntry, reason: str) -> LedgerEntry:
     return evolve(entry, state="dropped", reason=reason, row_key="", rows=())
 
 
 def _loaded(
-    before: Sequence[Rollout], after: Sequence[Rollout], gym: GymPart, kept: tuple[str, ...]
+    before: Sequence[LedgerEntry], after: Sequence[LedgerEntry], gym: GymPart, kept: tuple[str, ...]
 ) -> Loaded:
     """Summarize a restore's decisions, given the ledger entries before and after it."""
     begun = {entry.rollout_id: entry.reason for entry in after if entry.begins_anew}

@@ -9,7 +9,7 @@ from collections.abc import Callable, Sequence
 from typing import Any, cast
 
 from quiesce.fsm.ports.outcome import InvariantError, Refused
-from quiesce.participants.controller.rollout import MASKED, Rollout
+from quiesce.participants.controller.rollout import MASKED, LedgerEntry
 from quiesce.participants.controller.training_rows import (
     PACKED_ASSEMBLERS,
     Rollbacks,
@@ -36,7 +36,7 @@ Assemble = Callable[[Sequence[Row], RunReply], dict[str, Any]]
 
 async def put_row(
     plane: DataPlane,
-    entry: Rollout,
+    entry: LedgerEntry,
     reply: RunReply,
     assemble: Assemble,
     *,

@@ -16,7 +16,7 @@ MASKED = "masked"
 
 
 @frozen(kw_only=True)
-class Rollout:
+class LedgerEntry:
     """The ledger entry of one rollout in a group.
 
     Attributes:
@@ -74,7 +74,7 @@ class Rollout:
         """Whether it is over, with nothing left to acknowledge or clear."""
         return self.over and not (self.ack_owed or self.row_key or self.rows)
 
-    def next_run(self, expect: Expect, call: str | None = None) -> Rollout:
+    def next_run(self, expect: Expect, call: str | None = None) -> LedgerEntry:
         """Return the entry for the next, unsent run, without the current run's result."""
         return evolve(
             self,
@@ -89,7 +89,7 @@ class Rollout:
             rows=(),
         )
 
-    def anew(self, reason: str, *, counted: bool = True) -> Rollout:
+    def anew(self, reason: str, *, counted: bool = True) -> LedgerEntry:
         """Return the entry for a next run that starts from the prompt.
 
         Args:

@@ -7,7 +7,7 @@ from typing import Any
 
 from quiesce.fsm.ports.outcome import BadValue
 from quiesce.participants.controller.loader import Loader
-from quiesce.participants.controller.rollout import Rollout
+from quiesce.participants.controller.rollout import LedgerEntry
 from quiesce.participants.gym.protocol.ends import SANDBOX
 from quiesce.participants.gym.protocol.placement import home, service_of
 
@@ -16,7 +16,7 @@ NO_ANSWER = "no_answer"  # The reason for a start-over when the server did not r
 
 
 def candidates(
-    entry: Rollout, servers: Sequence[str], route: Route | None, loader: Loader
+    entry: LedgerEntry, servers: Sequence[str], route: Route | None, loader: Loader
 ) -> Sequence[str]:
     """Return the agent servers that may take this run, best first.
 

@@ -13,7 +13,7 @@ from quiesce.fsm.ports.outcome import InvariantError
 
 
 @define
-class ReplayIndex:
+class TrainingQueue:
     """A queue of complete groups, which steps claim in the order of completion.
 
     Attributes:

@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Collection, Iterable, Sized
 
-from quiesce.participants.controller.rollout import Rollout
+from quiesce.participants.controller.rollout import LedgerEntry
 from quiesce.participants.data_plane.packed import get_packed
 from quiesce.participants.data_plane.plane import CAPTURE, DataPlane, batches
 from quiesce.participants.gym.protocol.wire import capture_key
 
 
-def live_turns(keys: Iterable[str], entries: Iterable[Rollout]) -> int:
+def live_turns(keys: Iterable[str], entries: Iterable[LedgerEntry]) -> int:
     """Count the turns in unfinished rollouts' current histories, given all capture row keys."""
     by_run = Counter(key.partition("/")[0] for key in keys)
     return sum(

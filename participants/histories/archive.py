@@ -18,7 +18,7 @@ from pathlib import Path
 
 from quiesce.fsm.ports.daemons import DAEMONS
 from quiesce.fsm.ports.logs import logger
-from quiesce.participants.error_log import Trouble
+from quiesce.participants.error_log import ThrottledLog
 from quiesce.participants.histories.archive_format import line_of
 from quiesce.participants.histories.history import History
 from quiesce.storage.disk import durable
@@ -34,7 +34,7 @@ SEGMENT_BYTES = 64 << 20
 LIMIT_S = 10.0
 
 
-class KeptRollouts:
+class RolloutArchive:
     """Appends finished rollouts to its own files in `folder`, which processes may share.
 
     Args:
@@ -52,7 +52,7 @@ class KeptRollouts:
         self._segments = _Segments(self.folder, segment_bytes)
         self._turn = asyncio.Lock()  # held for as long as a thread writes
         self._overdue = False
-        self._trouble = Trouble(log)
+        self._trouble = ThrottledLog(log)
 
     async def keep(self, history: History, incarnation: int) -> None:
         """Append the history without its sessions, or log a warning if that fails.

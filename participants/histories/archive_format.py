@@ -20,7 +20,7 @@ from quiesce.participants.data_plane.packed import PROMPT, pack_row, unpack_row
 from quiesce.participants.data_plane.plane import Row
 from quiesce.participants.data_plane.tokens import Chunk, PrefixTree
 from quiesce.participants.histories.conversation import tokens
-from quiesce.participants.histories.found import Found, Head, generated
+from quiesce.participants.histories.found import Head, StoredHistory, generated
 from quiesce.participants.histories.history import NO_JOURNAL, History
 from quiesce.participants.replay.journal import Record
 from quiesce.participants.replay.records import journal_of, record_of
@@ -102,7 +102,7 @@ def head_of(line: bytes) -> Head:
     return Head(kept.rollout_id, kept.incarnation, kept.run)
 
 
-def found_in(line: bytes, source: str, depth: Depth) -> Found:
+def found_in(line: bytes, source: str, depth: Depth) -> StoredHistory:
     """Parse a line of the file `source` to the given depth. Raises ValueError if it is invalid."""
     kept = _decoded(line, _KINDS[depth])
     journal = _journal(kept) if isinstance(kept, _WithJournal) else NO_JOURNAL
@@ -111,7 +111,7 @@ def found_in(line: bytes, source: str, depth: Depth) -> Found:
         journal=journal, finished=True, result=kept.result, error=kept.error,
         rows=dict(_decode_rows(kept)) if isinstance(kept, _WithRows) else {},
     )  # fmt: skip
-    return Found(
+    return StoredHistory(
         history=history, state="finished", source=source, incarnation=kept.incarnation,
         kind="program" if any(entry.asked for entry in journal.entries) else "loop",
         turns=kept.turns, tokens=kept.tokens,

@@ -10,13 +10,13 @@ from typing import Any, TypedDict
 from quiesce.participants.gym.protocol.loose_json import mapping
 from quiesce.participants.gym.protocol.reply import Reply
 from quiesce.participants.gym.servers.policy.formats import format_of
-from quiesce.participants.gym.servers.program.program_journal import Talk
+from quiesce.participants.gym.servers.program.program_journal import ProgramJournal
 from quiesce.participants.gym.servers.program.requests import Request
 from quiesce.participants.histories import replies
 from quiesce.participants.histories.calls import Call, Times, call_of
 from quiesce.participants.histories.history import History, requests_of, turns_of
 from quiesce.participants.histories.messages import Message, Repeat, message, text_of, value_of
-from quiesce.participants.histories.prompt_diff import Conversations, News, Prompt
+from quiesce.participants.histories.prompt_diff import Conversations, Prompt, PromptDiff
 from quiesce.participants.histories.replies import Tokens
 from quiesce.participants.replay.journal import Entry, Record
 
@@ -183,7 +183,7 @@ class _Reader:
             news = self._news(prompt)
             self._conversations.add(number, prompt, news, reply, mapping(whole).get("id"))
         else:
-            news = News([message("request", text_of(body))] if body else [])
+            news = PromptDiff([message("request", text_of(body))] if body else [])
         tools = self._tools[number] = Request(entry.route, request, (), ()).tools
         return Turn(
             turn=number, route=entry.route,
@@ -195,7 +195,7 @@ class _Reader:
             given=entry.given, shared=entry.shared, calls=[],
         )  # fmt: skip
 
-    def _news(self, prompt: Prompt) -> News:
+    def _news(self, prompt: Prompt) -> PromptDiff:
         news = self._conversations.news(prompt)
         since = [turn["calls"] for turn in self.turns[(news.continues or len(self.turns)) - 1 :]]
         calls = [call for calls in since or [self.setup] for call in calls]
@@ -206,7 +206,7 @@ class _Reader:
 
 def _asked(journal: Record) -> Iterator[dict[str, Any] | None]:
     """Yield a program's requests, as far as they were recorded. Raises ValueError if damaged."""
-    talk = Talk(journal)
+    talk = ProgramJournal(journal)
     for entry in journal.entries:
         if entry.call is None:
             yield None

@@ -27,7 +27,7 @@ class Head(NamedTuple):
 
 
 @frozen(kw_only=True)
-class Found:
+class StoredHistory:
     """A history that was read from a snapshot or an archive file.
 
     Attributes:

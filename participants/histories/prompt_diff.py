@@ -67,7 +67,7 @@ class _Turn:
 
 
 @frozen
-class News:
+class PromptDiff:
     """The new messages of a request, and how the request relates to an earlier turn.
 
     Attributes:
@@ -90,11 +90,11 @@ class Conversations:
         self._turns: list[_Turn] = []  # the newest first, so that it wins a tie
         self._keys: dict[str, int] = {}
 
-    def news(self, prompt: Prompt) -> News:
+    def news(self, prompt: Prompt) -> PromptDiff:
         return self._in_items(prompt) if prompt.items else self._in_text(prompt.text)
 
     def add(
-        self, number: int, prompt: Prompt, news: News, reply: Sequence[Message], reply_id: Any
+        self, number: int, prompt: Prompt, news: PromptDiff, reply: Sequence[Message], reply_id: Any
     ) -> None:
         """Record a turn. It replaces the turn whose response it includes."""
         others = [
@@ -104,12 +104,12 @@ class Conversations:
             others.remove(min(reversed(others), key=lambda turn: len(turn.keys)))
         self._turns = [_Turn(number, prompt, news.keys, reply, reply_id), *others]
 
-    def _in_items(self, prompt: Prompt) -> News:
+    def _in_items(self, prompt: Prompt) -> PromptDiff:
         keys = self._keys_of(prompt.items)
         for turn in self._turns if prompt.after else ():
             if turn.reply_id == prompt.after:
                 same = turn.keys[:1] == keys[:1] and _first(prompt.items[0])["role"] == "system"
-                return News(_messages(prompt.items[same:]), turn.number, 0, True, keys)
+                return PromptDiff(_messages(prompt.items[same:]), turn.number, 0, True, keys)
         # Ignore the last item, so that a repeated observation does not match its earlier turn.
         items, counts = prompt.items, Counter(keys[:-1])
         places = reversed(range(len(items)))
@@ -121,13 +121,13 @@ class Conversations:
 
         base = max(self._turns, key=likeness, default=None)
         if base is None or not likeness(base)[0]:
-            return News(_messages(items), keys=keys)
+            return PromptDiff(_messages(items), keys=keys)
         kept, answered = _kept(base.keys, keys), likeness(base)[1]
         # What the model has to answer is always new, even if an older message is identical.
         old = kept - {*range(last + 1 if answered else len(items) - 1, len(items))}
         new = _messages(item for at, item in enumerate(items) if at not in old)
         unheard = [one for one in new if not _is_echo(one, base.reply)]
-        return News(unheard, base.number, len(base.keys) - len(kept), answered, keys)
+        return PromptDiff(unheard, base.number, len(base.keys) - len(kept), answered, keys)
 
     def _keys_of(self, items: Sequence[Any]) -> list[int]:
         """Return a key for each item, reusing those of a prefix shared with an earlier turn.
@@ -139,7 +139,7 @@ class Conversations:
         said = (json.dumps(messages_of(item)) for item in items[len(known) :])
         return [*known, *(self._keys.setdefault(text, len(self._keys)) for text in said)]
 
-    def _in_text(self, text: str) -> News:
+    def _in_text(self, text: str) -> PromptDiff:
         def shared(turn: _Turn) -> tuple[int, int]:
             """Return how many characters match the turn's prompt, and then its response."""
             old = turn.prompt.text
@@ -154,8 +154,8 @@ class Conversations:
         rest = without_base64(text[kept + echoed :])
         new = [message("prompt", rest)] if rest else []
         if base is None or not kept:
-            return News(new)
-        return News(new, base.number, len(base.prompt.text[kept:].splitlines()), bool(echoed))
+            return PromptDiff(new)
+        return PromptDiff(new, base.number, len(base.prompt.text[kept:].splitlines()), bool(echoed))
 
 
 def _messages(items: Iterable[Any]) -> list[Message]:

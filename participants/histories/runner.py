@@ -18,7 +18,7 @@ from quiesce.participants.gym.protocol.placement import home, service_of
 from quiesce.participants.gym.protocol.weights import pause_id
 from quiesce.participants.gym.protocol.wire import RunReply, RunRequest
 from quiesce.participants.gym.servers.policy.formats.reply_format import Action
-from quiesce.participants.histories.archive import KeptRollouts
+from quiesce.participants.histories.archive import RolloutArchive
 from quiesce.participants.histories.forking import ForkPoint, actions_for
 from quiesce.participants.histories.history import History
 from quiesce.participants.histories.live import TIMEOUT_S, history_of, rows_at_hand, with_plain_rows
@@ -53,7 +53,7 @@ class Runner:
     ) -> None:
         self._gym, self._plane = in_reach(gym), plane
         self._agent, self.incarnation = agent, incarnation
-        self._kept = None if keep_rollouts is None else KeptRollouts(keep_rollouts)
+        self._kept = None if keep_rollouts is None else RolloutArchive(keep_rollouts)
 
     async def run(self, task: Mapping[str, Any]) -> History:
         """Run one rollout of this task to its end, and return its history.

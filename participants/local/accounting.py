@@ -17,7 +17,7 @@ SAME_NUMBER = (
 )
 
 
-class CallAccounts:
+class LostCallTracker:
     """Counts the recorded calls that are unsaved or lost, and warns of inconsistent step numbers.
 
     The engine sets the callbacks `on_redone` and `on_start_over`, which take a cause and a number

@@ -10,7 +10,7 @@ from typing import get_args
 from attrs import evolve
 
 from quiesce.fsm.ports.logs import logger
-from quiesce.participants.local.accounting import CallAccounts
+from quiesce.participants.local.accounting import LostCallTracker
 from quiesce.participants.local.catch_up import CatchUp, Schedule, group_of
 from quiesce.participants.local.history import (
     UNKNOWN_VERSION,
@@ -28,7 +28,7 @@ from quiesce.participants.local.write_ahead import Unlogged, WriteAhead
 log = logger("quiesce.local")
 
 
-class Keeper:
+class HistoryStore:
     """The in-memory store of a job's local rollout histories. Use it from one event loop.
 
     The trainer calls `consumed`, `saved` and `forget`. The coroutine methods are for `play`, which
@@ -37,7 +37,7 @@ class Keeper:
 
     def __init__(self, catch_up_timeout_s: float) -> None:
         self._catch_up_timeout_s = catch_up_timeout_s
-        self.accounts = CallAccounts()
+        self.accounts = LostCallTracker()
         self._playing: dict[str, Counter[str]] = {}  # running rollouts and their calls in flight
         self._overlapping: set[tuple[str, str]] = set()  # calls in flight in the current pause
         self._events = Counter[str]()

@@ -20,7 +20,7 @@ from quiesce.fsm.ports.store import Fence, LogAccess, SavedPart
 from quiesce.participants.local import log_entries, log_files, records
 from quiesce.participants.local.catch_up import Schedule
 from quiesce.participants.local.history import History
-from quiesce.participants.local.history_store import Keeper, log
+from quiesce.participants.local.history_store import HistoryStore, log
 from quiesce.participants.local.log_entries import Cut
 from quiesce.participants.local.run import warn_once
 from quiesce.participants.local.write_ahead import WriteAhead
@@ -44,7 +44,7 @@ class _Recovered:
     has_log: bool
 
 
-class LocalRollouts(Keeper, Participant):
+class LocalRollouts(HistoryStore, Participant):
     """The participant that saves the rollouts that run through `play`.
 
     Args:

@@ -1,4 +1,4 @@
-"""`play` and `recorded`, which run a trainer's own agent loop and save its calls in a `Keeper`."""
+"""`play` and `recorded`, which run a trainer's own agent loop and save its calls."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ MAX_REPEATS, REPEAT_DELAY_S = 60, 1.0  # for a call whose reply `repeat_if` reje
 
 
 class Playing:
-    """One run of a rollout, together with its connection to the `Keeper` that stores its history.
+    """One run of a rollout, together with its connection to the `HistoryStore`.
 
     Args:
         not_reset: Session holders that the previous run used, and that may still have its state.

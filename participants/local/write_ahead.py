@@ -13,7 +13,7 @@ from attrs import define, field
 from quiesce.fsm.ports.daemons import SerialDaemon, to_daemon
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.store import Fence, LogAccess
-from quiesce.participants.error_log import Trouble
+from quiesce.participants.error_log import ThrottledLog
 from quiesce.participants.local.log_entries import Entry
 from quiesce.participants.local.log_files import POSITION_BYTES, LogFile
 
@@ -67,7 +67,7 @@ class WriteAhead:
         self._syncing: asyncio.Task[None] | None = None
         self._unsynced: set[LogFile] = set()
         self._is_lagging = False
-        self._failures, self._delays = Trouble(log), Trouble(log)
+        self._failures, self._delays = ThrottledLog(log), ThrottledLog(log)
 
     @property
     def is_current(self) -> bool:

@@ -19,7 +19,7 @@ from quiesce.participants.replay.clock_and_random import wall_us
 from quiesce.participants.replay.context import CURRENT
 from quiesce.participants.replay.journal import Beginning
 from quiesce.participants.replay.run_clock import RunClock, Timer
-from quiesce.participants.replay.scheduler import Arrival, Scheduler
+from quiesce.participants.replay.scheduler import PendingEvent, Scheduler
 
 MAX_THREADS = 4096  # shared by all runs of a process, and started on demand
 AT_A_TIME_BYTES = 1 << 14  # chunk size of a streamed reply; an SDK parses one in about 20 ms
@@ -67,7 +67,7 @@ class ParkingMixin(asyncio.BaseEventLoop):
     def run_clock(self, begin: Beginning) -> RunClock:
         return RunClock(self, begin)
 
-    def next_to_hear(self, arrived: Sequence[Arrival], _: Scheduler) -> Arrival | None:
+    def next_to_hear(self, arrived: Sequence[PendingEvent], _: Scheduler) -> PendingEvent | None:
         """Choose the event to deliver next from a non-empty list. An override may return None.
 
         None means that nothing is delivered yet.

@@ -35,7 +35,7 @@ from quiesce.participants.replay.journal import (
 )
 from quiesce.participants.replay.run_clock import RunClock
 from quiesce.participants.replay.run_state import RunState, ignore
-from quiesce.participants.replay.thread_jobs import Jobs, run_now
+from quiesce.participants.replay.thread_jobs import ThreadJobs, run_now
 
 # How long a replay waits for a recorded wake-up from outside the run, which may never recur.
 WAKE_UP_WAIT_S = 60.0
@@ -45,7 +45,7 @@ Outcome = Reply | Failure | BaseException
 
 
 @define(eq=False)
-class Arrival:
+class PendingEvent:
     """An event that is waiting to be delivered to the run.
 
     Attributes:
@@ -59,7 +59,7 @@ class Arrival:
     void: Callable[[], bool]
 
 
-class Gate(Protocol):
+class RunGate(Protocol):
     """Holds the run back while a snapshot is taken."""
 
     @property
@@ -86,7 +86,7 @@ class Scheduler(RunState):
         self,
         journal: Journal,
         loop: Any,
-        gate: Gate,
+        gate: RunGate,
         *,
         on_stir: Callable[[], None],
         on_idle: Callable[[], None],
@@ -102,13 +102,13 @@ class Scheduler(RunState):
         self._waiting = False  # for the gate to be released
         self._awaited: Event | None = None  # the recorded wake-up that the replay is waiting for
         self._root: asyncio.Task[Any] | None = None
-        self._arrived: list[Arrival] = []
+        self._arrived: list[PendingEvent] = []
         self._replies: dict[int, asyncio.Future[Any]] = {}
         self.clock: RunClock = loop.run_clock(journal.beginning)
         self._numbers = itertools.count(1)
         self._clocks_and_random: dict[str, ClockAndRandom] = {}
         self._main = self.clock_and_random_of(MAIN)
-        self.jobs = Jobs(self)
+        self.jobs = ThreadJobs(self)
         if journal.next_event() is None and not journal.left:
             self._catch_up()
 
@@ -237,12 +237,12 @@ class Scheduler(RunState):
                 return True
         return any(job.working for job in new)
 
-    def _take(self, key: tuple[str, int]) -> Arrival | None:
+    def _take(self, key: tuple[str, int]) -> PendingEvent | None:
         """Return the arrival with this key, or None. A pending timer counts even if not yet due."""
         kind, number = key
         if kind == TIMER:
             timer = self.clock.timers.get(number)
-            return None if timer is None else Arrival(key, timer.ring, timer.cancelled)
+            return None if timer is None else PendingEvent(key, timer.ring, timer.cancelled)
         for arrival in self._arrived:
             if arrival.key == key:
                 self._arrived.remove(arrival)
@@ -267,7 +267,7 @@ class Scheduler(RunState):
                 "which is what happened next the last time"
             )
 
-    def _hand_over(self, arrival: Arrival, event: Event | None) -> None:
+    def _hand_over(self, arrival: PendingEvent, event: Event | None) -> None:
         if event is not None:
             self._main.set(event.at_us, event.wall_us)
         for line in list(self._clocks_and_random.values()) if self.journal.forks else ():
@@ -327,16 +327,16 @@ class Scheduler(RunState):
         super().release()
         self._on_idle = self._on_mismatch = ignore
         self.transport = self._root = None
-        self.jobs = Jobs(weakref.proxy(self))  # for tasks that the loop left behind
+        self.jobs = ThreadJobs(weakref.proxy(self))  # for tasks that the loop left behind
 
     def arrive(
         self, kind: str, number: int, hand_over: Callable[[], None], void: Callable[[], bool]
     ) -> None:
-        """Queue an `Arrival` for delivery, or deliver it now if the run is over."""
+        """Queue an `PendingEvent` for delivery, or deliver it now if the run is over."""
         if self.over:
             hand_over()
         else:
-            self._arrived.append(Arrival((kind, number), hand_over, void))
+            self._arrived.append(PendingEvent((kind, number), hand_over, void))
             self.stir()
 
     # -- replies -------------------------------------------------------------------------------

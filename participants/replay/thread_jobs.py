@@ -26,7 +26,7 @@ JOB_OF, BEGAN = "job ", " > "  # a job's name is like "job parent 1 > child 2"
 
 
 @define(eq=False)
-class Job:
+class ThreadJob:
     """One function call that runs in a thread.
 
     Attributes:
@@ -41,7 +41,7 @@ class Job:
     clock_and_random: ClockAndRandom
     done: bool = False
     calls: int = 0
-    begun: list[Job] = field(factory=list)
+    begun: list[ThreadJob] = field(factory=list)
 
     @property
     def working(self) -> bool:
@@ -63,7 +63,7 @@ class JobScheduler(Protocol):
     ) -> None: ...
 
 
-class Jobs:
+class ThreadJobs:
     """The thread jobs of one run."""
 
     def __init__(self, run: JobScheduler) -> None:
@@ -74,11 +74,11 @@ class Jobs:
             for name in run.journal.reads
             if name.startswith(JOB_OF)
         }
-        self._jobs: dict[int, Job] = {}
-        self._open: dict[int, Job] = {}  # jobs that are not yet known to be done
+        self._jobs: dict[int, ThreadJob] = {}
+        self._open: dict[int, ThreadJob] = {}  # jobs that are not yet known to be done
         self._names = Counter[str]()
 
-    def at_work(self) -> list[Job]:
+    def at_work(self) -> list[ThreadJob]:
         """Return the jobs that are working, as opposed to done or waiting."""
         for job in list(self._open.values()):
             if job.done:
@@ -90,7 +90,7 @@ class Jobs:
         """Whether the run has ever started a job."""
         return bool(self._jobs)
 
-    def new(self) -> list[Job]:
+    def new(self) -> list[ThreadJob]:
         """Return the jobs that the saved run did not have."""
         return [job for job in list(self._jobs.values()) if job.number not in self._saved]
 
@@ -107,10 +107,10 @@ class Jobs:
         unknown = number in self._saved and number not in self._jobs
         return unknown and not self.may_still_send(number)
 
-    def here(self) -> Job | None:
+    def here(self) -> ThreadJob | None:
         """Return this run's job that the current thread is executing, if any."""
         job = HERE.job
-        return job if isinstance(job, Job) and self._jobs.get(job.number) is job else None
+        return job if isinstance(job, ThreadJob) and self._jobs.get(job.number) is job else None
 
     def start(self, submit: Callable[[Any], Any], work: Callable[[], Any]) -> Any:
         """Implement `run_in_executor` for the run, and return the future of the result."""
@@ -139,18 +139,18 @@ class Jobs:
 
         return adopted
 
-    def _new(self, function: str, parent: Job | None = None) -> Job:
+    def _new(self, function: str, parent: ThreadJob | None = None) -> ThreadJob:
         where = f"{parent.name}{BEGAN}{function}" if parent else f"{JOB_OF}{function}"
         self._names[where] += 1
         name = f"{where} {self._names[where]}"
         number = _number_of(name)
-        job = Job(name, number, self._run.clock_and_random_of(name))
+        job = ThreadJob(name, number, self._run.clock_and_random_of(name))
         self._jobs[number] = self._open[number] = job
         if parent is not None:
             parent.begun.append(job)
         return job
 
-    def _ended(self, job: Job, inner: Any, outer: Any) -> None:
+    def _ended(self, job: ThreadJob, inner: Any, outer: Any) -> None:
         """Queue an event that copies the result of the executor's future `inner` to `outer`."""
 
         def hand_over() -> None:
@@ -178,7 +178,7 @@ class Jobs:
         send(self._sent, job, handle, context=Context())
         return handle
 
-    def _sent(self, job: Job | None, handle: asyncio.Handle) -> None:
+    def _sent(self, job: ThreadJob | None, handle: asyncio.Handle) -> None:
         if job is None:
             self._run.cannot_repeat("is called by a thread of which nobody knows who started it")
         number = 0 if job is None else job.number
@@ -189,7 +189,7 @@ def _number_of(name: str) -> int:
     return int.from_bytes(hashlib.sha256(name.encode()).digest()[:6])
 
 
-def _do(job: Job, work: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+def _do(job: ThreadJob, work: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
     before, HERE.job = HERE.job, job
     try:
         return work(*args, **kwargs)

@@ -31,7 +31,7 @@ def is_private(path: str, home: str | None) -> bool:
 
 
 @frozen(kw_only=True)
-class PutBack:
+class RestorePlan:
     """The inputs from which one restore decides which files to keep.
 
     Attributes:

@@ -23,7 +23,7 @@ from quiesce.participants.sandbox.inside.files import CHUNK_BYTES
 from quiesce.participants.sandbox.port import IncompleteState, SandboxError, State
 from quiesce.participants.sandbox.processes import IDLE, Running
 from quiesce.participants.sandbox.requests import Send, ask
-from quiesce.participants.sandbox.restore_plan import PutBack, fingerprint, is_private
+from quiesce.participants.sandbox.restore_plan import RestorePlan, fingerprint, is_private
 from quiesce.participants.sandbox.tree import Count, Name, Node, Tree, changes, only_redated, shown
 
 T = TypeVar("T")
@@ -256,8 +256,8 @@ class Workspace:
         self._origin.setup = plan.setup_after(kept, now, wanted)
         self._origin.watched, self._watched_after_setup = sorted(self._watched), self._watched
 
-    def _plan(self, saved: _Saved, contents: Contents, running: Running) -> PutBack:
-        return PutBack(
+    def _plan(self, saved: _Saved, contents: Contents, running: Running) -> RestorePlan:
+        return RestorePlan(
             setup=self._origin.setup, removed=saved.removed, running=running, home=self._home,
             door=self._door, contents=contents, is_exact=self._is_exact,
         )  # fmt: skip

@@ -31,7 +31,7 @@ from attrs import evolve, frozen
 from quiesce.participants.local import deltas, pickles
 from quiesce.participants.local.catch_up import Schedule
 from quiesce.participants.local.history import Change, History, Moved, Session
-from quiesce.participants.local.history_store import Keeper
+from quiesce.participants.local.history_store import HistoryStore
 from quiesce.participants.local.playing import play
 from quiesce.participants.local.run import LiveSession, SessionCall
 
@@ -62,7 +62,7 @@ class Played:
     rerun: bool
 
 
-class Recorder(Keeper):
+class Recorder(HistoryStore):
     """A store for one rollout that records every state of its sessions."""
 
     def __init__(self, saved: History | None) -> None:

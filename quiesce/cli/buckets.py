@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Literal
 
 from quiesce.cli.command import Failed
-from quiesce.cli.locations import Place, chosen, place, surveyed
+from quiesce.cli.locations import RootLocation, chosen, place, surveyed
 from quiesce.fsm.ports.extras import install_command
 from quiesce.fsm.ports.outcome import SnapshotRejected
 from quiesce.fsm.ports.secrets import redacted_url
@@ -52,8 +52,8 @@ def opened_root(given: str, snapshot: str | None = None) -> Iterator[tuple[Root,
 @contextlib.contextmanager
 def looked_into(
     given: str, key: bytes | None, files: Files, snapshot: str | None = None
-) -> Iterator[Place]:
-    """Open a root as `opened_root` does, download snapshots if it is a bucket, and yield a `Place`.
+) -> Iterator[RootLocation]:
+    """Open a root as `opened_root` does, and download snapshots if it is a bucket.
 
     Args:
         files: Which snapshots to download. If one is named, "newest" and "all" download only that
@@ -68,7 +68,7 @@ def looked_into(
                     # The caller reports it, unless retention has deleted it in the meantime.
                     if not root.is_published(wanted):
                         tree.remove_tree(root.path / wanted)
-        yield Place(root.path, named, root.name)
+        yield RootLocation(root.path, named, root.name)
 
 
 def _wanted(root: Root, key: bytes | None, files: Files) -> list[str]:

@@ -10,12 +10,12 @@ from typing import TYPE_CHECKING
 from quiesce.cli.command import Failed, say
 from quiesce.fsm.ports.parsing import suggestion
 from quiesce.fsm.ports.secrets import redacted_url
-from quiesce.participants.histories.found import Found
+from quiesce.participants.histories.found import StoredHistory
 
 if TYPE_CHECKING:
     from quiesce.finding.search import Search
 
-__all__ = ["Found", "add_source", "found", "one", "search"]
+__all__ = ["StoredHistory", "add_source", "found", "one", "search"]
 
 MOST_COMPARED = 10_000  # the most ids to search for a suggestion; more would take seconds
 
@@ -44,12 +44,12 @@ def search(given: argparse.Namespace) -> Search:
     return Search(given.root, given.snapshot, given.key, partial(say, given.command.name))
 
 
-def found(given: argparse.Namespace) -> Iterator[Found]:
+def found(given: argparse.Namespace) -> Iterator[StoredHistory]:
     """Yield the newest run of each rollout."""
     return search(given).newest()
 
 
-def one(given: argparse.Namespace, rollout_id: str) -> Found:
+def one(given: argparse.Namespace, rollout_id: str) -> StoredHistory:
     """Return one run: the newest for `p7_g2`, or run 1 for `p7_g2@1`. Raises `Failed`."""
     there = search(given)
     if (its := there.one(rollout_id)) is not None:

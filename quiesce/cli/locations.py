@@ -24,7 +24,7 @@ ROOT_FILE = "root.json"
 
 
 @frozen
-class Place:
+class RootLocation:
     """A root, and optionally one of its snapshots, as named on the command line.
 
     Attributes:
@@ -63,7 +63,7 @@ def path_of(given: Path | str) -> Path:
         raise Failed(str(error), USAGE) from None
 
 
-def place(given: Path | str, snapshot: str | None = None) -> Place:
+def place(given: Path | str, snapshot: str | None = None) -> RootLocation:
     """Resolve the path of a root or a snapshot. `snapshot` is an id in the root `given`.
 
     Raises:
@@ -85,9 +85,9 @@ def place(given: Path | str, snapshot: str | None = None) -> Place:
     except (FileNotFoundError, NotADirectoryError):
         raise Failed(f"{given}: {_missing(path)}") from None
     if is_folder and names.is_snapshot(path.name):
-        return Place(path.parent, path.name, str(path.parent))
+        return RootLocation(path.parent, path.name, str(path.parent))
     if is_folder and _is_root(path):
-        return Place(path, None, str(path))
+        return RootLocation(path, None, str(path))
     raise Failed(f"{given}: {_neither(path, is_folder)}")
 
 
@@ -97,7 +97,7 @@ def root_of(given: Path | str) -> Path:
 
 
 def chosen(root: Path, snapshot: str, name: str) -> str:
-    """Return the full id of a snapshot in the root, or raise `Failed`. `name` is as in `Place`."""
+    """Return the full id of a snapshot in the root, or raise `Failed` with the root's `name`."""
     try:
         found = names.id_of(snapshot, root)
     except ValueError as error:

@@ -21,7 +21,7 @@ from quiesce.fsm.ports.logs import logger
 
 if TYPE_CHECKING:
     from quiesce.cli.replay_report import Report
-    from quiesce.participants.histories.found import Found
+    from quiesce.participants.histories.found import StoredHistory
 
 PROGRESS_EVERY = 500  # rollouts
 MAX_TIMEOUTS = 3  # a loop that hangs in one rollout may hang in thousands
@@ -106,7 +106,7 @@ async def _replayed(given: argparse.Namespace, loop: Any) -> Report:
     return report
 
 
-def _selected(given: argparse.Namespace) -> Iterator[Found]:
+def _selected(given: argparse.Namespace) -> Iterator[StoredHistory]:
     """Yield the selected rollouts. Raises `Failed` if some exist but none match."""
     agents, any_selected = set[str](), False
     for found in _unfinished_then_finished(given):
@@ -124,7 +124,7 @@ def _selected(given: argparse.Namespace) -> Iterator[Found]:
         say("replay", f"these rollouts are of several agents ({known}); --agent selects one")
 
 
-def _unfinished_then_finished(given: argparse.Namespace) -> Iterator[Found]:
+def _unfinished_then_finished(given: argparse.Namespace) -> Iterator[StoredHistory]:
     """Yield the snapshot's unfinished rollouts and then, without --unfinished, the finished ones.
 
     A rollout may appear twice, because a restore continues it from the snapshot even if it has
@@ -136,7 +136,7 @@ def _unfinished_then_finished(given: argparse.Namespace) -> Iterator[Found]:
         yield from (found for found in there.newest() if found.history.finished)
 
 
-def _why_not(found: Found) -> tuple[str, str] | None:
+def _why_not(found: StoredHistory) -> tuple[str, str] | None:
     """Return a reason and advice if the rollout's kind or state rules out a replay."""
     from quiesce.participants.testing.replay_check.causes import PROGRAM
 

@@ -10,7 +10,14 @@ from pathlib import Path
 from quiesce.cli.buckets import looked_into
 from quiesce.cli.command import OK, USAGE, Command, Failed, answer
 from quiesce.cli.listing import entry
-from quiesce.cli.locations import Place, add_snapshot, path_of, place, say_if_taken_away, surveyed
+from quiesce.cli.locations import (
+    RootLocation,
+    add_snapshot,
+    path_of,
+    place,
+    say_if_taken_away,
+    surveyed,
+)
 from quiesce.cli.snapshot_text import lines
 from quiesce.fsm.ports.outcome import SnapshotRejected
 from quiesce.history import told_of_snapshots
@@ -54,7 +61,7 @@ def _run(given: argparse.Namespace) -> int:
     return OK
 
 
-def _newest(where: Place, key: bytes | None) -> str:
+def _newest(where: RootLocation, key: bytes | None) -> str:
     found, root = surveyed(where.root, key), where.name
     if found.newest:
         return found.newest
@@ -79,7 +86,7 @@ def _why_not(given: argparse.Namespace, verify: Verify) -> int:
     return _explain(given, place(path), verify)
 
 
-def _explain(given: argparse.Namespace, where: Place, verify: Verify) -> int:
+def _explain(given: argparse.Namespace, where: RootLocation, verify: Verify) -> int:
     if where.snapshot is None:
         raise Failed(
             f"--why-not asks about one snapshot: name its id (see quiesce list {where.name})"

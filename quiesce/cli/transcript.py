@@ -14,7 +14,7 @@ from attrs import frozen
 
 from quiesce.participants.histories.calls import Call
 from quiesce.participants.histories.conversation import SHORTEST_REPEAT, Conversation, Turn
-from quiesce.participants.histories.found import Found
+from quiesce.participants.histories.found import StoredHistory
 from quiesce.participants.histories.messages import Message, value_of, without_base64
 from quiesce.participants.histories.replies import Tokens
 
@@ -67,7 +67,7 @@ class Section:
         return f"Turn {self.turn}" if self.turn else "Setup"
 
 
-def summary(found: Found, told: Conversation) -> list[Block]:
+def summary(found: StoredHistory, told: Conversation) -> list[Block]:
     """Return the blocks shown above the turns, such as the state, task and result."""
     end = "" if told["error"] is None else told["end"].replace("_", " ")
     # The snapshot or file that the rollout came from may have counts that its journal lacks.
@@ -94,7 +94,7 @@ def summary(found: Found, told: Conversation) -> list[Block]:
     return [block for block in blocks if block.text]
 
 
-def missing_calls_note(found: Found) -> str | None:
+def missing_calls_note(found: StoredHistory) -> str | None:
     """Return why no calls can be shown, if the history has none and `found` explains that."""
     if found.history.journal.entries:
         return None

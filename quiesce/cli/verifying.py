@@ -9,7 +9,7 @@ from typing import Any
 
 from quiesce.cli.buckets import looked_into
 from quiesce.cli.command import OK, REFUSED, Command, Failed, files, say, tell, tell_data
-from quiesce.cli.locations import Place, add_snapshot, say_if_taken_away
+from quiesce.cli.locations import RootLocation, add_snapshot, say_if_taken_away
 from quiesce.fsm.ports.outcome import SnapshotRejected
 from quiesce.storage.disk import durable
 from quiesce.storage.folder.access import access_of, open_to_others
@@ -29,7 +29,7 @@ def _run(given: argparse.Namespace) -> int:
         return _verify(given, where)
 
 
-def _verify(given: argparse.Namespace, where: Place) -> int:
+def _verify(given: argparse.Namespace, where: RootLocation) -> int:
     wrong = where.snapshot is None and say_if_taken_away("verify", where.root)
     # Without a key, an intact snapshot may still have been written by another user.
     others = "" if given.key else open_to_others(where.root, access_of(where.root), signed=False)
@@ -49,7 +49,7 @@ def _verify(given: argparse.Namespace, where: Place) -> int:
     return REFUSED if wrong or any(verdict["problem"] is not None for verdict in verdicts) else OK
 
 
-def _verdicts(where: Place, key: bytes | None) -> Iterator[dict[str, Any]]:
+def _verdicts(where: RootLocation, key: bytes | None) -> Iterator[dict[str, Any]]:
     if where.snapshot is not None:
         yield _verdict(where.root / where.snapshot, key)
         return

@@ -31,7 +31,7 @@ from quiesce.demo.processes import Group, free_ports, undisturbed
 from quiesce.demo.report import Display
 from quiesce.demo.spec import Spec, env_of
 from quiesce.history import HISTORY
-from quiesce.storage.folder.catalog import Why, read_catalog
+from quiesce.storage.folder.catalog import AbandonReason, read_catalog
 from quiesce.storage.folder.reader import read_manifest
 from quiesce.watch import STATUS
 
@@ -273,7 +273,9 @@ class Supervisor:
         if not self.options.rewind:
             return None
         seen = read_catalog(self.places.snapshots).snapshots
-        return tuple(entry.id for entry in seen if entry.left and entry.left.why is Why.WENT_BACK)
+        return tuple(
+            entry.id for entry in seen if entry.left and entry.left.why is AbandonReason.WENT_BACK
+        )
 
     def _sabotage(self, damage: Callable[[Path], Path]) -> None:
         name = damage.__name__

@@ -1,4 +1,4 @@
-"""Reads the archive files of `KeptRollouts`, which may be appended to or deleted meanwhile."""
+"""Reads the files of a `RolloutArchive`, which may be appended to or deleted meanwhile."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from quiesce.participants.histories.archive import SEGMENT
 from quiesce.participants.histories.archive_format import Depth, found_in, head_of
-from quiesce.participants.histories.found import Found, Head
+from quiesce.participants.histories.found import Head, StoredHistory
 
 Warn = Callable[[str], None]
 BUFFER_BYTES = 1 << 20
@@ -64,7 +64,7 @@ def _is_torn(line: bytes) -> bool:
     return False
 
 
-def load(line: KeptLine, warn: Warn, depth: Depth) -> Found | None:
+def load(line: KeptLine, warn: Warn, depth: Depth) -> StoredHistory | None:
     """Load an archived run, or return None if its line is damaged or its file was deleted."""
     try:
         with line.file.open("rb") as file:

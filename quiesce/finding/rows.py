@@ -17,7 +17,7 @@ from quiesce.participants.data_plane.participant import INSPECTED
 from quiesce.participants.data_plane.plane import CAPTURE, TRAIN, Row
 from quiesce.participants.data_plane.records import Record, SavedRows, content_of
 from quiesce.participants.gym.protocol.ends import OUTAGES, Outage
-from quiesce.participants.histories.found import Found, generated
+from quiesce.participants.histories.found import StoredHistory, generated
 from quiesce.participants.transfer_queue.contents import CHECKPOINT
 
 
@@ -45,7 +45,7 @@ def pickled_capture_rows(plane: SavedPart, keys: Collection[str]) -> dict[str, R
     return rows_in(plane, CAPTURE, keys)
 
 
-def with_training_row(found: Found, row: Row) -> Found:
+def with_training_row(found: StoredHistory, row: Row) -> StoredHistory:
     """Add what a training row says about a rollout. A trainer's own rows may lack any column."""
     history, turns = found.history, row.get("turns")
     if history.result is None and history.error is None:

@@ -16,13 +16,13 @@ from quiesce.finding.servers import servers_with, sessions_of
 from quiesce.fsm.ports.outcome import SnapshotRejected
 from quiesce.fsm.ports.store import SavedPart
 from quiesce.participants.controller.join import BEGAN_AFTER
-from quiesce.participants.controller.rollout import Rollout
+from quiesce.participants.controller.rollout import LedgerEntry
 from quiesce.participants.gym.protocol import placement, wire
 from quiesce.participants.gym.servers.program.saved import SAVE_POINTS
 from quiesce.participants.gym.servers.runs import saved as agents
-from quiesce.participants.gym.servers.runs.rollout_states import KeptResult
+from quiesce.participants.gym.servers.runs.rollout_states import RetainedResult
 from quiesce.participants.histories.forking import ForkPoint
-from quiesce.participants.histories.found import Found, Kind, generated
+from quiesce.participants.histories.found import Kind, StoredHistory, generated
 from quiesce.participants.histories.history import History, turns_of
 from quiesce.participants.local import records as local_records
 from quiesce.participants.local.catch_up import group_of
@@ -32,7 +32,9 @@ from quiesce.storage.format.compatibility import check_formats
 from quiesce.storage.format.manifest import Manifest
 
 
-def rollouts_in(snapshot: Path, key: bytes | None, warn: Warn, *, forkable: bool) -> list[Found]:
+def rollouts_in(
+    snapshot: Path, key: bytes | None, warn: Warn, *, forkable: bool
+) -> list[StoredHistory]:
     """Return all rollouts in a snapshot.
 
     Args:
@@ -57,12 +59,14 @@ class _Snapshot:
     def __init__(self, manifest: Manifest, root: Path, forkable: bool) -> None:
         self._manifest, self._forkable = manifest, forkable
         self._parts = _our_parts(manifest, root)
-        self._new = partial(Found, source=manifest.id, incarnation=manifest.fence.incarnation)
-        self._found: dict[str, Found] = {}
+        self._new = partial(
+            StoredHistory, source=manifest.id, incarnation=manifest.fence.incarnation
+        )
+        self._found: dict[str, StoredHistory] = {}
         self._row_keys: dict[str, tuple[str, ...]] = {}  # each rollout's token-capture row keys
         self._programs = set[str]()  # agent servers that run programs
 
-    def rollouts(self, warn: Warn) -> list[Found]:
+    def rollouts(self, warn: Warn) -> list[StoredHistory]:
         parts = self._parts
         told = {name: _inspected(name, part) for name, part in parts.items()}
         if "gym" in parts:
@@ -84,7 +88,7 @@ class _Snapshot:
             new = partial(self._new, kind=self._kind(server.name))
             known, _ = agents.checked(server.read)
             for name, saved in known.items():
-                if isinstance(saved, KeptResult):
+                if isinstance(saved, RetainedResult):
                     history = History.of_reply(saved.reply)
                     turns = None if saved.reply.journal else saved.reply.turns
                     self._found[name] = new(history=history, state="finished", turns=turns)
@@ -99,7 +103,7 @@ class _Snapshot:
     def _kind(self, server: str) -> Kind:
         return "program" if server in self._programs else "loop"
 
-    def _add_entry(self, entry: Rollout, fork: ForkPoint | None) -> None:
+    def _add_entry(self, entry: LedgerEntry, fork: ForkPoint | None) -> None:
         found = self._found.get(entry.rollout_id)
         if found is None or found.history.run < entry.lineage:  # that history was discarded
             self._row_keys.pop(entry.rollout_id, None)
@@ -167,7 +171,7 @@ class _Snapshot:
         found = self._found[name]
         self._found[name] = evolve(found, history=evolve(found.history, **of_history))
 
-    def _local(self, part: SavedPart) -> Iterator[Found]:
+    def _local(self, part: SavedPart) -> Iterator[StoredHistory]:
         """Yield the local rollouts. Their replies are pickles, so they are only counted."""
         stored, schedule = local_records.read(part)
         ended = set(schedule.finished)

@@ -20,7 +20,7 @@ from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import SnapshotRejected
 from quiesce.participants.histories.archive import FOLDER
 from quiesce.participants.histories.archive_format import Depth
-from quiesce.participants.histories.found import Found, Head, names_of
+from quiesce.participants.histories.found import Head, StoredHistory, names_of
 from quiesce.participants.histories.history import History
 from quiesce.storage.disk.paths import is_root
 from quiesce.storage.folder.key import key_of
@@ -37,7 +37,7 @@ class Run:
     """One run of a rollout, as found in the snapshot, in an archive file, or in both."""
 
     head: Head
-    saved: Found | None = None
+    saved: StoredHistory | None = None
     kept: KeptLine | None = None
 
     @property
@@ -68,7 +68,7 @@ class Search:
     ) -> None:  # fmt: skip
         self._say, self._warnings, self._forkable = warn, 0, forkable
         self.snapshot: str | None = None
-        self.saved: list[Found] = []
+        self.saved: list[StoredHistory] = []
         self.trainer_stopped = False
         self._one_snapshot = False  # if set, archived runs that the snapshot lacks are omitted
         self.files = [] if snapshot is not None else _kept_files_at(str(root))
@@ -114,7 +114,7 @@ class Search:
         runs = sorted(self._runs(), key=lambda run: (_in_order(run.head.rollout_id), run.age))
         return runs if every else list({run.head.rollout_id: run for run in runs}.values())
 
-    def load(self, run: Run, *, brief: bool = False) -> Found | None:
+    def load(self, run: Run, *, brief: bool = False) -> StoredHistory | None:
         """Load a run, or return None if it is only archived and its line is damaged or deleted.
 
         Args:
@@ -129,10 +129,10 @@ class Search:
             )  # fmt: skip
         return kept or saved
 
-    def newest(self) -> Iterator[Found]:
+    def newest(self) -> Iterator[StoredHistory]:
         return filter(None, map(self.load, self.runs()))
 
-    def one(self, name: str) -> Found | None:
+    def one(self, name: str) -> StoredHistory | None:
         """Load the newest run that has this name, in one of the forms that `names_of` returns."""
         alike = (run for run in self._runs() if name.startswith(run.head.rollout_id))
         runs = sorted((run for run in alike if name in names_of(run.head)), key=lambda run: run.age)

@@ -11,12 +11,12 @@ from attrs import field, frozen
 
 from quiesce.finding.search import Run, Search
 from quiesce.participants.histories.conversation import conversation, tokens
-from quiesce.participants.histories.found import Found, names_of
+from quiesce.participants.histories.found import StoredHistory, names_of
 from quiesce.participants.histories.history import NO_JOURNAL
 from quiesce.participants.histories.messages import value_of
 
 
-def facts_of(found: Found) -> dict[str, Any]:
+def facts_of(found: StoredHistory) -> dict[str, Any]:
     """Return a JSON summary of a rollout, without its conversation.
 
     Its `tokens` field counts only the tokens that the model generated.
@@ -40,17 +40,17 @@ def facts_of(found: Found) -> dict[str, Any]:
     }
 
 
-def _turns(found: Found) -> int | None:
+def _turns(found: StoredHistory) -> int | None:
     return found.turns if found.history.journal == NO_JOURNAL else found.history.turns
 
 
-def _tokens(found: Found) -> int | None:
+def _tokens(found: StoredHistory) -> int | None:
     if found.tokens is not None or found.history.journal == NO_JOURNAL:
         return found.tokens
     return tokens(found.history)["generated"]
 
 
-NUMBERS: Mapping[str, Callable[[Found], float | None]] = {
+NUMBERS: Mapping[str, Callable[[StoredHistory], float | None]] = {
     "turns": _turns,
     "tokens": _tokens,
     "reward": lambda found: found.reward,
@@ -75,7 +75,7 @@ class Selection:
     descending: bool = False
     limit: int | None = None
 
-    def of(self, runs: Sequence[Run], search: Search) -> Iterator[Found]:
+    def of(self, runs: Sequence[Run], search: Search) -> Iterator[StoredHistory]:
         """Yield the selected rollouts in order. `runs` must be sorted by id."""
         if self.sort == "id":
             matching = self._matching(reversed(runs) if self.descending else runs, search)
@@ -87,14 +87,14 @@ class Selection:
             chosen = (run for _, run in ranked)
         return islice(filter(None, map(search.load, chosen)), self.limit)
 
-    def _matching(self, runs: Iterable[Run], search: Search) -> Iterator[tuple[Run, Found]]:
+    def _matching(self, runs: Iterable[Run], search: Search) -> Iterator[tuple[Run, StoredHistory]]:
         for run in runs:
             if self.glob is None or any(fnmatchcase(n, self.glob) for n in names_of(run.head)):
                 found = search.load(run, brief=self.text is None)
                 if found is not None and self._matches(found):
                     yield run, found
 
-    def _matches(self, found: Found) -> bool:
+    def _matches(self, found: StoredHistory) -> bool:
         if self.states and found.state not in self.states:
             return False
         if self.ends and found.history.end not in self.ends:
@@ -105,7 +105,7 @@ class Selection:
         return self.text is None or _mentions(found, self.text.casefold())
 
 
-def _mentions(found: Found, text: str) -> bool:
+def _mentions(found: StoredHistory, text: str) -> bool:
     said = conversation(found.history)
     turns = [[turn["messages"], turn["reply"], turn["calls"]] for turn in said["turns"]]
     places = [said["task"], said["result"], said["error"], said["setup"], turns]

@@ -11,7 +11,11 @@ from quiesce.fsm.ports import strict
 from quiesce.fsm.ports.store import SavedPart
 from quiesce.participants.gym.protocol import placement
 from quiesce.participants.gym.servers.hold.chunked_records import part_in, put_together
-from quiesce.participants.gym.servers.resource.request_log import NOTHING_ASKED, Asked, SavedLog
+from quiesce.participants.gym.servers.resource.request_log import (
+    NOTHING_ASKED,
+    LoggedRequests,
+    SavedLog,
+)
 from quiesce.storage.format import names
 
 
@@ -41,12 +45,12 @@ def sessions_of(server: Server) -> Iterator[dict[str, Any]]:
         ValueError: A record is invalid.
     """
 
-    def parts() -> Iterator[tuple[str, int, dict[str, Any], Asked]]:
+    def parts() -> Iterator[tuple[str, int, dict[str, Any], LoggedRequests]]:
         for record in server.read("sessions"):
             line, number, (asked, events) = part_in(record, 2)
             log = line.get("requests")
             log = NOTHING_ASKED if log is None else strict.read(SavedLog, log, "a session")
-            yield line["rollout_id"], number, line, Asked.of(log, (asked, events))
+            yield line["rollout_id"], number, line, LoggedRequests.of(log, (asked, events))
 
     for line, saved in put_together(parts()):
         yield line | {"requests": strict.write(saved.whole.saved())}

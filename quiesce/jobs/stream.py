@@ -14,7 +14,7 @@ from quiesce.jobs.errors import JobError
 from quiesce.jobs.results import Group, groups_of
 from quiesce.participants.controller.loader import IfOther, ListLoader
 from quiesce.participants.controller.pumps import RolloutPump
-from quiesce.participants.controller.restoring import GAVE_UP, Books
+from quiesce.participants.controller.restoring import GAVE_UP, ControllerState
 from quiesce.participants.controller.state import Found, Loaded, Records
 from quiesce.participants.controller.steps import Task
 from quiesce.participants.gym.protocol.wire import RunReply, RunRequest
@@ -71,7 +71,7 @@ class StreamController(JobController):
     async def load(self, state: Records | None, found: Found | None) -> Loaded:
         if state is not None and found is not None and self.checkpoint_step is not None:
             ahead = range((found.anchor_step or 0) + 1, self.checkpoint_step + 1)
-            self.lacks_claims = None in map(Books.read(state).replay.of_step, ahead)
+            self.lacks_claims = None in map(ControllerState.read(state).replay.of_step, ahead)
         return await super().load(state, found)
 
     async def finish(self, request: RunRequest, reply: RunReply) -> bool:

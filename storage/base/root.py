@@ -18,7 +18,7 @@ from quiesce.storage.format.manifest import Manifest
 log = logger("quiesce.storage")
 
 
-class Place(Protocol):
+class RootBackend(Protocol):
     """The operations that each storage backend implements for `BaseRoot`."""
 
     @property
@@ -63,7 +63,7 @@ class Place(Protocol):
         """
 
 
-class BaseRoot(Place):
+class BaseRoot(RootBackend):
     """A snapshot root, held by at most one writer at a time.
 
     Attributes:

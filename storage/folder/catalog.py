@@ -21,7 +21,7 @@ from quiesce.storage.format import names
 from quiesce.storage.format.lineage import Record, eligible, left_behind
 
 
-class Why(enum.Enum):
+class AbandonReason(enum.Enum):
     """Why a snapshot is not on the current line."""
 
     WENT_BACK = "left by going back to {to} on {on}"
@@ -31,7 +31,7 @@ class Why(enum.Enum):
 
 
 @frozen
-class Left:
+class Abandonment:
     """Why and when a snapshot left the current line.
 
     Attributes:
@@ -39,7 +39,7 @@ class Left:
         to: The snapshot that was restored instead, if any.
     """
 
-    why: Why
+    why: AbandonReason
     since_s: float | None = None
     to: str | None = None
 
@@ -53,7 +53,7 @@ class CatalogEntry:
     """One snapshot. `left` is None on the current line, and `durable` is None if unknown."""
 
     summary: Summary
-    left: Left | None
+    left: Abandonment | None
     durable: bool | None
 
     @property
@@ -116,11 +116,11 @@ def utc(seconds: float) -> str:
     return datetime.fromtimestamp(seconds, UTC).isoformat(timespec="seconds")
 
 
-def _left(by: Record | None) -> Left:
+def _left(by: Record | None) -> Abandonment:
     if by is None:
-        return Left(Why.UNKNOWN)
+        return Abandonment(AbandonReason.UNKNOWN)
     if by.on_purpose:
-        return Left(Why.WENT_BACK, by.made_s, by.restored)
+        return Abandonment(AbandonReason.WENT_BACK, by.made_s, by.restored)
     if by.restored is None:
-        return Left(Why.FROM_NOTHING, by.made_s)
-    return Left(Why.REPLACED, by.made_s, by.restored)
+        return Abandonment(AbandonReason.FROM_NOTHING, by.made_s)
+    return Abandonment(AbandonReason.REPLACED, by.made_s, by.restored)

@@ -85,7 +85,7 @@ async def test_a_fork_dropped_while_it_aligns_leaves_nothing(root, after_s):
     await asyncio.sleep(5)
     assert await job.trainer.plane.keys(CAPTURE) == {}
     assert [server.live_runs() for server in job.servers.values()] == [0] * 3
-    assert not job.servers["tools"]._spares.by_rollout
+    assert not job.servers["tools"]._recovery_cache.by_rollout
 
 
 @simulated

@@ -19,7 +19,7 @@ from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.servers.agent.server import AgentServer
 from quiesce.participants.gym.servers.policy.server import PolicyServer
 from quiesce.participants.gym.servers.resource.server import ResourceServer
-from quiesce.participants.gym.servers.runs.rollout_states import KeptResult
+from quiesce.participants.gym.servers.runs.rollout_states import RetainedResult
 from quiesce.participants.testing.conformance.hand_over import HandOverRules
 from quiesce.participants.testing.conformance.plugin import Plugin
 from quiesce.participants.testing.conformance.restoring import RestoreRules
@@ -123,7 +123,7 @@ class Served(Plugin):
     async def observe(self, gym: ServedGym) -> Any:
         """Wherever it is."""
         known = [item for agent in gym.agents.values() for item in agent._known.entries.items()]
-        kept = {name: r for name, r in known if isinstance(r, KeptResult)}
+        kept = {name: r for name, r in known if isinstance(r, RetainedResult)}
         results = {name: (r.reply.result, r.reply.rows) for name, r in kept.items()}
         return results, {name: n for counter in gym.counters for name, n in counter.counts.items()}
 

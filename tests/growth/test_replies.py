@@ -43,7 +43,7 @@ def read_events(count: int) -> None:
 
 def cut_small_pieces(count: int) -> None:
     """One event, such as the whole response that ends a stream."""
-    cutter = sse.Cutter()
+    cutter = sse.EventSplitter()
     for _ in range(count):
         assert not list(cutter.feed(b"x" * 1000))
     assert len(list(cutter.feed(b"\n\n"))) == 1

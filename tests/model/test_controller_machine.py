@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
 from quiesce.fsm.ports.outcome import Unavailable
-from quiesce.participants.controller.rollout import HELD, UNFINISHED, Rollout
+from quiesce.participants.controller.rollout import HELD, UNFINISHED, LedgerEntry
 from quiesce.participants.controller.training_rows import owner
 from quiesce.participants.data_plane.plane import CAPTURE, TRAIN
 from quiesce.participants.gym.protocol.wire import RunReply, RunRequest
@@ -38,7 +38,7 @@ class ControllerMachine(RuleBasedStateMachine):
     def do(self, work: Coroutine[Any, Any, Any]) -> Any:
         return self.loop.run_until_complete(work)
 
-    def entries(self, *states: str) -> list[Rollout]:
+    def entries(self, *states: str) -> list[LedgerEntry]:
         return [entry for entry in self.world.rl.ledger.entries() if entry.state in states]
 
     # -- rollouts ------------------------------------------------------------------------------

@@ -20,11 +20,11 @@ from quiesce.fsm.ports.outcome import Aborted, AbortReason, RestoreFailed, Saved
 from quiesce.fsm.ports.participant import hook_of
 from quiesce.fsm.ports.store import Fence, Publication
 from quiesce.fsm.running.engine import SnapshotEngine
-from quiesce.fsm.running.execution import UNSTOPPABLE, Drive
+from quiesce.fsm.running.execution import UNSTOPPABLE, Execution
 from quiesce.fsm.running.operation import HookFailed, Operation
 from quiesce.fsm.running.release import Release
-from quiesce.fsm.running.restore_steps import Restoring
-from quiesce.fsm.running.save_steps import Saving
+from quiesce.fsm.running.restore_steps import RestoreSteps
+from quiesce.fsm.running.save_steps import SaveSteps
 from quiesce.participants.testing.memory import Fault, MemoryParticipant
 from quiesce.participants.testing.virtual_time import run
 from quiesce.storage.memory.store import MemoryStore
@@ -38,19 +38,19 @@ Plant = Callable[[pytest.MonkeyPatch], None]
 
 
 def abort_before_cancel_finished(patch: pytest.MonkeyPatch) -> None:
-    async def end(self: Drive, step: str, task: asyncio.Task[None]) -> None:
+    async def end(self: Execution, step: str, task: asyncio.Task[None]) -> None:
         if step in UNSTOPPABLE and not task.done():
             self.operation.left_behind(step, task)
         else:
             task.cancel()  # and no waiting for it
 
-    patch.setattr(Drive, "_end", end)
+    patch.setattr(Execution, "_end", end)
 
 
 def barrier_kept_during_release(patch: pytest.MonkeyPatch) -> None:
-    cut, release = Saving.cut, Saving.resume
+    cut, release = SaveSteps.cut, SaveSteps.resume
 
-    async def keeps(self: Saving) -> None:
+    async def keeps(self: SaveSteps) -> None:
         try:
             await cut(self)
         except BaseException:
@@ -58,13 +58,13 @@ def barrier_kept_during_release(patch: pytest.MonkeyPatch) -> None:
             await self.kept.__aenter__()  # type: ignore[attr-defined]
             raise
 
-    async def gives_back(self: Saving) -> None:
+    async def gives_back(self: SaveSteps) -> None:
         await release(self)
         if hasattr(self, "kept"):
             await self.kept.__aexit__(None, None, None)
 
-    patch.setattr(Saving, "cut", keeps)
-    patch.setattr(Saving, "resume", gives_back)
+    patch.setattr(SaveSteps, "cut", keeps)
+    patch.setattr(SaveSteps, "resume", gives_back)
 
 
 def not_published_decided_by_a_look(patch: pytest.MonkeyPatch) -> None:
@@ -93,12 +93,12 @@ def told_after_sent(patch: pytest.MonkeyPatch) -> None:
 
 
 def epoch_not_checked(patch: pytest.MonkeyPatch) -> None:
-    take = Drive._take
+    take = Execution._take
 
-    def takes(self: Drive, event: Any, step: str) -> bool:
+    def takes(self: Execution, event: Any, step: str) -> bool:
         return take(self, evolve(event, epoch=None), step)
 
-    patch.setattr(Drive, "_take", takes)
+    patch.setattr(Execution, "_take", takes)
 
 
 def resume_order_reversed(patch: pytest.MonkeyPatch) -> None:
@@ -124,9 +124,9 @@ def dispatch_opened_before_gym_confirms(patch: pytest.MonkeyPatch) -> None:
 
 
 def hold_not_checked_after_the_cut(patch: pytest.MonkeyPatch) -> None:
-    cut = Saving.cut
+    cut = SaveSteps.cut
 
-    async def unchecked(self: Saving) -> None:
+    async def unchecked(self: SaveSteps) -> None:
         async def fine() -> None: ...
 
         self.renewal.check = fine  # type: ignore[method-assign]
@@ -135,15 +135,15 @@ def hold_not_checked_after_the_cut(patch: pytest.MonkeyPatch) -> None:
         finally:
             del self.renewal.check
 
-    patch.setattr(Saving, "cut", unchecked)
+    patch.setattr(SaveSteps, "cut", unchecked)
 
 
 def abort_of_a_restore_activates(patch: pytest.MonkeyPatch) -> None:
-    async def activates(self: Restoring) -> None:
+    async def activates(self: RestoreSteps) -> None:
         await self.renewal.stop()
         await self.activation.rounds()
 
-    patch.setattr(Restoring, "rollback", activates)
+    patch.setattr(RestoreSteps, "rollback", activates)
 
 
 def late_prepare_accepted_after_its_abort(patch: pytest.MonkeyPatch) -> None:

@@ -9,7 +9,7 @@ from attrs import evolve
 
 from quiesce.fsm.checking.model.step_actions import SAVE_PROGRAMS, must_know
 from quiesce.fsm.running.machine import IllegalEvent, Machine
-from quiesce.fsm.running.save_steps import Saving
+from quiesce.fsm.running.save_steps import SaveSteps
 from quiesce.fsm.tables.hold import HOLD
 from quiesce.fsm.tables.pause import PAUSE
 from quiesce.fsm.tables.restore import RESTORES
@@ -154,13 +154,13 @@ def test_a_step_that_the_engine_does_not_have_is_refused_by_name() -> None:
     with pytest.raises(
         TableError, match="'t': step 'work' does nothing: write `async def work` in"
     ):
-        type("Other", (Saving,), {}, tables=[WORKING])
+        type("Other", (SaveSteps,), {}, tables=[WORKING])
 
 
 def test_a_deadline_that_the_configuration_lacks_is_refused_by_name() -> None:
     mistyped = evolve(SAVE, deadlines={**SAVE.deadlines, "seal": "seal_time_s"})
     with pytest.raises(TableError, match="'save': step 'seal' has a deadline that EngineConfig"):
-        type("Other", (Saving,), {}, tables=[mistyped])
+        type("Other", (SaveSteps,), {}, tables=[mistyped])
 
 
 def test_a_step_that_the_model_does_not_know_is_refused_by_name() -> None:

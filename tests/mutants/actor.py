@@ -18,9 +18,9 @@ ROWS = (
     Safeguard(ACTOR, "for kind in wire.STOP_ORDER:", "for kind in wire.OPEN_ORDER:",
               "A1: servers stop in the declared order",
               f"{OF_ACTOR}::test_stop_order_then_quiet_then_frozen"),
-    Safeguard(ACTOR, "self._notified.add(message.fence, server.name)",
+    Safeguard(ACTOR, "self._held_servers.add(message.fence, server.name)",
               "await self._client.operate(operation, server, timed); "
-              "self._notified.add(message.fence, server.name)",
+              "self._held_servers.add(message.fence, server.name)",
               "A2: a server is released even if its prepare got no answer",
               f"{OF_ACTOR}::test_a_server_whose_prepare_got_no_answer_is_released_too"),
     Safeguard(ACTOR, "left_s() / kinds_left", "left_s()",

@@ -14,7 +14,7 @@ OF_WEIGHTS = "tests/unit/participants/gym/test_weights.py"
 
 # fmt: off
 ROWS = (
-    Safeguard(ENGINE, "if not drive.machine.over and not drive.cancelled:", "if True:",
+    Safeguard(ENGINE, "if not execution.machine.over and not execution.cancelled:", "if True:",
               "U1: the block does not run unless everyone is held",
               f"{OF_PAUSED}::test_the_block_does_not_run_unless_everyone_is_held"),
     Safeguard(ENGINE, 'getattr(self.store, "unrestored", None)', "None",

@@ -8,7 +8,7 @@ SAVING, RESTORING, SAVED, SERVER = (
 )
 BUDGET, MEMORY, FALLBACK, SLOW = (
     f"tests/unit/{PROGRAM}/test_{name}.py"
-    for name in ("budget", "memory", "fallback", "slow_calls")
+    for name in ("budget", "history_guard", "fallback", "slow_calls")
 )
 DOOR = "tests/security/test_door.py"
 
@@ -51,10 +51,12 @@ ROWS = (
     Safeguard(f"{PROGRAM}/attempt.py", "seen = self._memory.corrected(request)", "seen = request",
               "P17: the model sees the saved history",
               f"{RESTORING}::test_what_its_own_tools_did_again_is_taken_back_and_never_seen"),
-    Safeguard(f"{PROGRAM}/recorded_history.py", "if MainLine(talk).tip != entry.number:", "if False:",
+    Safeguard(f"{PROGRAM}/recorded_history.py",
+              "if MainConversation(talk).tip != entry.number:", "if False:",
               "P7: a parent does not get its sub-agent's history",
               f"{RESTORING}::test_a_save_point_that_claims_a_handoff_to_a_sub_agent_is_refused"),
-    Safeguard(f"{PROGRAM}/attempt.py", "await self._setting.sandbox.put(self.name, self._point.state,",
+    Safeguard(f"{PROGRAM}/attempt.py",
+              "await self._setting.sandbox.put(self.name, self._point.state,",
               "(self.name, self._point.state,",
               "P9: what a replay changed is taken back",
               f"{RESTORING}::test_what_its_own_tools_did_again_is_taken_back_and_never_seen"),

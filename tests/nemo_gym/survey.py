@@ -29,7 +29,7 @@ from quiesce.participants.gym.servers.nemo.known import DICTIONARIES, MADE_AGAIN
 from quiesce.participants.gym.servers.policy.formats import responses
 from quiesce.participants.gym.servers.policy.formats.reply_format import Generation
 from quiesce.participants.testing.session_check import _Check
-from quiesce.participants.testing.session_check.life import Broke, Lives
+from quiesce.participants.testing.session_check.life import Broke, ForkServer
 from quiesce.participants.testing.session_check.rollout import Rollout
 from tests.nemo_gym.stock import CASE, KEPT, RAISED, folder_of, make
 from tests.nemo_gym.survey_page import GIVEN_UP, NOT_HERE, PAGES, Found, page
@@ -159,7 +159,7 @@ def _arguments(call: dict[str, Any]) -> Any:
         return {}
 
 
-def look(name: str, lives: Lives, folder: Path) -> Found:
+def look(name: str, lives: ForkServer, folder: Path) -> Found:
     """The first way in which nothing is otherwise than without a crash."""
     if name in READ:
         how, why = READ[name]
@@ -184,7 +184,9 @@ def look(name: str, lives: Lives, folder: Path) -> Found:
     return Found(name, GIVEN_UP, recorded.good, problem)
 
 
-def _tried(lives: Lives, folder: Path, name: str, sessions: Any, work: Callable[[], None]) -> str:
+def _tried(
+    lives: ForkServer, folder: Path, name: str, sessions: Any, work: Callable[[], None]
+) -> str:
     """What went wrong, if anything."""
     for told in (RAISED, KEPT):
         (folder / told).unlink(missing_ok=True)
@@ -200,7 +202,7 @@ def _tried(lives: Lives, folder: Path, name: str, sessions: Any, work: Callable[
     return ""
 
 
-def _once(lives: Lives, recorded: Recorded) -> None:
+def _once(lives: ForkServer, recorded: Recorded) -> None:
     """Without any crash: does it work here at all? What is absent needs no new process later."""
     life = lives.begin()
     asyncio.run(Rollout(lambda: life).play(recorded.play))
@@ -213,7 +215,7 @@ def main() -> None:
     names = sorted(path.parent.name for path in folder_of("blackjack").parent.glob("*/app.py"))
     # Equal sessions need not have equal pickles: only answers are compared.
     with tempfile.TemporaryDirectory() as folder, patch(f"{_Check.__module__}._state", bool):
-        lives = Lives(make, Path(folder), LIMIT_S)
+        lives = ForkServer(make, Path(folder), LIMIT_S)
         for name in sys.argv[1:] or [name for name in names if name not in known]:
             known[name] = asdict(look(name, lives, Path(folder)))
             print(known[name], flush=True)

@@ -8,7 +8,7 @@ import httpx
 import pytest
 
 from quiesce.participants.gym.protocol.placement import home
-from quiesce.participants.gym.servers.runs.service_router import Neighbours
+from quiesce.participants.gym.servers.runs.service_router import ServiceRouter
 from tests.gym_world import Counter
 from tests.http_faults.job import MODEL_S, ask
 from tests.recovery.job import REPLICAS, ROLLOUTS, Job, Sampling, generate, simulated
@@ -90,7 +90,7 @@ async def test_rebuilding_a_session_takes_none_of_the_time_that_the_loop_allows_
 
 def test_a_displaced_rollout_does_not_change_the_path_of_calls_to_other_servers():
     urls = {"policy/0": "http://a", "policy/1": "http://b", "tools": "http://tools:8000/env"}
-    neighbours = Neighbours(urls, httpx.AsyncBaseTransport(), "policy")
+    neighbours = ServiceRouter(urls, httpx.AsyncBaseTransport(), "policy")
     lost = home("moved", ["policy/0", "policy/1"])
     neighbours.go_without([lost])
     assert neighbours.server_for("policy", "moved") != lost

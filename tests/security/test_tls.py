@@ -26,7 +26,7 @@ from quiesce.gym import GymServer, HttpSink, NemoGymActor, PolicyServer, Resourc
 from quiesce.participants.gym.client import tls
 from quiesce.participants.gym.client.connections import Connections
 from quiesce.participants.gym.servers.policy.sink import receiver
-from quiesce.participants.gym.servers.runs.service_router import Neighbours
+from quiesce.participants.gym.servers.runs.service_router import ServiceRouter
 from quiesce.participants.gym.servers.serve import serve
 from tests.docs.snippets import play
 from tests.fresh import REPOSITORY
@@ -101,7 +101,7 @@ async def actor(url: str, root: Path) -> None:
 
 
 async def agent(url: str, root: Path) -> None:
-    neighbours = Neighbours({"policy": url}, None, "policy")
+    neighbours = ServiceRouter({"policy": url}, None, "policy")
     request = httpx.Request("GET", f"{url}/look")
     reply = await neighbours.transports["policy"].handle_async_request(request)
     assert await reply.aread() == b"done"

@@ -8,21 +8,21 @@ import textwrap
 from quiesce.participants.controller import join, training_rows
 from quiesce.participants.controller.controller import RlController
 from quiesce.participants.controller.reconciler import Reconciler
-from quiesce.participants.controller.recovery_steps import Recovering
+from quiesce.participants.controller.recovery_steps import RecoverySteps
 from quiesce.participants.gym.client.actor import NemoGymActor
 from quiesce.participants.gym.client.health import Health
-from quiesce.participants.gym.client.retire_queue import Retiring
+from quiesce.participants.gym.client.retire_queue import RetireQueue
 from quiesce.participants.gym.servers.policy.updates import Updates
-from quiesce.participants.gym.servers.resource.codec_adapter import States
+from quiesce.participants.gym.servers.resource.codec_adapter import CodecAdapter
 
 # Each edit has a function, a text in its source, and the text that replaces it.
 BUGS = {
     "wrong row: token_ids": [
         (training_rows.assemble, "name] for call in calls", "name] for call in calls[1:]")
     ],
-    "wrong row: states": [(States.puts, "rollout_id, state)\n", "rollout_id, state[:-1])\n")],
+    "wrong row: states": [(CodecAdapter.puts, "rollout_id, state)\n", "rollout_id, state[:-1])\n")],
     "wrong row: policy_version": [(Updates.current, "else self.version", "else 0")],
-    "start-over": [(Recovering.recall, "outlook = self._outlook", "return FAILED")],
+    "start-over": [(RecoverySteps.recall, "outlook = self._outlook", "return FAILED")],
     "a snapshot silently lacks a rollout": [(join.join, "part is None", "True")],
     "left out of a snapshot": [
         (RlController.until_recovered, 'not hasattr(self.gym, "recover")', "True"),
@@ -31,7 +31,7 @@ BUGS = {
     "a healthy server was held": [(Health.check, "await together(", "return dict(")],
     "no last snapshot": [(NemoGymActor.look, "await self._presence.look(timeout_s, 0.0)", "()")],
     "left behind": [
-        (Retiring.tell, "in at_home.items()", "in ()"),
+        (RetireQueue.tell, "in at_home.items()", "in ()"),
         (Reconciler.run_if_due, "has_ended or not due_in_s", "False"),
     ],
 }

@@ -28,11 +28,11 @@ from quiesce.participants.gym.client.client import (
     to_their_ends,
     together,
 )
-from quiesce.participants.gym.client.failover import Recalling
+from quiesce.participants.gym.client.failover import Failover
 from quiesce.participants.gym.client.health import Health
-from quiesce.participants.gym.client.held_servers import Notified
-from quiesce.participants.gym.client.liveness import Presence
-from quiesce.participants.gym.client.retire_queue import Retiring
+from quiesce.participants.gym.client.held_servers import HeldServers
+from quiesce.participants.gym.client.presence import Presence
+from quiesce.participants.gym.client.retire_queue import RetireQueue
 from quiesce.participants.gym.client.timings import Timing
 from quiesce.participants.gym.protocol import branching, merge, placement, recovery, weights, wire
 from quiesce.participants.gym.protocol.credentials import bearer
@@ -87,12 +87,12 @@ class NemoGymActor:
         pauses = {} if retry_pauses_s is None else {"retry_pauses_s": retry_pauses_s}
         client = GymClient(servers, token, run_token=run_token, transport=transport, **pauses)
         self._client, self._presence = client, Presence(client, lost_after_s)
-        self._retiring = Retiring(client, self._presence)
+        self._retiring = RetireQueue(client, self._presence)
         self._health = Health(client, self._presence)
-        self._recalling = Recalling(client, self._presence, self._health)
+        self._recalling = Failover(client, self._presence, self._health)
         self._releasing: dict[str, tuple[Fence, asyncio.Task[None]]] = {}  # by server
         self._goes_back = False
-        self._notified = Notified()
+        self._held_servers = HeldServers()
         # The fence of the last precopy, and `Presence.emptied` at that time.
         self._settled: tuple[Fence | None, frozenset[str]] = None, frozenset()
         self._capabilities: dict[str, wire.Capabilities] = {}  # the latest of each server
@@ -121,7 +121,7 @@ class NemoGymActor:
             Refused: The servers cannot be saved together. The code is `not_checkpointable`, and the
                 message lists every problem and its fix.
         """
-        servers, holders = self._presence.members(held), self._notified.confirmed(held)
+        servers, holders = self._presence.members(held), self._held_servers.confirmed(held)
         known = {
             name: capabilities
             for name, capabilities in self._capabilities.items()
@@ -204,7 +204,7 @@ class NemoGymActor:
             message: The request for all servers.
             past_losses: Whether to complete the other requests after one has failed.
         """
-        held = self._notified.confirmed(message.fence).keys() - self._presence.leaving
+        held = self._held_servers.confirmed(message.fence).keys() - self._presence.leaving
         return await (client.to_their_ends if past_losses else together)(
             {
                 name: self._client.operate("renew", self._client.servers[name], message)
@@ -306,8 +306,8 @@ class NemoGymActor:
         This actor can then renew and release them. The actor that staged them needs no such call.
         """
         for name in self._client.servers:
-            self._notified.add(fence, name)
-            self._notified.confirm(fence, name)
+            self._held_servers.add(fence, name)
+            self._held_servers.confirm(fence, name)
         return tuple(self._client.servers)
 
     async def discard_continuations(self, message: wire.Discard) -> Reports:
@@ -392,10 +392,10 @@ class NemoGymActor:
     async def _stop(self, operation: str, message: wire.Control, **for_policies: Any) -> Reports:
         async def tell(server: GymServer, timed: wire.Control) -> wire.Report:
             # before sending, so no release misses it (S6)
-            self._notified.add(message.fence, server.name)
+            self._held_servers.add(message.fence, server.name)
             own = evolve(timed, **for_policies) if server.kind == "policy" else timed
             report = await self._client.operate(operation, server, own)
-            self._notified.confirm(message.fence, server.name, report.instance)
+            self._held_servers.confirm(message.fence, server.name, report.instance)
             return report
 
         return await self._in_order(message, tell)
@@ -437,9 +437,9 @@ class NemoGymActor:
             except Refused as refusal:
                 if refusal.code not in over:
                     raise
-            self._notified.remove(message.fence, server.name)
+            self._held_servers.remove(message.fence, server.name)
 
-        targets = self._notified.to_release(message.fence, self._client.servers)
+        targets = self._held_servers.to_release(message.fence, self._client.servers)
         targets -= self._presence.lost  # their holds end when their leases expire
         left_s, silent = countdown(message.timeout_s), dict[str, Refused]()
         self._waits = {}

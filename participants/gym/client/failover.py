@@ -15,7 +15,7 @@ from quiesce.fsm.ports.store import FileEntry
 from quiesce.fsm.tables import hold
 from quiesce.participants.gym.client.client import GymClient, GymServer, cancel_all, now_s, together
 from quiesce.participants.gym.client.health import Health
-from quiesce.participants.gym.client.liveness import Presence
+from quiesce.participants.gym.client.presence import Presence
 from quiesce.participants.gym.protocol import placement, recovery, wire
 
 log = logger("quiesce.gym")
@@ -33,7 +33,7 @@ class _Told:
     files: tuple[FileEntry, ...]
 
 
-class Recalling:
+class Failover:
     """Watches the servers' health, and sends each one the recall that it has not received yet."""
 
     def __init__(self, client: GymClient, presence: Presence, health: Health) -> None:

@@ -9,7 +9,7 @@ from collections.abc import Collection
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import Refused, Unresponsive
 from quiesce.participants.gym.client.client import GymClient, now_s, together
-from quiesce.participants.gym.client.liveness import Presence
+from quiesce.participants.gym.client.presence import Presence
 from quiesce.participants.gym.protocol import recovery, wire
 from quiesce.participants.gym.protocol.merge import some
 

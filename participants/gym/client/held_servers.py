@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from quiesce.fsm.ports.store import Fence
 
 
-class Notified:
+class HeldServers:
     """The servers that were sent the newest hold, and which of them confirmed it (S6)."""
 
     def __init__(self) -> None:

@@ -9,14 +9,14 @@ from collections.abc import Collection
 
 from quiesce.fsm.ports.outcome import Refused
 from quiesce.participants.gym.client.client import GymClient, cancel_all
-from quiesce.participants.gym.client.liveness import Presence
+from quiesce.participants.gym.client.presence import Presence
 from quiesce.participants.gym.protocol import placement, wire
 
 TIMEOUT_S = 60.0
 MAX_WAITING = 1000  # queued messages per server; beyond that the oldest are dropped
 
 
-class Retiring:
+class RetireQueue:
     """Sends `retire` messages in the background, one at a time to each server.
 
     Delivery is best effort. The controller's next reconciliation repeats what was missed (L16).

@@ -22,7 +22,12 @@ from quiesce.participants.gym.servers.agent.server import Loop
 from quiesce.participants.testing.differences import difference, first_difference
 from quiesce.participants.testing.in_process import started
 from quiesce.participants.testing.loop_check.model import Model, ScriptedModel
-from quiesce.participants.testing.loop_check.observed import Asked, ObservedAgent, Trace, counted
+from quiesce.participants.testing.loop_check.observed import (
+    ObservedAgent,
+    Trace,
+    TracedCall,
+    counted,
+)
 from quiesce.participants.testing.loop_check.report import (
     EXACT,
     STARTED_OVER,
@@ -94,10 +99,10 @@ class Whole:
 
     reply: wire.RunReply
     trace: Trace
-    effects: list[Asked]
+    effects: list[TracedCall]
 
 
-class Life(OneRollout):
+class ServerSet(OneRollout):
     """A new set of servers for one run, with its trace and the trainer's side of the protocol."""
 
     def __init__(self, check: LoopCheck, folder: Path, model: ScriptedModel) -> None:
@@ -172,7 +177,7 @@ class LoopCheck:
     async def _every_cut(self, folder: Path) -> LoopReport:
         name = getattr(self.loop, "__name__", type(self.loop).__name__)
         model = ScriptedModel(self.model)
-        life = await Life(self, folder / "whole", model).begin()
+        life = await ServerSet(self, folder / "whole", model).begin()
         async with asyncio.timeout(self.limit_s):
             reply = await life.run(0, expect="fresh")
         await life.over()
@@ -197,7 +202,7 @@ class LoopCheck:
 
     async def _cut_at(self, folder: Path, turn: int, whole: Whole) -> Cut | None:
         model = ScriptedModel(self.model, hold_from=turn)
-        first = await Life(self, folder, model).begin()
+        first = await ServerSet(self, folder, model).begin()
         running = first.run(0, expect="fresh")
         reached = asyncio.create_task(model.reached.wait())
         await asyncio.wait({running, reached}, return_when=asyncio.FIRST_COMPLETED)
@@ -211,7 +216,7 @@ class LoopCheck:
         await first.end(running)
         if why:
             return Cut(turn, STARTED_OVER, why)
-        second = await Life(self, folder, model).begin()
+        second = await ServerSet(self, folder, model).begin()
         await second.restore(saved)
         try:
             reply = await second.go_on(saved)
@@ -245,8 +250,8 @@ class LoopCheck:
         )
 
 
-def _asked(trace: Trace) -> list[Asked]:
-    return [event for event in trace if isinstance(event, Asked)]
+def _asked(trace: Trace) -> list[TracedCall]:
+    return [event for event in trace if isinstance(event, TracedCall)]
 
 
 def _not_heard_again(trace: Trace, again: Whole) -> str:
@@ -255,7 +260,7 @@ def _not_heard_again(trace: Trace, again: Whole) -> str:
     return "" if found is None else f"replayed, event {found[0] + 1} is {found[2]}, not {found[1]}"
 
 
-def _done_unasked(effects: Sequence[Asked], asked: Sequence[Asked]) -> str:
+def _done_unasked(effects: Sequence[TracedCall], asked: Sequence[TracedCall]) -> str:
     """Describe a call that was executed more often than the loop made it, or return ""."""
     left = list(asked)
     for effect in effects:
@@ -265,7 +270,7 @@ def _done_unasked(effects: Sequence[Asked], asked: Sequence[Asked]) -> str:
     return ""
 
 
-def _first_other_call(kind: str, before: Sequence[Asked], after: Sequence[Asked]) -> str:
+def _first_other_call(kind: str, before: Sequence[TracedCall], after: Sequence[TracedCall]) -> str:
     found = first_difference(before, after)
     if found is None:
         return ""

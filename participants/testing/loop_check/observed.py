@@ -15,13 +15,13 @@ from quiesce.participants.gym.servers.agent.server import AgentServer
 from quiesce.participants.gym.servers.agent.transport import JournalTransport
 from quiesce.participants.gym.servers.http.asgi import App
 from quiesce.participants.gym.servers.resource.request_log import is_made_again
-from quiesce.participants.gym.servers.runs.service_router import Neighbours
+from quiesce.participants.gym.servers.runs.service_router import ServiceRouter
 from quiesce.participants.replay.journal import STEP, Entry, Failure
 from quiesce.participants.testing.in_process import body_of
 
 
 @frozen
-class Asked:
+class TracedCall:
     """A request or a step of the loop.
 
     Attributes:
@@ -34,41 +34,41 @@ class Asked:
 
 
 @frozen
-class Heard:
+class TracedOutcome:
     """The outcome of call `number`, as the loop received it."""
 
     number: int
     outcome: str
 
 
-Trace = list[Asked | Heard]
+Trace = list[TracedCall | TracedOutcome]
 
 
 class ObservedTransport(JournalTransport):
     """A run's transport that traces its calls and their outcomes."""
 
     trace: Trace
-    effects: list[Asked]
+    effects: list[TracedCall]
 
     def _issue(self, server: str, route: bytes, request: httpx.Request, body: bytes) -> Entry:
         what = f"{request.method} {server}{route.decode('ascii')}"
-        self.trace.append(Asked(what, _json_or_text(body)))
+        self.trace.append(TracedCall(what, _json_or_text(body)))
         return super()._issue(server, route, request, body)
 
     def _issue_step(self, name: str, digest: str) -> Entry:
-        self.trace.append(Asked(f"{STEP} {name}", digest))
+        self.trace.append(TracedCall(f"{STEP} {name}", digest))
         return super()._issue_step(name, digest)
 
     async def _outcome_of(self, entry: Entry, begin: Callable[[], None]) -> Reply | Failure:
         outcome = await super()._outcome_of(entry, begin)
-        self.trace.append(Heard(entry.number, _told(outcome)))
+        self.trace.append(TracedOutcome(entry.number, _told(outcome)))
         return outcome
 
     async def step(
         self, name: str, digest: str, work: Callable[[], Awaitable[Reply | Failure]]
     ) -> Reply | Failure:
         async def counted() -> Reply | Failure:
-            self.effects.append(Asked(f"{STEP} {name}", digest))
+            self.effects.append(TracedCall(f"{STEP} {name}", digest))
             return await work()
 
         return await super().step(name, digest, counted)
@@ -77,7 +77,7 @@ class ObservedTransport(JournalTransport):
         self, name: str, digest: str, work: Callable[[], Reply | Failure]
     ) -> Reply | Failure:
         def counted() -> Reply | Failure:
-            self.effects.append(Asked(f"{STEP} {name}", digest))
+            self.effects.append(TracedCall(f"{STEP} {name}", digest))
             return work()
 
         return super().step_now(name, digest, counted)
@@ -94,10 +94,10 @@ class ObservedAgent(AgentServer):
     def __init__(self, *args: Any, **options: Any) -> None:
         super().__init__(*args, **options)
         self.trace: Trace = []
-        self.effects: list[Asked] = []
+        self.effects: list[TracedCall] = []
 
-    def _transport_of(self, run: LoopRun, neighbours: Neighbours) -> JournalTransport:
-        transport = ObservedTransport(run, self.gate, neighbours)
+    def _transport_of(self, run: LoopRun, router: ServiceRouter) -> JournalTransport:
+        transport = ObservedTransport(run, self.gate, router)
         transport.trace, transport.effects = self.trace, self.effects
         return transport
 
@@ -107,7 +107,7 @@ class ObservedAgent(AgentServer):
         return "; ".join(f"the loop {what}" for what in done if what)
 
 
-def counted(server: str, app: App, effects: list[Asked]) -> App:
+def counted(server: str, app: App, effects: list[TracedCall]) -> App:
     """Wrap a resource server's app so that each request is appended to `effects`.
 
     Requests that are replayed to rebuild a restored session are left out.
@@ -120,7 +120,7 @@ def counted(server: str, app: App, effects: list[Asked]) -> App:
         body = await body_of(receive)
         query = f"?{scope['query_string'].decode()}" if scope["query_string"] else ""
         what = f"{scope['method']} {server}{scope['path']}{query}"
-        effects.append(Asked(what, _json_or_text(body)))
+        effects.append(TracedCall(what, _json_or_text(body)))
         pieces = iter([{"type": "http.request", "body": body, "more_body": False}])
 
         async def again() -> Any:

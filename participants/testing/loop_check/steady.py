@@ -12,8 +12,8 @@ from collections.abc import Sequence
 from quiesce.participants.replay.event_loop import ParkingMixin
 from quiesce.participants.replay.journal import JOB_EVENT, Beginning
 from quiesce.participants.replay.run_clock import RunClock, Timer
-from quiesce.participants.replay.scheduler import Arrival, Scheduler
-from quiesce.participants.replay.thread_jobs import Job
+from quiesce.participants.replay.scheduler import PendingEvent, Scheduler
+from quiesce.participants.replay.thread_jobs import ThreadJob
 
 BEGINNING = Beginning(seed="5eed" * 16, at_us=1_000_000, wall_us=1_700_000_000_000_000)
 STEP_US = 1000  # how far the clock advances with each event, unless a timer needs more
@@ -43,10 +43,12 @@ class SteadyMixin(ParkingMixin):
     Otherwise their order would depend on which thread is faster, and differ between runs.
     """
 
-    _turn: Job | None = None
+    _turn: ThreadJob | None = None
     _patient_until_s = 0.0
 
-    def next_to_hear(self, arrived: Sequence[Arrival], scheduler: Scheduler) -> Arrival | None:
+    def next_to_hear(
+        self, arrived: Sequence[PendingEvent], scheduler: Scheduler
+    ) -> PendingEvent | None:
         at_work = sorted(scheduler.jobs.at_work(), key=lambda job: job.name)
         if not at_work:
             return arrived[0]

@@ -12,7 +12,7 @@ from quiesce.participants.gym.protocol.wire import RunReply
 from quiesce.participants.histories.history import History, requests_of
 from quiesce.participants.replay.journal import JOB_EVENT, REPLY, STEP, TIMER, Entry
 from quiesce.participants.testing.differences import Place, difference, first_place
-from quiesce.participants.testing.replay_check.server import Asked, Stop
+from quiesce.participants.testing.replay_check.server import IssuedCall, Stop
 from quiesce.participants.testing.replay_check.verdict import Act
 
 RETURNS, RAISES, WAITS = Act("returns"), Act("raises"), Act("waits")
@@ -73,7 +73,7 @@ def saved_act(history: History, agreed: int) -> Act:
     return _end(history.result, history.error) if history.finished else Act("(its history ends)")
 
 
-def _of_call(stop: Stop, asked: Asked, left: Sequence[Entry], then: Act, now: Act) -> Cause:
+def _of_call(stop: Stop, asked: IssuedCall, left: Sequence[Entry], then: Act, now: Act) -> Cause:
     """Explain an unexpected call. `left` has the saved run's remaining calls."""
     was, new = _general(then.what), _general(now.what)
     if stop.awaited is not None and stop.agreed >= stop.awaited.issued:

@@ -15,7 +15,7 @@ from quiesce.participants.replay.context import CURRENT
 from quiesce.participants.replay.patches import clocks, http_clients
 from quiesce.participants.replay.patches.replacing import replace
 from quiesce.participants.replay.scheduler import Scheduler
-from quiesce.participants.replay.thread_jobs import Job, Jobs
+from quiesce.participants.replay.thread_jobs import ThreadJob, ThreadJobs
 from quiesce.participants.testing.replay_check.frames import running_at
 from quiesce.participants.testing.replay_check.scripts import SavedNames
 
@@ -49,7 +49,7 @@ class DryScheduler(Scheduler):
             raise Stopped
 
 
-class DryJobs(Jobs):
+class DryJobs(ThreadJobs):
     """Thread jobs that use the journal's names, and track which are still executing.
 
     `in_threads` has the work that threads are executing. It is needed because a job counts as done
@@ -76,7 +76,7 @@ class DryJobs(Jobs):
 
         return seen
 
-    def _new(self, function: str, parent: Job | None = None) -> Job:
+    def _new(self, function: str, parent: ThreadJob | None = None) -> ThreadJob:
         return super()._new(self._saved_names.of(function), parent)
 
 

@@ -22,7 +22,7 @@ from quiesce.participants.gym.servers.agent.server import AgentServer, Loop
 from quiesce.participants.gym.servers.agent.transport import JournalTransport
 from quiesce.participants.gym.servers.hold.gate import Gate
 from quiesce.participants.gym.servers.runs.rollout_states import SavedRun, digest_of
-from quiesce.participants.gym.servers.runs.service_router import Neighbours
+from quiesce.participants.gym.servers.runs.service_router import ServiceRouter
 from quiesce.participants.histories.history import History
 from quiesce.participants.replay.context import CURRENT
 from quiesce.participants.replay.journal import STEP, TIMER, Entry, Event, Failure, Journal
@@ -38,7 +38,7 @@ from quiesce.participants.testing.replay_check.verdict import (
 
 
 @frozen
-class Asked:
+class IssuedCall:
     """A call that the replayed loop makes.
 
     Attributes:
@@ -65,7 +65,7 @@ class Stop:
     detail: str
     where: str
     agreed: int
-    asked: Asked | None
+    asked: IssuedCall | None
     awaited: Event | None
     ended: bool
 
@@ -85,7 +85,7 @@ class ReplayRun(LoopRun):
         """Set the history to replay, and connect the scheduler's callbacks."""
         self.history, self.names = history, SavedNames(history.journal)
         self.stop: Stop | None = None
-        self.asking: Callable[[], Asked] | None = None
+        self.asking: Callable[[], IssuedCall] | None = None
         self.scheduler.jobs = self.jobs = dry.DryJobs(self.scheduler, self.names)
         self.scheduler.on_unrepeatable = partial(self.halt, UNREPEATABLE)
         self.scheduler.on_overdue = partial(self.halt, TIMED_OUT, "")
@@ -148,27 +148,29 @@ class NoCalls(OutgoingCalls):
 class ReplayTransport(JournalTransport):
     _run: ReplayRun
 
-    def __init__(self, run: ReplayRun, gate: Gate, neighbours: Neighbours) -> None:
-        super().__init__(run, gate, neighbours)
-        self.calls = NoCalls(run, gate, neighbours)
+    def __init__(self, run: ReplayRun, gate: Gate, router: ServiceRouter) -> None:
+        super().__init__(run, gate, router)
+        self.calls = NoCalls(run, gate, router)
 
     def _find(self, request: httpx.Request) -> tuple[str, bytes]:
         self._unwind_if_over()
         return super()._find(request)
 
     def _issue(self, server: str, route: bytes, request: httpx.Request, body: bytes) -> Entry:
-        def asked() -> Asked:
+        def asked() -> IssuedCall:
             path = without_credentials(route.decode("ascii"))
-            return Asked((server, request.method, path, body_digest(body)), recorded_body(body))
+            return IssuedCall(
+                (server, request.method, path, body_digest(body)), recorded_body(body)
+            )
 
         return self._watched(asked, partial(super()._issue, server, route, request, body))
 
     def _issue_step(self, name: str, digest: str) -> Entry:
         name = self._run.names.of(name)
-        asked = partial(Asked, (STEP, "DO", name, digest), None)
+        asked = partial(IssuedCall, (STEP, "DO", name, digest), None)
         return self._watched(asked, partial(super()._issue_step, name, digest))
 
-    def _watched(self, asked: Callable[[], Asked], issue: Callable[[], Entry]) -> Entry:
+    def _watched(self, asked: Callable[[], IssuedCall], issue: Callable[[], Entry]) -> Entry:
         self._unwind_if_over()
         run = self._run
         run.asking = asked
@@ -253,8 +255,8 @@ class ReplayServer(AgentServer):
         self._run.replays(self._history)
         return self._run
 
-    def _transport_of(self, _: LoopRun, neighbours: Neighbours) -> JournalTransport:
-        return ReplayTransport(self._run, self.gate, neighbours)
+    def _transport_of(self, _: LoopRun, router: ServiceRouter) -> JournalTransport:
+        return ReplayTransport(self._run, self.gate, router)
 
     async def _watched(self, task: dict[str, Any], http: httpx.AsyncClient) -> Any:
         try:

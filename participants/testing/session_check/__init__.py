@@ -11,7 +11,7 @@ from typing import Any
 import httpx
 
 from quiesce.participants.testing.differences import difference
-from quiesce.participants.testing.session_check.life import Broke, Life, Lives, Make
+from quiesce.participants.testing.session_check.life import Broke, ForkServer, Make, ServerProcess
 from quiesce.participants.testing.session_check.rollout import Play, Rollout
 
 ANEW = 1_000_000  # the lineage of the rollout that starts over, higher than all earlier runs
@@ -37,7 +37,7 @@ def check_sessions(make: Make, play: Play, *, limit_s: float = 60.0) -> None:
     """
     __tracebackhide__ = True  # pytest then shows the caller's line
     with tempfile.TemporaryDirectory() as folder:
-        lives = Lives(make, Path(folder), limit_s)
+        lives = ForkServer(make, Path(folder), limit_s)
         try:
             _Check(lives).run(play)
         except Broke as problem:
@@ -47,7 +47,7 @@ def check_sessions(make: Make, play: Play, *, limit_s: float = 60.0) -> None:
 
 
 class _Check:
-    def __init__(self, lives: Lives) -> None:
+    def __init__(self, lives: ForkServer) -> None:
         self._lives = lives
 
     def run(self, play: Play) -> None:
@@ -65,7 +65,7 @@ class _Check:
         again = Rollout(lambda: first, whole.told, when, lineage=ANEW)
         asyncio.run(again.play(play))
 
-    def _moved(self) -> Life:
+    def _moved(self) -> ServerProcess:
         """Move the session into a new process and return it. The first process is left running."""
         if len(self._lives.there) == 1:
             return self._lives.begin()
@@ -77,7 +77,7 @@ class _Check:
             raise Broke(f"after import_session, export_session gives another state: {found}")
         return new
 
-    def _ask_again(self, first: Life, whole: Rollout) -> None:
+    def _ask_again(self, first: ServerProcess, whole: Rollout) -> None:
         """Check that replay mode can rebuild the session, in a new process and in the first one.
 
         Any request to a restored session triggers the replay of its saved requests.

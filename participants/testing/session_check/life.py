@@ -27,7 +27,7 @@ class Broke(AssertionError):
         return plain(super().__str__(), lines=True)
 
 
-class Lives:
+class ForkServer:
     """Starts server processes as forks of one that has only imported the user's module.
 
     A fork starts at once, and has no more state than a process that was restarted after a crash.
@@ -54,13 +54,13 @@ class Lives:
             stdin=subprocess.PIPE,
             bufsize=0,
         )
-        self.there: list[Life] = []  # the running processes
+        self.there: list[ServerProcess] = []  # the running processes
 
-    def begin(self) -> Life:
+    def begin(self) -> ServerProcess:
         """Start a new process with its own server."""
         assert self._parent.stdin is not None
         self._parent.stdin.write(b"\n")
-        self.there.append(Life(self._listener.accept(), self._limit_s))
+        self.there.append(ServerProcess(self._listener.accept(), self._limit_s))
         return self.there[-1]
 
     def end(self) -> None:
@@ -72,7 +72,7 @@ class Lives:
         self._listener.close()
 
 
-class Life:
+class ServerProcess:
     """One server process. An exception in that process is raised here as `Broke`."""
 
     def __init__(self, pipe: Connection, limit_s: float) -> None:

@@ -20,7 +20,7 @@ from quiesce.participants.gym.servers.agent.streams import NO_SUBSCRIPTION, resp
 from quiesce.participants.gym.servers.http import sse
 from quiesce.participants.gym.servers.http.sse import is_stream, subscribes
 from quiesce.participants.testing.differences import difference
-from quiesce.participants.testing.session_check.life import Broke, Life
+from quiesce.participants.testing.session_check.life import Broke, ServerProcess
 
 Play = Callable[[httpx.AsyncClient], Awaitable[Any]]
 ROLLOUT = "p0_g0"
@@ -47,7 +47,7 @@ class Rollout(httpx.AsyncBaseTransport):
 
     def __init__(
         self,
-        where: Callable[[], Life],
+        where: Callable[[], ServerProcess],
         before: Sequence[Told] = (),
         when: str = "",
         lineage: int = 0,

@@ -75,7 +75,7 @@ async def _answer(served: _Served, pipe: Connection) -> None:
 
 
 class _Served:
-    """The operations that `Life` calls in this process."""
+    """The operations that `ServerProcess` calls in this process."""
 
     def __init__(self, server: ResourceServer, state: dict[str, Any]) -> None:
         self._server, self._state = server, state

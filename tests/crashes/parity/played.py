@@ -19,7 +19,7 @@ from starlette.routing import Route
 from quiesce import Anchor
 from quiesce.demo.anchors import BOOTSTRAP
 from quiesce.demo.scripted import Scripted, completion, generation_after
-from quiesce.participants.controller.dispatch import Bell
+from quiesce.participants.controller.dispatch import ChangeNotifier
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.protocol.placement import service_of
 from quiesce.participants.gym.servers.policy.capture import POLICY_VERSION
@@ -45,7 +45,7 @@ class Models:
 
     def __init__(self) -> None:
         self.calls: list[Call] = []
-        self.answered, self.bell = 0, Bell()
+        self.answered, self.bell = 0, ChangeNotifier()
         self._said = Scripted()
         self.load(BOOTSTRAP)
         self.app = Starlette(routes=[Route("/v1/chat/completions", self.answer, methods=["POST"])])

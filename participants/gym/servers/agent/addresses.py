@@ -13,18 +13,18 @@ import httpx
 
 from quiesce.participants.gym.protocol.reply import Reply
 from quiesce.participants.gym.servers.agent.runs import LoopRun
-from quiesce.participants.gym.servers.runs.service_router import Neighbours
+from quiesce.participants.gym.servers.runs.service_router import ServiceRouter
 from quiesce.participants.replay.journal import Address, Entry
 
 
 class Addresses:
     """Resolves URLs to services for one run, and records their current addresses in its journal."""
 
-    def __init__(self, run: LoopRun, neighbours: Neighbours) -> None:
-        self._journal, self._neighbours = run.journal, neighbours
+    def __init__(self, run: LoopRun, router: ServiceRouter) -> None:
+        self._journal, self._neighbours = run.journal, router
         before = self._in_run(run.run.attempt_index)
-        for service in neighbours.services:
-            base = neighbours.urls[neighbours.server_for(service, run.rollout_id)]
+        for service in router.services:
+            base = router.urls[router.server_for(service, run.rollout_id)]
             now = Address(service, run.run.attempt_index, *_of_base(base))
             if service not in before or before[service].digest != now.digest:
                 self._journal.note_address(now)
@@ -32,11 +32,11 @@ class Addresses:
         self._earlier = [
             address
             for address in self._journal.addresses
-            if address.service in neighbours.services and address != present[address.service]
+            if address.service in router.services and address != present[address.service]
         ]
 
     def find(self, url: httpx.URL) -> tuple[str, bytes] | None:
-        """Return a URL's service and route like `Neighbours.find`, also for a former address."""
+        """Return a URL's service and route like `ServiceRouter.find`, also for a former address."""
         now = self._neighbours.find(url)
         if not self._earlier or url.host in self._neighbours.services:
             return now

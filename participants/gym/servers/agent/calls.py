@@ -24,7 +24,7 @@ from quiesce.participants.gym.servers.agent.branching import Branch
 from quiesce.participants.gym.servers.agent.rebuilding import (
     AnsweredOtherwise,
     CannotAlign,
-    Rebuilding,
+    SessionRebuilder,
     revision_of,
 )
 from quiesce.participants.gym.servers.agent.runs import ALIGNING, LoopRun
@@ -40,7 +40,7 @@ from quiesce.participants.gym.servers.runs.calls import (
     replaced,
 )
 from quiesce.participants.gym.servers.runs.rollout_states import RESOURCE, RETRY, STATELESS, STEP
-from quiesce.participants.gym.servers.runs.service_router import Neighbours
+from quiesce.participants.gym.servers.runs.service_router import ServiceRouter
 from quiesce.participants.replay.journal import Entry, Failure
 
 log = logger("quiesce.gym.agent")
@@ -53,13 +53,13 @@ class OutgoingCalls(Calls):
 
     _run: LoopRun
 
-    def __init__(self, run: LoopRun, gate: GateView, neighbours: Neighbours) -> None:
-        super().__init__(run, gate, neighbours)
+    def __init__(self, run: LoopRun, gate: GateView, router: ServiceRouter) -> None:
+        super().__init__(run, gate, router)
         self._tasks: dict[int, asyncio.Task[None]] = {}
         self._sent: set[int] = set()  # steps and resource server calls that may have had an effect
         self._stateless: set[int] = set()  # calls in flight to stateless servers
         self._locks = defaultdict[str, asyncio.Lock](asyncio.Lock)  # by resource server
-        self._rebuilding = Rebuilding(run, self._until_known) if run.recovering else None
+        self._rebuilding = SessionRebuilder(run, self._until_known) if run.recovering else None
         self._live = run.scheduler.replayed  # calls are sent once this is set
         if run.branch is not None:
             self._live = asyncio.Event()

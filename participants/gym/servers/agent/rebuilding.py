@@ -42,7 +42,7 @@ class CannotAlign(Exception):
     """A session cannot be brought to the state at which a branch's journal ends."""
 
 
-class Rebuilding:
+class SessionRebuilder:
     """Rebuilds the sessions of one recovered run. `requests` holds its requests by call number."""
 
     def __init__(self, run: LoopRun, send: Send) -> None:

@@ -35,12 +35,12 @@ from quiesce.participants.gym.servers.runs import outages
 from quiesce.participants.gym.servers.runs.rollout_states import (
     MODEL,
     STEP,
-    KeptResult,
+    RetainedResult,
     SavedRun,
 )
 from quiesce.participants.gym.servers.runs.saved import AgentPart, checked
 from quiesce.participants.gym.servers.runs.server import NO_RUN_TOKEN, Mode, RunServer
-from quiesce.participants.gym.servers.runs.service_router import Neighbours
+from quiesce.participants.gym.servers.runs.service_router import ServiceRouter
 from quiesce.participants.gym.servers.runs.write_ahead import WriteAhead
 from quiesce.participants.replay.context import GUARD
 from quiesce.participants.replay.journal import Journal, Record
@@ -108,8 +108,8 @@ class AgentServer(RunServer[LoopRun]):
         check_choice("mode", mode, Mode)
         check_choice("isolation", isolation, wire.Isolation)
         itself = None if app is None else (name, app)
-        neighbours = Neighbours(servers, inner, policy, itself)
-        super().__init__(name, neighbours, root, token, run_token)
+        router = ServiceRouter(servers, inner, policy, itself)
+        super().__init__(name, router, root, token, run_token)
         self.mode = mode
         # The runs that may have become active since they were found parked. A pause checks only
         # these, not the thousands that are still parked.
@@ -244,8 +244,8 @@ class AgentServer(RunServer[LoopRun]):
         finally:
             transport.calls.close()
 
-    def _transport_of(self, run: LoopRun, neighbours: Neighbours) -> JournalTransport:
-        return JournalTransport(run, self.gate.seen_by(run.during_pause), neighbours)
+    def _transport_of(self, run: LoopRun, router: ServiceRouter) -> JournalTransport:
+        return JournalTransport(run, self.gate.seen_by(run.during_pause), router)
 
     # -- holds and saves -------------------------------------------------------------------------
 
@@ -338,5 +338,5 @@ class AgentServer(RunServer[LoopRun]):
         known = self._known.entries.get(rollout_id)
         return known is not None and (not isinstance(known, LoopRun) or known.scheduler.at_rest)
 
-    def check(self, read: Read) -> tuple[dict[str, SavedRun | KeptResult], wire.Report]:
+    def check(self, read: Read) -> tuple[dict[str, SavedRun | RetainedResult], wire.Report]:
         return checked(read)

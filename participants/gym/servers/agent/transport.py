@@ -23,7 +23,7 @@ from quiesce.participants.gym.servers.agent.cookies import for_service_name
 from quiesce.participants.gym.servers.agent.runs import LoopRun, error_of
 from quiesce.participants.gym.servers.agent.streams import response_of
 from quiesce.participants.gym.servers.hold.state import GateView
-from quiesce.participants.gym.servers.runs.service_router import Neighbours
+from quiesce.participants.gym.servers.runs.service_router import ServiceRouter
 from quiesce.participants.replay.context import CURRENT, JOB
 from quiesce.participants.replay.digests import BodyDigests
 from quiesce.participants.replay.excerpts import without_excerpts
@@ -37,11 +37,11 @@ class JournalTransport(httpx.AsyncBaseTransport):
 
     records_requests = True
 
-    def __init__(self, run: LoopRun, gate: GateView, neighbours: Neighbours) -> None:
-        self._run, self._neighbours = run, neighbours
-        self._addresses = Addresses(run, neighbours)
+    def __init__(self, run: LoopRun, gate: GateView, router: ServiceRouter) -> None:
+        self._run, self._neighbours = run, router
+        self._addresses = Addresses(run, router)
         self._bodies, self._digests = Patcher(), BodyDigests()
-        self.calls = OutgoingCalls(run, gate, neighbours)
+        self.calls = OutgoingCalls(run, gate, router)
 
     def knows(self, url: httpx.URL) -> bool:
         """Return whether the URL belongs to a configured service."""

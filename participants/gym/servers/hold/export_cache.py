@@ -12,7 +12,7 @@ from quiesce.participants.gym.protocol.tracked import TrackedDict
 from quiesce.participants.gym.servers.hold.part import Export, Still
 
 
-class LastSeen(ABC):
+class ExportCache(ABC):
     """The base class for a server's cached view of the state that it saves.
 
     Args:

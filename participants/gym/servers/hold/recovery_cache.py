@@ -20,7 +20,7 @@ T = TypeVar("T")
 KEEP_S = 3600.0  # entries expire, because most belong to rollouts that are never recovered
 
 
-class Spares(Generic[T]):
+class RecoveryCache(Generic[T]):
     """Serves the recall route, and caches the records that it reads.
 
     Args:

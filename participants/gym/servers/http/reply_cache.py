@@ -25,7 +25,7 @@ _Body = tuple[tuple[_Text, ...], tuple[tuple[bytes, ...], ...]]  # texts, and ar
 _Kept = tuple[str, int, tuple[tuple[str, str], ...], _Body]
 
 
-class KeptReplies:
+class ReplyCache:
     """A cache of replies, which evicts the oldest when it exceeds `limits.KEPT_BYTES`.
 
     Each model reply may repeat the token ids of the whole conversation. So long arrays of ids are

@@ -25,7 +25,7 @@ _LF_BOUNDARY = re.compile(rb"\n\n")  # Many times as fast, where there is no CR.
 _LONGEST_BOUNDARY = 3  # bytes
 
 
-class Cutter:
+class EventSplitter:
     """Splits chunks of any size into complete events, each including its final empty line."""
 
     def __init__(self) -> None:

@@ -22,7 +22,7 @@ from quiesce.fsm.ports.outcome import Refused
 from quiesce.participants.data_plane.packed import PackedRow, SharedPrefix, put_capture
 from quiesce.participants.data_plane.plane import CaptureSink
 from quiesce.participants.data_plane.tokens import TOKEN_TYPE
-from quiesce.participants.error_log import Trouble
+from quiesce.participants.error_log import ThrottledLog
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.protocol.loose_json import json_of
 from quiesce.participants.gym.protocol.offload import offload_if
@@ -60,7 +60,7 @@ class Capture:
         self._name, self._sink = name, sink
         self._paths = model_inputs.checked_paths(keep_fields)
         self._warned: set[tuple[str, str]] = set()
-        self._writing = Trouble(log)
+        self._writing = ThrottledLog(log)
         self._puts_in_flight = 0
         self._next_put_ends: asyncio.Event | None = None  # None until the sink has accepted a row
 

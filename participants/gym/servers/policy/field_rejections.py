@@ -49,7 +49,7 @@ def kind_of(request: Mapping[str, Any]) -> Hashable:
 
 
 @define
-class Learned:
+class AcceptedLevel:
     """The level at which one kind of request is sent.
 
     Losing the tokens of many calls is worse than a few rejections, so fields are dropped slowly and

@@ -14,7 +14,7 @@ from quiesce.fsm.ports.daemons import to_daemon
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import Refused
 from quiesce.fsm.ports.store import Fence
-from quiesce.participants.error_log import Trouble
+from quiesce.participants.error_log import ThrottledLog
 from quiesce.participants.gym.client.client import to_their_ends
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.protocol.weights import CANNOT_FREEZE
@@ -64,7 +64,7 @@ class Freezer:
         self._marker = gate.root / f"frozen-by-{gate.part.name.replace('/', '-')}"
         self._last: asyncio.Task[None] | None = None
         self._freeze: _Freeze | None = None
-        self._trouble = Trouble(log)
+        self._trouble = ThrottledLog(log)
         self.frozen = False
 
     def recover(self) -> None:

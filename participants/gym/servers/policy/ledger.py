@@ -21,7 +21,7 @@ from quiesce.participants.gym.servers.hold.chunked_records import (
     part_key,
     put_together,
 )
-from quiesce.participants.gym.servers.hold.export_cache import LastSeen
+from quiesce.participants.gym.servers.hold.export_cache import ExportCache
 from quiesce.participants.gym.servers.hold.part import Export, Keyed, Read, own_line
 from quiesce.participants.gym.servers.policy.prompts import Prompts
 from quiesce.participants.gym.servers.policy.reply_stream import ReplyStream
@@ -144,7 +144,7 @@ _Numbered = tuple[int, Call]
 _Version = tuple[int, int, wire.Continuation]
 
 
-class LedgerPart(LastSeen):
+class LedgerPart(ExportCache):
     """Builds a policy server's part of a snapshot.
 
     Each ledger is saved up to the turn that its rollout's continuation names.

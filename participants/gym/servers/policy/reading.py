@@ -131,7 +131,7 @@ def is_aborted(known: ReplyFormat, body: bytes) -> bool:
 
 async def unless_aborted(known: ReplyFormat, pieces: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
     """Pass a stream on, but end it with an error if its generation was aborted."""
-    cutter, said = sse.Cutter(), list[Any]()
+    cutter, said = sse.EventSplitter(), list[Any]()
     async for piece in pieces:
         for event in cutter.feed(piece):
             said.append(sse.data_of(decodable(event)))
@@ -156,7 +156,7 @@ def _whole(reply: Reply, text: Shortened, asked: ModelRequest) -> ModelReply:
 
 async def _follow(response: httpx.Response, events: _Events) -> httpx.TransportError | None:
     """Feed the stream to `events`, and return the error if the connection was lost."""
-    cutter, lost = sse.Cutter(), None
+    cutter, lost = sse.EventSplitter(), None
     try:
         async with asyncio.timeout(None) as linger:
             async for piece in response.aiter_bytes():

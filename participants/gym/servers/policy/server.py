@@ -27,7 +27,7 @@ from quiesce.participants.gym.protocol.reply import Reply, body_digest, call_id,
 from quiesce.participants.gym.protocol.tracked import TrackedDict
 from quiesce.participants.gym.servers.hold.gate import Gate
 from quiesce.participants.gym.servers.hold.part import Export, Part, Read
-from quiesce.participants.gym.servers.hold.recovery_cache import Spares
+from quiesce.participants.gym.servers.hold.recovery_cache import RecoveryCache
 from quiesce.participants.gym.servers.hold.routes import ControlPlane, Route, inventory_route
 from quiesce.participants.gym.servers.hold.state import GateView
 from quiesce.participants.gym.servers.http import correction, limits
@@ -40,7 +40,7 @@ from quiesce.participants.gym.servers.http.asgi import (
     no_request,
 )
 from quiesce.participants.gym.servers.http.caller import Caller, call_in, caller_of
-from quiesce.participants.gym.servers.http.reply_cache import KeptReplies
+from quiesce.participants.gym.servers.http.reply_cache import ReplyCache
 from quiesce.participants.gym.servers.policy import ledger as ledgers
 from quiesce.participants.gym.servers.policy.asking import generates
 from quiesce.participants.gym.servers.policy.capture import Capture
@@ -120,7 +120,7 @@ class PolicyServer(Part[Ledger]):
         self._oldest_incarnation = 0
         self._heard = DeltaReceiver()
         self._part = ledgers.LedgerPart(self._ledgers, self._heard.books["continuations"])
-        self.gate, self._kept = Gate(self, root), KeptReplies()
+        self.gate, self._kept = Gate(self, root), ReplyCache()
         routes = routes_of(pause_routes)
         servers = model_servers_at(model_servers, self._upstream.client, routes)
         self._freezer = Freezer(self.gate, servers, routes)
@@ -128,9 +128,9 @@ class PolicyServer(Part[Ledger]):
             self.gate, servers, policy_version, versioned_fields or {}, reset_cache=reset_cache
         )
         self.gate.on_weights = self._follow_weights
-        self._spares = Spares[Ledger](self.gate, self._heed)
+        self._recovery_cache = RecoveryCache[Ledger](self.gate, self._heed)
         extra = {
-            recovery.RECALL: self._spares.route,
+            recovery.RECALL: self._recovery_cache.route,
             recovery.LINKS: Route(recovery.CheckLinks, self._check_links, answer=recovery.Links),
             recovery.INVENTORY: inventory_route(self._inventory),
             f"{wire.CHECKPOINT}/resume": Route(wire.Release, self._freezer.resume),
@@ -217,7 +217,7 @@ class PolicyServer(Part[Ledger]):
             raise Refused(
                 wire.CONFLICT, f"{call_id(number)} was answered before; its reply is gone"
             )
-        with self._spares.serving_call():
+        with self._recovery_cache.serving_call():
             await call.stream.opened()
             if (head := call.stream.head) is None:  # not streamed
                 return _answer(await _of(call.task))
@@ -490,7 +490,7 @@ class PolicyServer(Part[Ledger]):
     def activate(self, incarnation: int) -> None:
         for ledger in self._ledgers.entries.values():
             ledger.close()
-        self._oldest_incarnation, self._kept = incarnation, KeptReplies()
+        self._oldest_incarnation, self._kept = incarnation, ReplyCache()
         for ledger in self._staged.values():
             ledger.run = wire.RunId(incarnation, ledger.run.attempt_index + 1)
         self._ledgers.become(self._staged)

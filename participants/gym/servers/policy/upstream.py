@@ -20,7 +20,7 @@ from starlette.responses import Response, StreamingResponse
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import Refused
 from quiesce.fsm.ports.secrets import redacted_url
-from quiesce.participants.error_log import Trouble
+from quiesce.participants.error_log import ThrottledLog
 from quiesce.participants.gym.client.connections import (
     NEW_CONNECTION,
     Connections,
@@ -90,8 +90,8 @@ class Upstream:
         self._asks = asks
         self._headers = [(name.lower(), value) for name, value in self.client.headers.raw]
         self._url_below = functools.lru_cache(MAX_KINDS)(self._url_below_upstream)
-        self._learned = functools.lru_cache(MAX_KINDS)(lambda *_: field_rejections.Learned())
-        self._losing = Trouble(log)
+        self._learned = functools.lru_cache(MAX_KINDS)(lambda *_: field_rejections.AcceptedLevel())
+        self._losing = ThrottledLog(log)
         self._outside_calls = self._outside_calls_ended = 0  # calls without a rollout
 
     async def pass_on(self, request: Request, body: bytes) -> Response:

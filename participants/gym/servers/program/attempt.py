@@ -13,11 +13,11 @@ from quiesce.participants.gym.protocol.reply import Reply
 from quiesce.participants.gym.servers.hold.state import now_s
 from quiesce.participants.gym.servers.program.budget import OwnLimits
 from quiesce.participants.gym.servers.program.commands import Commands
-from quiesce.participants.gym.servers.program.history_guard import Memory
-from quiesce.participants.gym.servers.program.recorded_history import Past, Way
+from quiesce.participants.gym.servers.program.history_guard import HistoryGuard
+from quiesce.participants.gym.servers.program.recorded_history import RecordedHistory, ResumeMethod
 from quiesce.participants.gym.servers.program.requests import Request
 from quiesce.participants.gym.servers.program.runs import ProgramRun, log
-from quiesce.participants.gym.servers.program.saver import Saver, Setting
+from quiesce.participants.gym.servers.program.saver import Saver, ServerContext
 from quiesce.participants.gym.servers.program.stopwatch import STARTING
 from quiesce.participants.gym.servers.runs.calls import Calls, Outcome
 from quiesce.participants.gym.servers.runs.outages import failure_of, is_unsupported
@@ -30,7 +30,7 @@ PATIENCE_S = 120.0  # how long a replay waits for other conversations once one i
 NESTED_PATIENCE_S = 5.0  # the same, if shell commands may have made all remaining calls
 
 
-class Life:
+class ProgramAttempt:
     """One start of a program in a new sandbox. A run has one for each attempt to resume it.
 
     Args:
@@ -43,7 +43,12 @@ class Life:
     """
 
     def __init__(
-        self, run: ProgramRun, way: Way | None, setting: Setting, contents: Contents, own: OwnLimits
+        self,
+        run: ProgramRun,
+        way: ResumeMethod | None,
+        setting: ServerContext,
+        contents: Contents,
+        own: OwnLimits,
     ) -> None:
         self.name = f"{run.rollout_id[:40]}-{secrets.token_hex(6)}"
         self.run, self._way, self._setting, self._point = run, way, setting, run.saved.point
@@ -52,12 +57,12 @@ class Life:
         self.patterns, self._own_limits = setting.patterns, own
         self.mismatch: asyncio.Future[str] = asyncio.get_running_loop().create_future()
         self.live = asyncio.Event()  # set once the program is at or past its save point
-        self._calls = Calls(run, self.saver.gate, setting.neighbours)
+        self._calls = Calls(run, self.saver.gate, setting.router)
         self._steps = self._point.steps if self._point and way == "replay" else None
         self._step, self._putting = 0, asyncio.Lock()
-        self._memory = Memory(run.journal, run.restored, same_files=self._steps is not None)
+        self._memory = HistoryGuard(run.journal, run.restored, same_files=self._steps is not None)
         self._open_calls = () if self._point is None else self._point.open_calls
-        self.past = Past(run.journal, run.saved.record().entries, self._open_calls)
+        self.past = RecordedHistory(run.journal, run.saved.record().entries, self._open_calls)
         self.commands = Commands(run, self.saver, self.past, self.live)
         # The saved calls that the program hung up on, by `Request.end`.
         self._unheard: dict[str, Entry] = {}
@@ -127,8 +132,8 @@ class Life:
     def to_policy(
         self, method: str, target: bytes, headers: Mapping[str, str], body: bytes
     ) -> httpx.Request:
-        neighbours = self._setting.neighbours
-        url = neighbours.url_for(neighbours.policy, self.run.rollout_id, target)
+        router = self._setting.router
+        url = router.url_for(router.policy, self.run.rollout_id, target)
         return httpx.Request(method, url, headers=headers, content=body)
 
     def bypassed(self, sign: str) -> None:
@@ -179,7 +184,7 @@ class Life:
                 state = self._steps.state(number, contents)
                 await self._setting.sandbox.put(self.name, state, contents)
             except Exception as error:  # noqa: BLE001  the sandbox is user code
-                # Only the files at the save point must be right. `Memory` catches the rest.
+                # Only the files at the save point must be right. `HistoryGuard` catches the rest.
                 self._memory.same_files = False
                 log.info("%s is replayed on the files of another turn: %s", self.name, error)
 
@@ -232,7 +237,7 @@ class Life:
             self.check_own_limits()
             seen = self._memory.corrected(request)
             body = body if seen is request else json.dumps(seen.body).encode()
-            policy, nested = self._setting.neighbours.policy, bool(self.saver.commands)
+            policy, nested = self._setting.router.policy, bool(self.saver.commands)
             entry = self.run.journal.ask(policy, seen, nested=nested)
             self._memory.sent(request, entry.number)
             outcome = await self._ask(entry, self.to_policy("POST", target, headers, body))

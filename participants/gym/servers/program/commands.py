@@ -11,7 +11,7 @@ from typing import Literal
 
 from quiesce.participants.gym.protocol.reply import Reply
 from quiesce.participants.gym.servers.program.program_journal import SHELL
-from quiesce.participants.gym.servers.program.recorded_history import Past
+from quiesce.participants.gym.servers.program.recorded_history import RecordedHistory
 from quiesce.participants.gym.servers.program.runs import ProgramRun
 from quiesce.participants.gym.servers.program.saver import Saver
 from quiesce.participants.replay.journal import Entry, ReplayMismatch
@@ -38,7 +38,9 @@ class Commands:
         in_setup: Whether the program has yet to make its first model call.
     """
 
-    def __init__(self, run: ProgramRun, saver: Saver, past: Past, live: asyncio.Event) -> None:
+    def __init__(
+        self, run: ProgramRun, saver: Saver, past: RecordedHistory, live: asyncio.Event
+    ) -> None:
         self._run, self._saver, self._past, self._live = run, saver, past, live
         self.in_setup, self._room_bytes = True, RUN_BYTES
         self._of_setup = dict[str, bytes]()

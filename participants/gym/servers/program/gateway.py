@@ -36,12 +36,12 @@ from quiesce.participants.gym.servers.http.asgi import (
 )
 from quiesce.participants.gym.servers.policy.formats import PATHS, UNKNOWN, format_of
 from quiesce.participants.gym.servers.program import commands
-from quiesce.participants.gym.servers.program.attempt import Life
+from quiesce.participants.gym.servers.program.attempt import ProgramAttempt
 from quiesce.participants.gym.servers.program.budget import LimitReached
 from quiesce.participants.gym.servers.program.keep_alive import KeepAlive
 from quiesce.participants.gym.servers.program.requests import Request
 from quiesce.participants.gym.servers.runs.outages import failure_of
-from quiesce.participants.gym.servers.runs.service_router import Neighbours
+from quiesce.participants.gym.servers.runs.service_router import ServiceRouter
 from quiesce.participants.replay.journal import ReplayMismatch
 
 MAX_REQUESTS = 128  # concurrent requests per program
@@ -59,19 +59,19 @@ _STATUS = {"record": 201, "setup": 202, "unrecorded": 204}
 class _Guest:
     """A program that may use the gateway, and its requests in flight."""
 
-    life: Life
+    life: ProgramAttempt
     requests: set[asyncio.Task[Response]] = field(factory=set)
 
 
-class Door:
+class SandboxGateway:
     """The gateway's ASGI app."""
 
-    def __init__(self, neighbours: Neighbours) -> None:
-        self._neighbours = neighbours
+    def __init__(self, router: ServiceRouter) -> None:
+        self._neighbours = router
         self._guests: dict[str, _Guest] = {}
 
     @contextlib.asynccontextmanager
-    async def opened(self, life: Life) -> AsyncIterator[str]:
+    async def opened(self, life: ProgramAttempt) -> AsyncIterator[str]:
         """Admit a program and yield its key. On exit, cancel its requests and background tasks."""
         key = secrets.token_hex(16)
         self._guests[key] = guest = _Guest(life)
@@ -108,7 +108,7 @@ class Door:
         return task.result()
 
     async def _serve(
-        self, life: Life, path: str, incoming: Incoming, keep_alive: KeepAlive
+        self, life: ProgramAttempt, path: str, incoming: Incoming, keep_alive: KeepAlive
     ) -> Response:
         try:
             if incoming.method == "POST" and path.startswith("/commands"):
@@ -125,7 +125,7 @@ class Door:
             raise
 
     async def _model(
-        self, life: Life, path: str, incoming: Incoming, keep_alive: KeepAlive
+        self, life: ProgramAttempt, path: str, incoming: Incoming, keep_alive: KeepAlive
     ) -> Response:
         method, query = incoming.method, incoming.scope["query_string"]
         generates = method == "POST" and format_of(path) is not UNKNOWN
@@ -154,7 +154,7 @@ class Door:
             return _response(outcome)
         return error_answer(Refused(wire.UNREACHABLE, f"the policy server: {outcome.kind}"))
 
-    async def _pass_on(self, life: Life, request: httpx.Request) -> Response:
+    async def _pass_on(self, life: ProgramAttempt, request: httpx.Request) -> Response:
         """Forward a call that generates nothing. It is not recorded, so no hold delays it (H7)."""
         server = self._neighbours.server_for(self._neighbours.policy, life.run.rollout_id)
         try:
@@ -166,7 +166,7 @@ class Door:
         return _response(Reply(answer.status_code, headers_of(answer.headers.raw), body))
 
 
-async def _command(life: Life, path: str, incoming: Incoming) -> Response:
+async def _command(life: ProgramAttempt, path: str, incoming: Incoming) -> Response:
     """Serve the shell stand-in, which first asks how to run a command and then streams output."""
     if path == "/commands":
         arguments = await body_of(incoming, limits.CALL_BYTES)

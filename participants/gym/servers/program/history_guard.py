@@ -12,8 +12,8 @@ from typing import Any
 
 from attrs import frozen
 
-from quiesce.participants.gym.servers.program.main_conversation import MainLine
-from quiesce.participants.gym.servers.program.program_journal import Talk
+from quiesce.participants.gym.servers.program.main_conversation import MainConversation
+from quiesce.participants.gym.servers.program.program_journal import ProgramJournal
 from quiesce.participants.gym.servers.program.requests import (
     Request,
     adds_an_instruction,
@@ -40,7 +40,7 @@ class _Known:
     number: int
 
 
-class Memory:
+class HistoryGuard:
     """Compares a restored program's requests with the saved ones.
 
     While they are equal, the restore has not affected the program, and all its requests pass. Once
@@ -53,7 +53,7 @@ class Memory:
             that contain digits can only be noise, such as ids and durations.
     """
 
-    def __init__(self, talk: Talk, saved: Talk, *, same_files: bool) -> None:
+    def __init__(self, talk: ProgramJournal, saved: ProgramJournal, *, same_files: bool) -> None:
         self._talk, self._saved, self.same_files = talk, saved, same_files
         self._known: dict[str, _Known] = {}  # by `Request.end`
         self._tips = set[str]()  # the newest request of each conversation
@@ -82,7 +82,7 @@ class Memory:
         If the saved run shows that the program acts at a certain number of messages, it must do so
         again before its history grows past that number.
         """
-        line = MainLine(self._saved)
+        line = MainConversation(self._saved)
         self._max_items = line.summarized_at or math.inf
         if self._saved is not self._talk and line.tip != line.last:
             self._detour_after, self._detour_items = line.tip, self._saved.length(line.tip)

@@ -14,13 +14,13 @@ from typing import Any
 from quiesce.participants.gym.protocol.loose_json import mapping
 from quiesce.participants.gym.protocol.reply import Reply
 from quiesce.participants.gym.servers.program import replies
-from quiesce.participants.gym.servers.program.program_journal import Talk
+from quiesce.participants.gym.servers.program.program_journal import ProgramJournal
 from quiesce.participants.gym.servers.program.requests import adds_an_instruction, texts_in
 
 _SYSTEM = ("system", "developer")
 
 
-class MainLine:
+class MainConversation:
     """A program's main conversation, as its journal shows it.
 
     Attributes:
@@ -30,7 +30,7 @@ class MainLine:
             summary, or None if it never has.
     """
 
-    def __init__(self, talk: Talk) -> None:
+    def __init__(self, talk: ProgramJournal) -> None:
         self._talk = talk
         self.tip = self.last = self._last_turn = 0
         self.summarized_at: int | None = None

@@ -21,7 +21,7 @@ SHELL = "shell"  # the `server` of entries that are shell commands
 
 
 @frozen
-class Asked:
+class RequestDelta:
     """A request, stored in `Entry.asked` as its difference from an earlier one.
 
     Attributes:
@@ -41,11 +41,11 @@ class Asked:
     nested: bool
 
 
-class Talk(Journal):
+class ProgramJournal(Journal):
     """The journal of a program.
 
-    Unlike an agent loop, a program need not repeat its calls in order, so `Past` looks them up. The
-    constructor raises ValueError if the record's requests do not fit together.
+    Unlike an agent loop, a program need not repeat its calls in order, so `RecordedHistory` looks
+    them up. The constructor raises ValueError if the record's requests do not fit together.
     """
 
     def __init__(self, record: Record) -> None:
@@ -55,13 +55,13 @@ class Talk(Journal):
         self.left = 0
         answered = [call_number(e.call) for e in entries if e.call and e.outcome is not None]
         self._calls = max(answered, default=0)
-        self._asked: dict[int, Asked] = {}
+        self._asked: dict[int, RequestDelta] = {}
         self._prefixes: dict[int, tuple[str, ...]] = {}  # digests of the new items, by entry
         self._first: dict[str, int] = {}  # the entry that introduced each prefix digest
         for entry in entries:
             if entry.call is not None:
                 where = f"the request of {entry.call}"
-                self._note(entry.number, strict.read(Asked, json.loads(entry.asked), where))
+                self._note(entry.number, strict.read(RequestDelta, json.loads(entry.asked), where))
 
     def ask(self, policy: str, request: Request, *, nested: bool) -> Entry:
         """Add an entry for a new model call."""
@@ -71,7 +71,7 @@ class Talk(Journal):
         after = self._first[request.prefixes[kept - 1]] if kept else 0
         head = None if after and self.head(after) == request.head else request.head
         items = list(map(without_cache_marks, request.items[kept:]))
-        asked = Asked(after, kept, items, head, request.tools, nested)
+        asked = RequestDelta(after, kept, items, head, request.tools, nested)
         entry = self.issue(policy, "POST", request.path, request.key, model=True)
         said = asdict(asked, recurse=False)
         entry = evolve(entry, asked=json.dumps(said, separators=(",", ":")))
@@ -79,7 +79,7 @@ class Talk(Journal):
         self._note(entry.number, asked)
         return entry
 
-    def _note(self, number: int, asked: Asked) -> None:
+    def _note(self, number: int, asked: RequestDelta) -> None:
         before = self._prefix(asked.after, asked.kept)
         self._asked[number], self._prefixes[number] = asked, prefixes_of(asked.items, before)
         self._first |= dict.fromkeys(self._prefixes[number], number)
@@ -137,7 +137,7 @@ class Talk(Journal):
             items[asked.kept :] = asked.items
         return items
 
-    def _ancestry(self, number: int) -> Iterable[Asked]:
+    def _ancestry(self, number: int) -> Iterable[RequestDelta]:
         while number:
             yield (asked := self._asked[number])
             number = asked.after

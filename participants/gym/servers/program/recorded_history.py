@@ -7,15 +7,15 @@ from collections.abc import Collection, Sequence
 from typing import Literal
 
 from quiesce.participants.gym.protocol.reply import Reply
-from quiesce.participants.gym.servers.program.main_conversation import MainLine
-from quiesce.participants.gym.servers.program.program_journal import SHELL, Talk
+from quiesce.participants.gym.servers.program.main_conversation import MainConversation
+from quiesce.participants.gym.servers.program.program_journal import SHELL, ProgramJournal
 from quiesce.participants.gym.servers.program.requests import Request, without_cache_marks
 from quiesce.participants.replay.journal import Entry, ReplayMismatch
 
-Way = Literal["replay", "handoff"]
+ResumeMethod = Literal["replay", "handoff"]
 
 
-class Past:
+class RecordedHistory:
     """The recorded history that a restored program has yet to repeat.
 
     Args:
@@ -27,7 +27,9 @@ class Past:
         last_command: The entry number of the last command that was answered from the record.
     """
 
-    def __init__(self, talk: Talk, entries: Sequence[Entry], open_calls: Collection[int]) -> None:
+    def __init__(
+        self, talk: ProgramJournal, entries: Sequence[Entry], open_calls: Collection[int]
+    ) -> None:
         self._talk, self._open_calls = talk, open_calls
         calls = [entry for entry in entries if entry.call is not None]
         self.left = [e for e in calls if e.number in open_calls or e.outcome is not None]
@@ -81,7 +83,7 @@ class Past:
                 f"it asks {request.path} with the tools {request.tools}, and the saved history is "
                 f"for {entry.route} with {tools}"
             )
-        if MainLine(talk).tip != entry.number:
+        if MainConversation(talk).tip != entry.number:
             raise ReplayMismatch(f"{entry.call} is not of the conversation that it begins with")
         self.left.clear()
         return entry

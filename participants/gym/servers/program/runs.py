@@ -9,7 +9,7 @@ from attrs import evolve
 
 from quiesce.fsm.ports.logs import logger
 from quiesce.participants.gym.protocol import wire
-from quiesce.participants.gym.servers.program.program_journal import Talk
+from quiesce.participants.gym.servers.program.program_journal import ProgramJournal
 from quiesce.participants.gym.servers.program.saved import SavedProgram, SavePoint
 from quiesce.participants.gym.servers.program.stopwatch import RETRYING, Stopwatch
 from quiesce.participants.gym.servers.runs.rollout_states import RETRY, Run, SavedRun
@@ -32,13 +32,13 @@ class ProgramRun(Run):
         restored: The journal that the run was restored with. Falling back does not change it.
     """
 
-    journal: Talk
+    journal: ProgramJournal
 
     def __init__(
         self, request: wire.RunRequest, saved: SavedRun | None, stir: Callable[[str], None]
     ) -> None:
         record = _NOTHING if saved is None else saved.record()
-        super().__init__(request, Talk(record), stir)
+        super().__init__(request, ProgramJournal(record), stir)
         self.restored, self.stopwatch = self.journal, Stopwatch()
         self.newest: State | None = None
         self.copying: asyncio.Task[None] | None = None
@@ -88,7 +88,7 @@ class ProgramRun(Run):
         )
         record = evolve(record, entries=entries)
         # Call ids will be reused, which the policy server allows in a recovery.
-        whole, self.journal, self.recovering = self.journal, Talk(record), True
+        whole, self.journal, self.recovering = self.journal, ProgramJournal(record), True
         self.journal.note_going_back(whole)
         self._stand(record, point)
 

@@ -19,11 +19,16 @@ from quiesce.fsm.ports import strict
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.protocol.tracked import TrackedDict
 from quiesce.participants.gym.servers.hold.part import Export, Keyed, Read, own_line
-from quiesce.participants.gym.servers.program.program_journal import Talk
-from quiesce.participants.gym.servers.program.recorded_history import Way
-from quiesce.participants.gym.servers.program.turn_files import Steps
+from quiesce.participants.gym.servers.program.program_journal import ProgramJournal
+from quiesce.participants.gym.servers.program.recorded_history import ResumeMethod
+from quiesce.participants.gym.servers.program.turn_files import TurnFiles
 from quiesce.participants.gym.servers.runs import saved as of_runs
-from quiesce.participants.gym.servers.runs.rollout_states import KeptResult, Known, Run, SavedRun
+from quiesce.participants.gym.servers.runs.rollout_states import (
+    RetainedResult,
+    RolloutState,
+    Run,
+    SavedRun,
+)
 from quiesce.participants.sandbox.contents import Contents
 from quiesce.participants.sandbox.port import State
 
@@ -46,10 +51,10 @@ class SavePoint:
     state: State
     contents: Contents
     open_calls: tuple[int, ...]
-    ways: tuple[Way, ...]
+    ways: tuple[ResumeMethod, ...]
     entries: int = 0
     active_s: float = 0.0
-    steps: Steps | None = None
+    steps: TurnFiles | None = None
     fallback: SavePoint | None = None
 
     def with_fallbacks(self) -> list[SavePoint]:
@@ -82,7 +87,7 @@ class _Place:
     state: Any
     external: bool
     open_calls: tuple[int, ...]
-    ways: tuple[Way, ...]
+    ways: tuple[ResumeMethod, ...]
     entries: int = 0
     active_s: float = 0.0
     steps: _Steps | None = None
@@ -116,7 +121,7 @@ class _Content:
 class ProgramPart(of_runs.AgentPart):
     """Builds a program server's part of a snapshot."""
 
-    def __init__(self, known: TrackedDict[Known]) -> None:
+    def __init__(self, known: TrackedDict[RolloutState]) -> None:
         super().__init__(known, saves_runs=True)
         self.points = TrackedDict[SavePoint]()
         self._contents = TrackedDict[None]()  # by `<rollout>/<digest>`; contents never change
@@ -145,7 +150,7 @@ class ProgramPart(of_runs.AgentPart):
         else:
             self.points.put(name, point)
 
-    def share(self, file: str, restored: Mapping[str, Known]) -> dict[str, Any]:
+    def share(self, file: str, restored: Mapping[str, RolloutState]) -> dict[str, Any]:
         if file != CONTENTS:
             return super().share(file, restored)
         return {
@@ -199,7 +204,7 @@ def _place(point: SavePoint) -> _Place:
 
 def checked(
     read: Read, new_contents: Callable[[], Contents] | None = None
-) -> tuple[dict[str, SavedRun | KeptResult], wire.Report]:
+) -> tuple[dict[str, SavedRun | RetainedResult], wire.Report]:
     """Read and validate a saved part, and return its rollouts and a report. Raises ValueError.
 
     Without `new_contents`, file contents are verified but not retained.
@@ -218,7 +223,7 @@ def checked(
 
 def _check(saved: SavedRun, point: SavePoint | None) -> None:
     record = saved.record()
-    Talk(record)
+    ProgramJournal(record)
     calls = {entry.number for entry in record.entries if entry.call is not None}
     if point is None and record.entries:
         raise ValueError(f"{saved.rollout_id}: a journal, and no save point")
@@ -260,7 +265,7 @@ def _save_point(place: _Place, digests: frozenset[str], contents: Contents) -> S
     state, steps = State(place.state, digests, place.external), None
     if place.steps is not None:
         home = State(place.steps.home, digests, external=False)
-        steps = Steps(home, dict(place.steps.states), digests, place.steps.replaced_bytes)
+        steps = TurnFiles(home, dict(place.steps.states), digests, place.steps.replaced_bytes)
     return SavePoint(
         state, contents, place.open_calls, place.ways, place.entries, place.active_s, steps
     )

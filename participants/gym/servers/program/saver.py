@@ -15,12 +15,12 @@ from quiesce.participants.gym.servers.program import turn_files
 from quiesce.participants.gym.servers.program.budget import Budget, Limits
 from quiesce.participants.gym.servers.program.conversations import Conversations
 from quiesce.participants.gym.servers.program.lost_calls import LostCalls
-from quiesce.participants.gym.servers.program.main_conversation import MainLine
+from quiesce.participants.gym.servers.program.main_conversation import MainConversation
 from quiesce.participants.gym.servers.program.patterns import CommandPatterns
-from quiesce.participants.gym.servers.program.recorded_history import Way
+from quiesce.participants.gym.servers.program.recorded_history import ResumeMethod
 from quiesce.participants.gym.servers.program.runs import ProgramRun
 from quiesce.participants.gym.servers.program.saved import SavePoint
-from quiesce.participants.gym.servers.runs.service_router import Neighbours
+from quiesce.participants.gym.servers.runs.service_router import ServiceRouter
 from quiesce.participants.sandbox.contents import Contents
 from quiesce.participants.sandbox.port import IncompleteState, Sandbox, State
 
@@ -29,15 +29,15 @@ UNSAVED_TURNS = 10  # turns without a save point before a warning is logged
 
 
 @frozen
-class Setting:
+class ServerContext:
     """What all programs of one server share. `saved` is called with each state of a sandbox."""
 
     sandbox: Sandbox
     gate: Gate
-    neighbours: Neighbours
+    router: ServiceRouter
     counts: Counter[str]
     saved: Callable[[State], None]
-    resume: tuple[Way, ...]
+    resume: tuple[ResumeMethod, ...]
     limits: Limits
     patterns: CommandPatterns
 
@@ -52,14 +52,16 @@ class Saver:
         replayable: Whether all of the program's commands are in the journal.
     """
 
-    def __init__(self, run: ProgramRun, name: str, setting: Setting, contents: Contents) -> None:
+    def __init__(
+        self, run: ProgramRun, name: str, setting: ServerContext, contents: Contents
+    ) -> None:
         self._run, self._name, self._setting, self.contents = run, name, setting, contents
         self.gate = setting.gate.seen_by(run.during_pause)
         self.calls, self.commands = set[int](), dict[int, str]()
         self.conversations, point = Conversations(), run.saved.point
         self.replayable = point is None or "replay" in point.ways
         self.lost_calls, self.budget = LostCalls(), Budget(run, setting.limits)
-        self._main_line, self._failure = MainLine(run.journal), ""
+        self._main_line, self._failure = MainConversation(run.journal), ""
 
     def _all_wait(self) -> bool:
         # The journal records neither condition, so a restored program would escape it.
@@ -112,7 +114,7 @@ class Saver:
         self._setting.saved(state)
         return state
 
-    async def _steps(self, number: int) -> turn_files.Steps | None:
+    async def _steps(self, number: int) -> turn_files.TurnFiles | None:
         """Return the files of all turns so far, or None if any turn's were not retained (P20)."""
         sandbox, last = self._setting.sandbox, self._run.saved.point
         is_of_use = self.replayable and "replay" in self._setting.resume
@@ -122,7 +124,7 @@ class Saver:
             return None
         if (parts := await sandbox.split(self._name, self.contents)) is None:
             return None
-        before = (last and last.steps) or turn_files.Steps(parts[0])
+        before = (last and last.steps) or turn_files.TurnFiles(parts[0])
         now = await to_daemon(before.then, number, *parts, self.contents)
         if now.replaced_bytes <= turn_files.MAX_BYTES:
             return now
@@ -137,7 +139,7 @@ class Saver:
         """Fill in the ways to resume from this save point, and fallbacks for the missing ones."""
         self._main_line.update()
         can_hand_off = point.open_calls == (self._main_line.tip,)
-        possible: dict[Way, bool] = {"replay": self.replayable, "handoff": can_hand_off}
+        possible: dict[ResumeMethod, bool] = {"replay": self.replayable, "handoff": can_hand_off}
         ways = tuple(way for way in possible if possible[way])
         missing = set(self._setting.resume).difference(ways)
         return evolve(point, ways=ways, fallback=_newest_with(missing, self._run.saved.point))
@@ -152,7 +154,7 @@ class Saver:
             self._run.warn("behind", f"a restore would repeat its last {turns} turns: {why}")
 
 
-def _newest_with(ways: Collection[Way], point: SavePoint | None) -> SavePoint | None:
+def _newest_with(ways: Collection[ResumeMethod], point: SavePoint | None) -> SavePoint | None:
     """Return the newest save point for each of these ways, linked by `fallback` (P18)."""
     if point is None or not ways:
         return None

@@ -24,20 +24,20 @@ from quiesce.participants.gym.servers.hold.routes import Route
 from quiesce.participants.gym.servers.http.asgi import LOOPBACK, address_of, log_raised
 from quiesce.participants.gym.servers.http.listening import serving
 from quiesce.participants.gym.servers.program import saved
-from quiesce.participants.gym.servers.program.attempt import Life
+from quiesce.participants.gym.servers.program.attempt import ProgramAttempt
 from quiesce.participants.gym.servers.program.budget import Limit, Limits, OwnLimits
 from quiesce.participants.gym.servers.program.command_line import Command, CommandLine, arguments_of
-from quiesce.participants.gym.servers.program.gateway import Door
+from quiesce.participants.gym.servers.program.gateway import SandboxGateway
 from quiesce.participants.gym.servers.program.patterns import CommandPatterns
-from quiesce.participants.gym.servers.program.recorded_history import Way
+from quiesce.participants.gym.servers.program.recorded_history import ResumeMethod
 from quiesce.participants.gym.servers.program.runs import ProgramRun, log
-from quiesce.participants.gym.servers.program.saver import Setting
-from quiesce.participants.gym.servers.program.state_gc import Forgetting
+from quiesce.participants.gym.servers.program.saver import ServerContext
+from quiesce.participants.gym.servers.program.state_gc import StateCollector
 from quiesce.participants.gym.servers.program.stopwatch import HELD
 from quiesce.participants.gym.servers.runs import outages
-from quiesce.participants.gym.servers.runs.rollout_states import GATE, KeptResult, SavedRun
+from quiesce.participants.gym.servers.runs.rollout_states import GATE, RetainedResult, SavedRun
 from quiesce.participants.gym.servers.runs.server import RunServer
-from quiesce.participants.gym.servers.runs.service_router import Neighbours
+from quiesce.participants.gym.servers.runs.service_router import ServiceRouter
 from quiesce.participants.replay.journal import ReplayMismatch
 from quiesce.participants.sandbox.contents import Contents
 from quiesce.participants.sandbox.port import Exit, Launch, Program, Sandbox, SandboxError, State
@@ -136,7 +136,7 @@ class ProgramServer(RunServer[ProgramRun]):
         reward: Callable[[Finished], Any] | None = None,
         env: Mapping[str, Any] | None = None,
         files: Mapping[str, str] | None = None,
-        resume: Way | Sequence[Way] = ("replay", "handoff"),
+        resume: ResumeMethod | Sequence[ResumeMethod] = ("replay", "handoff"),
         max_turns: int | None = None,
         max_tokens: int | None = None,
         max_active_s: float | None = None,
@@ -151,9 +151,9 @@ class ProgramServer(RunServer[ProgramRun]):
     ) -> None:
         self._ways = (resume,) if isinstance(resume, str) else tuple(resume)
         for way in self._ways:
-            check_choice("resume", way, Way)
+            check_choice("resume", way, ResumeMethod)
         _check(sandbox, reward, door_host)
-        super().__init__(name, Neighbours(servers, inner, policy), root, token, run_token)
+        super().__init__(name, ServiceRouter(servers, inner, policy), root, token, run_token)
         self._command_line = CommandLine.of(command, env or {}, files or {})
         self._sandbox, self._reward, self.counts = sandbox, reward, Counter[str]()
         folder = None if scratch is None else Path(scratch).expanduser().absolute()
@@ -162,13 +162,13 @@ class ProgramServer(RunServer[ProgramRun]):
         self._new_contents = partial(Contents, folder)
         self._part = self._programs = saved.ProgramPart(self._known)
         service = placement.service_of(name)
-        self._forgetting = Forgetting(sandbox, root_path(root), service, folder, self._states)
-        self._setting = Setting(
+        self._forgetting = StateCollector(sandbox, root_path(root), service, folder, self._states)
+        self._setting = ServerContext(
             sandbox, self.gate, self._neighbours, self.counts, self._forgetting.note, self._ways,
             Limits(max_turns, max_tokens, max_active_s),
             CommandPatterns.of(random_names, helper_commands),
         )  # fmt: skip
-        self._door, self._door_address = Door(self._neighbours), (door_port, door_host)
+        self._door, self._door_address = SandboxGateway(self._neighbours), (door_port, door_host)
         self._door_url, self._listening = "", contextlib.AsyncExitStack()
         self._busy = set[asyncio.Task[Any]]()  # tasks that own a sandbox
         self.app.routes[f"{wire.CHECKPOINT}/status"] = Route(wire.Control, self._status)
@@ -280,11 +280,11 @@ class ProgramServer(RunServer[ProgramRun]):
         kept = len(run.saved.journal.committed())
         log.warning("%s falls back from turn %d to turn %d: %s", run.rollout_id, turns, kept, why)
 
-    async def _live(self, run: ProgramRun, way: Way | None) -> Any:
+    async def _live(self, run: ProgramRun, way: ResumeMethod | None) -> Any:
         """Start the program once and return its result. Raises ReplayMismatch or _Unfaithful."""
         point, own = run.saved.point, OwnLimits.of(self._command_line, run.task)
         contents = point.contents if point else self._new_contents()
-        life = Life(run, way, self._setting, contents, own)
+        life = ProgramAttempt(run, way, self._setting, contents, own)
         if way == "handoff" and self._setting.limits.max_turns is None:
             self._warn(
                 "a handoff resets any limit that the program keeps on its turns or cost. If it has "
@@ -311,7 +311,9 @@ class ProgramServer(RunServer[ProgramRun]):
         finally:
             await self._stop(life.name)
 
-    async def _start_program(self, life: Life, launch: Launch, contents: Contents) -> Program:
+    async def _start_program(
+        self, life: ProgramAttempt, launch: Launch, contents: Contents
+    ) -> Program:
         state = life.first_state
         try:
             program = await self._sandbox.start(launch, state, contents)
@@ -394,7 +396,7 @@ class ProgramServer(RunServer[ProgramRun]):
         self._part.look()
         return self._part.export()
 
-    def check(self, read: Read) -> tuple[dict[str, SavedRun | KeptResult], wire.Report]:
+    def check(self, read: Read) -> tuple[dict[str, SavedRun | RetainedResult], wire.Report]:
         return saved.checked(read, self._new_contents)
 
     def activate(self, incarnation: int) -> None:
@@ -410,14 +412,14 @@ class ProgramServer(RunServer[ProgramRun]):
         """Yield the sandbox states that may still go into a snapshot."""
         yield from (run.newest for run in self._running() if run.newest is not None)
         standing = [run.kept or run.standing() for run in self._runs() if run.kept or not run.over]
-        waiting = (*self._staged.values(), *self._spares.by_rollout.values())
+        waiting = (*self._staged.values(), *self._recovery_cache.by_rollout.values())
         known = (*standing, *self._known.entries.values(), *waiting)
         points = [one.point for one in known if isinstance(one, saved.SavedProgram) and one.point]
         for newest in (*self._programs.points.entries.values(), *points):
             yield from (point.state for point in newest.with_fallbacks())
 
 
-async def _wait(life: Life, program: Program) -> Exit:
+async def _wait(life: ProgramAttempt, program: Program) -> Exit:
     """Wait until the program ends, or until its grace period after a limit is over.
 
     Raises ReplayMismatch or SandboxError.
@@ -437,7 +439,7 @@ async def _wait(life: Life, program: Program) -> Exit:
     raise ReplayMismatch(life.mismatch.result())
 
 
-def _limit_of(life: Life, ended: Exit) -> Limit | None:
+def _limit_of(life: ProgramAttempt, ended: Exit) -> Limit | None:
     """Return the limit that ended the program, if any.
 
     A failure with no turns left counts as `max_turns`, because a program that has the same limit of
@@ -447,7 +449,7 @@ def _limit_of(life: Life, ended: Exit) -> Limit | None:
     return life.budget.reached or ("max_turns" if stopped_itself else None)
 
 
-def _check_end(life: Life, ended: Exit) -> None:
+def _check_end(life: ProgramAttempt, ended: Exit) -> None:
     """Raise ReplayMismatch, Outage or _NoTurn if the program's end must not get a reward."""
     if not life.live.is_set():
         raise ReplayMismatch(f"it ended with code {ended.code} before it reached its save point")

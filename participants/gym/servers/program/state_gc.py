@@ -23,7 +23,7 @@ from quiesce.storage.format import names
 log = logger("quiesce.gym.program")
 
 
-class Forgetting:
+class StateCollector:
     """The garbage collector for a sandbox's external states.
 
     Args:

@@ -27,7 +27,7 @@ class Splitting(Protocol):
 
 
 @frozen
-class Steps:
+class TurnFiles:
     """The files of a rollout at each of its save points so far.
 
     Attributes:
@@ -45,14 +45,14 @@ class Steps:
     replaced_bytes: int = 0
     newest: frozenset[str] = frozenset()
 
-    def then(self, number: int, home: State, files: State, contents: Contents) -> Steps:
+    def then(self, number: int, home: State, files: State, contents: Contents) -> TurnFiles:
         """Return a copy with one more step. This reads and writes `contents`, so it blocks."""
         digest, states = contents.add(json.dumps(files.value).encode()), dict(self.states)
         if not states or states[max(states)] != digest:
             states[number] = digest
         newest = files.contents | {digest}
         replaced_bytes = sum(len(contents.get(old)) for old in self.newest - newest)
-        return Steps(
+        return TurnFiles(
             home, states, self.contents | newest, self.replaced_bytes + replaced_bytes, newest
         )
 

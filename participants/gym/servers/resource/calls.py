@@ -20,7 +20,7 @@ class Outlived(Exception):
     """A call has ended, but its run was ended first, as by a restore."""
 
 
-class Calls:
+class CallTracker:
     """Tracks the calls in flight.
 
     Attributes:

@@ -15,7 +15,7 @@ log = logger("quiesce.gym.resource")
 
 
 @frozen
-class States:
+class CodecAdapter:
     """Wraps an optional codec, and limits its errors to one session unless state is shared."""
 
     codec: SessionCodec | None

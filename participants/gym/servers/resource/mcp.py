@@ -77,12 +77,12 @@ class _RefusingSend:
 
     def __init__(self, app: App, scope: Any, send: Any) -> None:
         self._app, self._scope, self._send = app, scope, send
-        self._events: sse.Cutter | None = None
+        self._events: sse.EventSplitter | None = None
 
     async def __call__(self, message: Any) -> None:
         if message["type"] == "http.response.start":
             kind = dict(message.get("headers", ())).get(b"content-type", b"")
-            self._events = sse.Cutter() if kind.startswith(b"text/event-stream") else None
+            self._events = sse.EventSplitter() if kind.startswith(b"text/event-stream") else None
         elif self._events is not None:
             kept = [
                 e for e in self._events.feed(message.get("body", b"")) if await self._hands_on(e)

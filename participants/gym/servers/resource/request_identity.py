@@ -31,7 +31,7 @@ def headers_in(scope: Mapping[str, Any]) -> dict[str, str]:
 
 
 @frozen
-class Asking:
+class RequestIdentity:
     """Identifies a request, and the session state that it expects.
 
     Attributes:
@@ -46,7 +46,7 @@ class Asking:
     chain: str
 
     @classmethod
-    def of(cls, request: ToolRequest) -> Asking:
+    def of(cls, request: ToolRequest) -> RequestIdentity:
         headers, scope, body = request.headers, request.scope, request.body
         where = f"{scope['method']} {scope['path']}?".encode() + scope["query_string"]
         return cls(
@@ -56,9 +56,9 @@ class Asking:
             headers.get(recovery.EXPECT_CHAIN, ""),
         )
 
-    def on(self, session: Session) -> Asking:
+    def on(self, session: Session) -> RequestIdentity:
         """Return a copy with the session's current revision and chain."""
-        return Asking(self.request_id, self.digest, session.revision, session.chain)
+        return RequestIdentity(self.request_id, self.digest, session.revision, session.chain)
 
     def __str__(self) -> str:
         return f"{self.digest} {self.revision} {self.chain}"

@@ -41,7 +41,7 @@ _OF_THE_CALL = frozenset(
 )
 
 
-class AnsweredOtherwise(Exception):
+class SessionDiverged(Exception):
     """The app responded differently in a replay, so the session cannot be rebuilt.
 
     Attributes:
@@ -88,11 +88,11 @@ NOTHING_ASKED = SavedLog(Beginning("", 0, 0))
 
 
 @frozen
-class Asked(History[LoggedRequest]):
+class LoggedRequests(History[LoggedRequest]):
     """An immutable copy of a request log, or of the part that was added since an earlier copy."""
 
     @classmethod
-    def of(cls, log: SavedLog, kept: tuple[int, int] = (0, 0)) -> Asked:
+    def of(cls, log: SavedLog, kept: tuple[int, int] = (0, 0)) -> LoggedRequests:
         reads = {"": log.reads} if log.reads.looks else {}  # otherwise the reads are unchanged
         return cls(log.beginning, log.asked, reads=reads, kept=kept)
 
@@ -143,11 +143,11 @@ class RequestLog:
         """Whether saved requests have yet to be replayed to the app."""
         return self._saved is not None
 
-    def record(self) -> Asked:
+    def record(self) -> LoggedRequests:
         if self._saved is not None:
-            return Asked.of(self._saved)
+            return LoggedRequests.of(self._saved)
         reads = {} if self._sources is None else {"": self._sources.reads()}
-        return Asked(self._beginning, tuple(self._asked), reads=reads)
+        return LoggedRequests(self._beginning, tuple(self._asked), reads=reads)
 
     def clock_and_random_here(self) -> ClockAndRandom | None:
         """Return the sources for the patched clock and random functions, while a request runs."""
@@ -181,7 +181,7 @@ class RequestLog:
         for number, asked in enumerate(saved.asked, start=1):
             reply, _ = await self._handle(app, _scope(scope, asked), asked)
             if not _is_as_before(reply, scope, asked):
-                raise AnsweredOtherwise(
+                raise SessionDiverged(
                     f"{asked.method} {asked.path}, request {number} of {len(saved.asked)}, "
                     f"returned a different response (HTTP {reply.status}) when it was sent again. "
                     f"{_why(scope, asked)}",

@@ -7,7 +7,7 @@ import hashlib
 
 from quiesce.participants.gym.protocol import recovery
 from quiesce.participants.gym.protocol.reply import Reply
-from quiesce.participants.gym.servers.resource.codec_adapter import States
+from quiesce.participants.gym.servers.resource.codec_adapter import CodecAdapter
 from quiesce.participants.gym.servers.resource.request_log import RequestLog
 from quiesce.participants.gym.servers.resource.sessions import Session
 
@@ -32,7 +32,7 @@ def with_chain(reply: Reply, chain: str) -> Reply:
 
 
 def rewind(
-    rollout_id: str, session: Session, spare: Session | None, limit: int, states: States
+    rollout_id: str, session: Session, spare: Session | None, limit: int, states: CodecAdapter
 ) -> bool:
     """Rewind the session to revision `limit` or earlier, and return whether it changed.
 

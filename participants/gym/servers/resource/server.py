@@ -26,7 +26,7 @@ from quiesce.participants.gym.protocol.reply import Reply
 from quiesce.participants.gym.protocol.tracked import TrackedDict
 from quiesce.participants.gym.servers.hold.gate import Gate
 from quiesce.participants.gym.servers.hold.part import Export, Part, Read
-from quiesce.participants.gym.servers.hold.recovery_cache import Spares
+from quiesce.participants.gym.servers.hold.recovery_cache import RecoveryCache
 from quiesce.participants.gym.servers.hold.routes import ControlPlane, Route, inventory_route
 from quiesce.participants.gym.servers.hold.state import GateView
 from quiesce.participants.gym.servers.http import limits
@@ -39,21 +39,21 @@ from quiesce.participants.gym.servers.http.asgi import (
     log_raised,
 )
 from quiesce.participants.gym.servers.http.caller import Caller, caller_of, number_in
-from quiesce.participants.gym.servers.http.reply_cache import KeptReplies
+from quiesce.participants.gym.servers.http.reply_cache import ReplyCache
 from quiesce.participants.gym.servers.http.sse import subscribes
 from quiesce.participants.gym.servers.resource import sessions as saved
-from quiesce.participants.gym.servers.resource.calls import Calls, Outlived
-from quiesce.participants.gym.servers.resource.codec_adapter import States
+from quiesce.participants.gym.servers.resource.calls import CallTracker, Outlived
+from quiesce.participants.gym.servers.resource.codec_adapter import CodecAdapter
 from quiesce.participants.gym.servers.resource.mcp import is_handshake, refusing_questions
 from quiesce.participants.gym.servers.resource.request_identity import (
-    Asking,
+    RequestIdentity,
     ToolRequest,
     answer_of,
     at_revision,
     headers_in,
     named_apart,
 )
-from quiesce.participants.gym.servers.resource.request_log import AnsweredOtherwise, RequestLog
+from quiesce.participants.gym.servers.resource.request_log import RequestLog, SessionDiverged
 from quiesce.participants.gym.servers.resource.rewinding import chained, rewind, with_chain
 from quiesce.participants.gym.servers.resource.sessions import Answer, Mode, Session, SessionCodec
 
@@ -117,26 +117,28 @@ class ResourceServer(Part[Session]):
         if (self.mode, isolation) == ("replay", "shared"):
             raise ValueError(f"{name}: shared state is not made again session by session")
         self._forkable = forkable
-        self.name, self.isolation, self._states = name, isolation, States(codec, isolation)
+        self.name, self.isolation, self._states = name, isolation, CodecAdapter(codec, isolation)
         self._sessions = TrackedDict[Session]()
         shared = self.isolation == "shared"
         self._part = saved.SessionsPart(self._sessions, codec, self.mode, shared=shared)
         self._left_out: dict[str, object] = {}  # the call that each left-out rollout is stuck in
         self._staged = {}
-        self._calls, self._kept = Calls(), KeptReplies()
+        self._calls, self._kept = CallTracker(), ReplyCache()
         self._unmarked = 0  # number of calls in flight that belong to no rollout
         self._retiring: dict[str, asyncio.Task[None]] = {}
         self._frozen = False
         self._oldest_incarnation = 0
         self._used, self._life = False, next(self._lives)
         self.gate = Gate(self, root)
-        self._spares = Spares[Session](self.gate, self._heed, lambda session: session.revision)
+        self._recovery_cache = RecoveryCache[Session](
+            self.gate, self._heed, lambda session: session.revision
+        )
         self._reads = frozenset([reads] if isinstance(reads, str) else reads)
         self.inner, self._codec, self._format_version = app, codec, format_version
         self._tasks: set[asyncio.Task[Response]] = set()
         extra = {
             wire.RETIRE: Route(wire.Retire, self._retire, limits.LISTS_BYTES),
-            recovery.RECALL: self._spares.route,
+            recovery.RECALL: self._recovery_cache.route,
             recovery.INVENTORY: inventory_route(self._inventory),
             branching.LOOKUP: Route(branching.Lookup, self._lookup, answer=branching.Copy),
             branching.OFFER: Route(branching.Offer, self._offer, limits.LISTS_BYTES),
@@ -219,7 +221,7 @@ class ResourceServer(Part[Session]):
 
     async def _alone(self, caller: Caller, request: ToolRequest) -> Response:
         rollout_id, session = caller.rollout_id, self._session_of(caller)
-        with self._spares.serving_call():
+        with self._recovery_cache.serving_call():
             try:
                 self._sessions.stir(rollout_id)
                 return await self._calls.run(rollout_id, self._locked(caller, session, request))
@@ -243,7 +245,7 @@ class ResourceServer(Part[Session]):
         return known
 
     async def _locked(self, caller: Caller, session: Session, request: ToolRequest) -> Response:
-        rollout_id, asking, body = caller.rollout_id, Asking.of(request), request.body
+        rollout_id, asking, body = caller.rollout_id, RequestIdentity.of(request), request.body
         if caller.begins_anew(session.run, session.lineage):
             self._states.drop(rollout_id)
             self._kept.drop(rollout_id)
@@ -277,8 +279,8 @@ class ResourceServer(Part[Session]):
         if self.mode == "restart_only" or self.isolation == "shared":
             raise Refused(wire.RESTART_ONLY, f"{self.name} cannot put one session back")
         response = error_answer(Refused(wire.REVISION_MISMATCH, "ask again what came since"))
-        if self._spares.told or branch:
-            spare = self._spares.by_rollout.get(rollout_id)
+        if self._recovery_cache.told or branch:
+            spare = self._recovery_cache.by_rollout.get(rollout_id)
             # Reuse the seed, because responses contain random draws and must come out the same.
             seed = (spare or session).log.seed if branch or self.mode == "replay" else ""
             if rewind(rollout_id, session, spare, limit, self._states):
@@ -306,7 +308,7 @@ class ResourceServer(Part[Session]):
         """Replay a restored session's logged requests. If that fails, drop the session."""
         try:
             await session.log.make_again(self._app, scope)
-        except AnsweredOtherwise as problem:
+        except SessionDiverged as problem:
             self._sessions.drop(rollout_id)
             self._states.drop(rollout_id)
             self._kept.drop(rollout_id)
@@ -315,7 +317,7 @@ class ResourceServer(Part[Session]):
             raise Refused(wire.REVISION_MISMATCH, f"{rollout_id}: {problem}") from None
 
     async def _mutate(
-        self, rollout_id: str, session: Session, asking: Asking, scope: Any, body: bytes
+        self, rollout_id: str, session: Session, asking: RequestIdentity, scope: Any, body: bytes
     ) -> Reply:
         request_id, expected, digest = asking.request_id, asking.revision, asking.digest
         if not 0 < len(request_id) <= 200:
@@ -426,9 +428,9 @@ class ResourceServer(Part[Session]):
                 why = "its clients know it by the id that its handshake gave them"
                 raise Refused(branching.NOT_FORKABLE, f"{self.name} cannot fork a session: {why}")
             # A session read by a `recall` is the fork's own, and newer than the parent's.
-            known = self._spares.by_rollout.get(message.rollout_id)
+            known = self._recovery_cache.by_rollout.get(message.rollout_id)
             if known is None or known.lineage != message.lineage:
-                self._spares.add(spares)
+                self._recovery_cache.add(spares)
         return self.gate.status()
 
     def _heed(self, message: recovery.Recall) -> None:
@@ -440,7 +442,7 @@ class ResourceServer(Part[Session]):
     def _forget(self, rollout_id: str) -> None:
         self._sessions.drop(rollout_id)
         self._kept.drop(rollout_id)
-        self._spares.by_rollout.pop(rollout_id, None)
+        self._recovery_cache.by_rollout.pop(rollout_id, None)
         self._states.clear_away(rollout_id)
 
     def begin(self) -> None:
@@ -510,8 +512,8 @@ class ResourceServer(Part[Session]):
         running = self._calls.running()
         for rollout_id in self._sessions.entries.keys() - running:
             self._states.clear_away(rollout_id)
-        self._oldest_incarnation, self._kept = incarnation, KeptReplies()
-        self._spares.clear()
+        self._oldest_incarnation, self._kept = incarnation, ReplyCache()
+        self._recovery_cache.clear()
         self._life = next(self._lives) if self._used else self._life
         self._sessions.become({})
         there = {

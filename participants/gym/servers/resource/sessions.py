@@ -24,11 +24,11 @@ from quiesce.participants.gym.servers.hold.chunked_records import (
     part_key,
     put_together,
 )
-from quiesce.participants.gym.servers.hold.export_cache import LastSeen
+from quiesce.participants.gym.servers.hold.export_cache import ExportCache
 from quiesce.participants.gym.servers.hold.part import Export, Keyed, Read, Still, own_line
 from quiesce.participants.gym.servers.resource.request_log import (
     NOTHING_ASKED,
-    Asked,
+    LoggedRequests,
     RequestLog,
     SavedLog,
 )
@@ -93,7 +93,7 @@ class Session:
     state: Any = None
     chain: str = ""
     rewind: int = 0
-    lines: SavedParts[Asked] | None = None
+    lines: SavedParts[LoggedRequests] | None = None
     number: int = field(factory=itertools.count().__next__)
 
     @property
@@ -161,7 +161,7 @@ class _SavedSession:
     requests: SavedLog | None = None
 
 
-class SessionsPart(LastSeen):
+class SessionsPart(ExportCache):
     """Builds a resource server's part of a snapshot.
 
     Args:
@@ -233,11 +233,11 @@ class SessionsPart(LastSeen):
         record: dict[str, Any] = json.loads(self._line(rollout_id, self._asked(rollout_id)[1], 0))
         return record
 
-    def _asked(self, rollout_id: str) -> tuple[Any, Asked]:
+    def _asked(self, rollout_id: str) -> tuple[Any, LoggedRequests]:
         session = self._sessions.entries[rollout_id]
         return (session.version, self.others), session.log.record()
 
-    def _line(self, rollout_id: str, asked: Asked, number: int) -> bytes:
+    def _line(self, rollout_id: str, asked: LoggedRequests, number: int) -> bytes:
         session = self._sessions.entries[rollout_id]
         state = "null" if self._codec is None else _exported(self._codec, rollout_id)
         return _line(rollout_id, session, asked, number, state)
@@ -252,7 +252,9 @@ def _exported(codec: SessionCodec, rollout_id: str) -> str:
         raise Refused(wire.BAD_STATE, detail) from error
 
 
-def _line(rollout_id: str, session: Session, asked: Asked, number: int, state: str) -> bytes:
+def _line(
+    rollout_id: str, session: Session, asked: LoggedRequests, number: int, state: str
+) -> bytes:
     """Encode a `_SavedSession`, or part `number` of one. `state` is JSON text, and goes last."""
     record = {
         "rollout_id": rollout_id,
@@ -291,12 +293,12 @@ def checked(read: Read) -> tuple[dict[str, Session], wire.Report]:
 
 
 def _sessions(records: Iterable[Any]) -> Iterator[tuple[str, Session]]:
-    def lines() -> Iterator[tuple[str, int, _SavedSession, Asked]]:
+    def lines() -> Iterator[tuple[str, int, _SavedSession, LoggedRequests]]:
         for number, record in enumerate(records, start=1):
             line, part, (asked, events) = part_in(record, 2)
             saved = strict.read(_SavedSession, line, f"sessions.jsonl:{number}")
             requests = saved.requests or NOTHING_ASKED
-            yield saved.rollout_id, part, saved, Asked.of(requests, (asked, events))
+            yield saved.rollout_id, part, saved, LoggedRequests.of(requests, (asked, events))
 
     for saved, parts in put_together(lines()):
         run = wire.RunId(0, saved.attempt_index)

@@ -19,7 +19,7 @@ from quiesce.participants.gym.servers.hold.state import GateView
 from quiesce.participants.gym.servers.http import correction
 from quiesce.participants.gym.servers.http.sse import is_stream
 from quiesce.participants.gym.servers.runs.rollout_states import GATE, MODEL, RETRY, Run
-from quiesce.participants.gym.servers.runs.service_router import Neighbours
+from quiesce.participants.gym.servers.runs.service_router import ServiceRouter
 from quiesce.participants.replay.journal import Entry, Failure
 
 FAILED_GENERATIONS = 3  # the attempts of one call, before its agent gets the error
@@ -35,8 +35,8 @@ Outcome = Reply | Failure
 class Calls:
     """Makes the calls of one run."""
 
-    def __init__(self, run: Run, gate: GateView, neighbours: Neighbours) -> None:
-        self._run, self._gate, self._neighbours = run, gate, neighbours
+    def __init__(self, run: Run, gate: GateView, router: ServiceRouter) -> None:
+        self._run, self._gate, self._neighbours = run, gate, router
         self._delayed = set[int]()  # the calls that were retried because their server failed
 
     async def ask_model(self, entry: Entry, request: httpx.Request) -> tuple[Outcome, str | None]:
@@ -54,10 +54,10 @@ class Calls:
     def abandon(self, entry: Entry) -> None:
         """Have the policy server cancel a generation whose reply is no longer needed (W54)."""
         if self._run.under_way.get(entry.number) == MODEL and not self._run.over:
-            neighbours, rollout_id = self._neighbours, self._run.rollout_id
-            url = neighbours.url_for(entry.server, rollout_id, wire.ABANDON.encode())
+            router, rollout_id = self._neighbours, self._run.rollout_id
+            url = router.url_for(entry.server, rollout_id, wire.ABANDON.encode())
             request = httpx.Request("DELETE", url, headers=self._identity(entry))
-            neighbours.notify(neighbours.server_for(entry.server, rollout_id), request)
+            router.notify(router.server_for(entry.server, rollout_id), request)
 
     async def _ask_until_answered(
         self, entry: Entry, request: httpx.Request
@@ -111,14 +111,14 @@ class Calls:
     ) -> tuple[Outcome, dict[str, str], bool]:
         """Send once. Return the outcome, the headers, and True if the request never left."""
         self._move(entry, place)
-        neighbours = self._neighbours
+        router = self._neighbours
         ours, stale = {**self._identity(entry), **more}, (recovery.REWIND.encode(),)
         request.headers = httpx.Headers(replaced(request.headers.raw, ours, without=stale))
-        server = neighbours.server_for(entry.server, self._run.rollout_id)
-        neighbours.send_to(server, request)
+        server = router.server_for(entry.server, self._run.rollout_id)
+        router.send_to(server, request)
         try:
-            async with neighbours.cutoff.calling(server):
-                response = await neighbours.transports[server].handle_async_request(request)
+            async with router.cutoff.calling(server):
+                response = await router.transports[server].handle_async_request(request)
                 content = await response.aread()
                 await response.aclose()
         except TimeoutError:
@@ -126,11 +126,11 @@ class Calls:
         except httpx.TransportError as error:
             failure = Failure(type(error).__name__, _QUOTED_HEADER.sub("", str(error)))
             if isinstance(error, httpx.ReadError | httpx.RemoteProtocolError):
-                neighbours.reached.add(entry.server)
+                router.reached.add(entry.server)
             if isinstance(error, httpx.NetworkError | httpx.ConnectTimeout):
-                neighbours.failing.add(server)
+                router.failing.add(server)
             return failure, {}, isinstance(error, NEVER_SENT)
-        neighbours.reached.add(entry.server)
+        router.reached.add(entry.server)
         reply = Reply(response.status_code, headers_of(response.headers.raw), content)
         if entry.call is not None and is_stream(response.headers):
             reply = correction.applied(reply)

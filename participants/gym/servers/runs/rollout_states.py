@@ -151,7 +151,7 @@ class SavedRun:
 
 
 @frozen
-class KeptResult:
+class RetainedResult:
     """A result that is retained until it is acknowledged.
 
     Attributes:
@@ -176,7 +176,7 @@ class KeptResult:
         return wire.Finished(reply.rollout_id, reply.attempt_index, reply.result_digest)
 
 
-Known = Run | SavedRun | KeptResult
+RolloutState = Run | SavedRun | RetainedResult
 
 
 def digest_of(value: Any) -> str:

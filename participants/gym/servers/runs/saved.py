@@ -22,11 +22,11 @@ from quiesce.participants.gym.servers.hold.chunked_records import (
     part_key,
     put_together,
 )
-from quiesce.participants.gym.servers.hold.export_cache import LastSeen
+from quiesce.participants.gym.servers.hold.export_cache import ExportCache
 from quiesce.participants.gym.servers.hold.part import Export, Keyed, Read, own_line
 from quiesce.participants.gym.servers.runs.rollout_states import (
-    KeptResult,
-    Known,
+    RetainedResult,
+    RolloutState,
     Run,
     SavedRun,
     continuation_of,
@@ -48,10 +48,10 @@ class _SavedJournal:
 _Line = tuple[int, _SavedJournal, tuple[int, int]]  # the line's number, its data, `Record.kept`
 
 
-class AgentPart(LastSeen):
+class AgentPart(ExportCache):
     """The cached state that an agent server saves in a snapshot."""
 
-    def __init__(self, known: TrackedDict[Known], *, saves_runs: bool) -> None:
+    def __init__(self, known: TrackedDict[RolloutState], *, saves_runs: bool) -> None:
         super().__init__(known)
         self._known, self._saves_runs = known, saves_runs
         self._runs: dict[str, Run | SavedRun] = {}
@@ -70,7 +70,7 @@ class AgentPart(LastSeen):
             self._restarts[name] = wire.Restart(name, reason)
         if known is None or reason is not None:
             self._forget(name)
-        elif isinstance(known, KeptResult):
+        elif isinstance(known, RetainedResult):
             self._keep(known)
         else:
             self._stand(known.standing())
@@ -79,9 +79,9 @@ class AgentPart(LastSeen):
         else:
             self._aligning.discard(name)
 
-    def _start_over_reason(self, known: Known) -> str | None:
+    def _start_over_reason(self, known: RolloutState) -> str | None:
         """Return the reason why the rollout cannot be saved, or None if it can."""
-        if isinstance(known, KeptResult):
+        if isinstance(known, RetainedResult):
             return None
         reason = known.start_over_reason() if isinstance(known, Run) else None
         return reason if reason is not None or self._saves_runs else wire.RESTART_ONLY
@@ -93,7 +93,7 @@ class AgentPart(LastSeen):
         for book in (self._results, *self._lists.values()):
             book.drop(name)
 
-    def _keep(self, kept: KeptResult) -> None:
+    def _keep(self, kept: RetainedResult) -> None:
         """Cache a finished rollout's result, if it has changed."""
         name = kept.rollout_id
         if self._results.entries.get(name) is not kept.reply:
@@ -114,7 +114,7 @@ class AgentPart(LastSeen):
             self._lists["continuations"].put(name, continuation)
             self._lists["rows"].put(name, run.journal.rows())
 
-    def share(self, file: str, restored: Mapping[str, Known]) -> dict[str, Any]:
+    def share(self, file: str, restored: Mapping[str, RolloutState]) -> dict[str, Any]:
         """Implement `Part.share`. Each journal needs one more line, for its new run number."""
         versions: dict[str, Any] = {}
         for name, run in restored.items() if file == "journals" else ():
@@ -177,14 +177,14 @@ def _result_line(reply: wire.RunReply) -> bytes:
     return jsontext.line(wire.record_of(reply), "finished.jsonl")
 
 
-def checked(read: Read) -> tuple[dict[str, SavedRun | KeptResult], wire.Report]:
+def checked(read: Read) -> tuple[dict[str, SavedRun | RetainedResult], wire.Report]:
     """Read and validate a saved part, and return its rollouts and its report. Raises ValueError."""
     lines, runs = list[wire.Continuation](), list[SavedRun]()
     for line, run in _saved_runs(read):
         lines.append(line)
         runs.append(run)
     kept = list(_results(read("finished")))
-    found: list[SavedRun | KeptResult] = [*runs, *kept]
+    found: list[SavedRun | RetainedResult] = [*runs, *kept]
     known = {saved.rollout_id: saved for saved in found}
     if len(known) != len(found):
         raise ValueError("a rollout is there twice")
@@ -262,7 +262,7 @@ def _journal_lines(read: Read) -> Iterator[_Line]:
         yield part, strict.read(_SavedJournal, line, where), (entries, events)
 
 
-def _results(records: Iterable[Any]) -> Iterator[KeptResult]:
+def _results(records: Iterable[Any]) -> Iterator[RetainedResult]:
     for number, record in enumerate(records, start=1):
         reply = strict.read(wire.RunReply, record, f"finished.jsonl:{number}")
-        yield KeptResult(reply, incarnation=0, restored=True)
+        yield RetainedResult(reply, incarnation=0, restored=True)

@@ -19,7 +19,7 @@ from quiesce.participants.gym.protocol import branching, recovery, wire
 from quiesce.participants.gym.protocol.tracked import TrackedDict
 from quiesce.participants.gym.servers.hold.gate import Gate
 from quiesce.participants.gym.servers.hold.part import Export, Part
-from quiesce.participants.gym.servers.hold.recovery_cache import Spares
+from quiesce.participants.gym.servers.hold.recovery_cache import RecoveryCache
 from quiesce.participants.gym.servers.hold.routes import ControlPlane, Route, inventory_route
 from quiesce.participants.gym.servers.http import limits
 from quiesce.participants.gym.servers.http.admission import Admission
@@ -34,15 +34,15 @@ from quiesce.participants.gym.servers.http.asgi import (
 from quiesce.participants.gym.servers.runs.rollout_states import (
     GATE,
     RESULT,
-    KeptResult,
-    Known,
+    RetainedResult,
+    RolloutState,
     Run,
     SavedRun,
     digest_of,
     result_of,
 )
 from quiesce.participants.gym.servers.runs.saved import AgentPart
-from quiesce.participants.gym.servers.runs.service_router import Neighbours
+from quiesce.participants.gym.servers.runs.service_router import ServiceRouter
 from quiesce.participants.gym.servers.runs.write_ahead import WriteAhead
 from quiesce.participants.replay.records import record_of
 
@@ -57,7 +57,7 @@ MAX_CLOSED = 65_536  # how many ended rollouts are remembered
 CLOSE_TIMEOUT_S = 30.0  # for a cancelled run to end before the next run of its rollout begins
 
 
-class RunServer(Part[SavedRun | KeptResult], Generic[R]):
+class RunServer(Part[SavedRun | RetainedResult], Generic[R]):
     """Serves POST /run and the control routes, as the ASGI app `app`.
 
     A subclass defines what a run does, and when it counts as parked.
@@ -73,26 +73,24 @@ class RunServer(Part[SavedRun | KeptResult], Generic[R]):
     def __init__(
         self,
         name: str,
-        neighbours: Neighbours,
+        router: ServiceRouter,
         root: Path | str,
         token: str | None,
         run_token: str | None,
     ) -> None:
-        self.name, self._neighbours = name, neighbours
+        self.name, self._neighbours = name, router
         self._run_admission = Admission(run_token, "run_token")
-        self._known = TrackedDict[Known]()
+        self._known = TrackedDict[RolloutState]()
         # the last run of each ended rollout
         self._closed: OrderedDict[str, wire.RunId] = OrderedDict()
         self._oldest_incarnation = 0
         self._staged = {}
         self._tasks: set[asyncio.Task[None]] = set()
         self.gate = Gate(self, root)
-        self._spares = Spares[SavedRun | KeptResult](self.gate, self._heed)
+        self._recovery_cache = RecoveryCache[SavedRun | RetainedResult](self.gate, self._heed)
         extra = {
-            recovery.RECALL: self._spares.route,
-            recovery.LINKS: Route(
-                recovery.CheckLinks, neighbours.check_links, answer=recovery.Links
-            ),
+            recovery.RECALL: self._recovery_cache.route,
+            recovery.LINKS: Route(recovery.CheckLinks, router.check_links, answer=recovery.Links),
             recovery.INVENTORY: inventory_route(self._inventory),
             branching.LOOKUP: Route(branching.Lookup, self._lookup, answer=branching.Copy),
             wire.ACKNOWLEDGE: Route(wire.Acknowledge, self._acknowledge, limits.LISTS_BYTES),
@@ -165,13 +163,13 @@ class RunServer(Part[SavedRun | KeptResult], Generic[R]):
             known = self._known.entries.get(request.rollout_id)
             if isinstance(known, Run) and known.run == request.run:
                 return await asyncio.shield(known.reply)
-            if isinstance(known, KeptResult) and self._is_for(known, request):
+            if isinstance(known, RetainedResult) and self._is_for(known, request):
                 return self._hand_out(known, request)
             if len(self._tasks) >= limits.RUNS:
                 raise Refused(wire.BUSY, f"{limits.RUNS} runs are under way; start another server")
             if not gate.closed:
                 found = self._found_for(request, known, written)
-                if isinstance(found, KeptResult):
+                if isinstance(found, RetainedResult):
                     return self._hand_out(found, request)
                 return await asyncio.shield(self._start(request, known, found).reply)
             await gate.until_open()  # no run starts during a hold (H6)
@@ -185,20 +183,22 @@ class RunServer(Part[SavedRun | KeptResult], Generic[R]):
             raise Refused(wire.STALE_ATTEMPT, f"{request.rollout_id}: run {request.run} is over")
 
     @staticmethod
-    def _is_for(kept: KeptResult, request: wire.RunRequest) -> bool:
+    def _is_for(kept: RetainedResult, request: wire.RunRequest) -> bool:
         """Return whether the retained result answers this request.
 
         It does for a retry of the finished run, and for a restored controller that expects it.
         """
         return request.expect == "finished" or (kept.run == request.run and not kept.restored)
 
-    def _hand_out(self, kept: KeptResult, request: wire.RunRequest) -> wire.RunReply:
+    def _hand_out(self, kept: RetainedResult, request: wire.RunRequest) -> wire.RunReply:
         """Return a retained result under the request's run number, and keep retaining it."""
         reply = evolve(kept.reply, attempt_index=request.attempt_index)
-        self._known.put(kept.rollout_id, KeptResult(reply, request.incarnation))
+        self._known.put(kept.rollout_id, RetainedResult(reply, request.incarnation))
         return reply
 
-    def _start(self, request: wire.RunRequest, known: Known | None, saved: SavedRun | None) -> Run:
+    def _start(
+        self, request: wire.RunRequest, known: RolloutState | None, saved: SavedRun | None
+    ) -> Run:
         older = known if isinstance(known, Run) else None
         if older is not None:
             older.cancel(wire.STALE_ATTEMPT, f"run {request.run} was started")
@@ -222,8 +222,8 @@ class RunServer(Part[SavedRun | KeptResult], Generic[R]):
         task.add_done_callback(self._tasks.discard)
 
     def _found_for(
-        self, request: wire.RunRequest, known: Known | None, written: SavedRun | None
-    ) -> SavedRun | KeptResult | None:
+        self, request: wire.RunRequest, known: RolloutState | None, written: SavedRun | None
+    ) -> SavedRun | RetainedResult | None:
         """Return the state that the run continues from, or None to run from the beginning.
 
         A recovery prefers this server's own state, then the write-ahead journal, and then the
@@ -233,9 +233,9 @@ class RunServer(Part[SavedRun | KeptResult], Generic[R]):
             return self._saved_for(request, known)
         if self.mode == "restart_only" or (isinstance(known, Run) and not known.repeatable):
             raise Refused(wire.RESTART_ONLY, f"{request.rollout_id}: it cannot be replayed")
-        spare = self._spares.by_rollout.pop(request.rollout_id, None)
+        spare = self._recovery_cache.by_rollout.pop(request.rollout_id, None)
         own = known.kept if isinstance(known, Run) else known
-        best_first = (own, spare) if isinstance(spare, KeptResult) else (own, written, spare)
+        best_first = (own, spare) if isinstance(spare, RetainedResult) else (own, written, spare)
         return next((found for found in best_first if found and _is_of(found, request)), None)
 
     def _heed(self, message: recovery.Recall) -> None:
@@ -247,7 +247,7 @@ class RunServer(Part[SavedRun | KeptResult], Generic[R]):
             self._forget(list(self._known.entries), over=False)
 
     @staticmethod
-    def _saved_for(request: wire.RunRequest, known: Known | None) -> SavedRun | None:
+    def _saved_for(request: wire.RunRequest, known: RolloutState | None) -> SavedRun | None:
         """Return the saved run that the request expects, or None for a fresh run.
 
         Raises `Refused` if it is not here, instead of silently starting over (R7).
@@ -284,7 +284,7 @@ class RunServer(Part[SavedRun | KeptResult], Generic[R]):
             run.diverge(detail)
             return
         reply = result_of(run, *run.work.result())
-        self._known.put(run.rollout_id, KeptResult(reply, run.run.incarnation))
+        self._known.put(run.rollout_id, RetainedResult(reply, run.run.incarnation))
         run.finish(reply)
         self.gate.touch()
 
@@ -292,7 +292,7 @@ class RunServer(Part[SavedRun | KeptResult], Generic[R]):
 
     async def _lookup(self, message: branching.Lookup) -> branching.Copy:
         known = self._known.entries.get(message.rollout_id)
-        if known is None or isinstance(known, KeptResult):
+        if known is None or isinstance(known, RetainedResult):
             return branching.Copy(reply=known.reply if known else None)
         journal = record_of(known.standing().record())
         return branching.Copy(journal=journal, attempt_index=known.run.attempt_index)
@@ -308,7 +308,9 @@ class RunServer(Part[SavedRun | KeptResult], Generic[R]):
     def _has(self, result: wire.Finished) -> bool:
         """Return whether this result is retained. Compare digests, as a restore renumbers runs."""
         known = self._known.entries.get(result.rollout_id)
-        return isinstance(known, KeptResult) and known.reply.result_digest == result.result_digest
+        return (
+            isinstance(known, RetainedResult) and known.reply.result_digest == result.result_digest
+        )
 
     def _is_over(self, rollout_id: str) -> bool:
         return rollout_id in self._closed and rollout_id not in self._known.entries
@@ -370,7 +372,7 @@ class RunServer(Part[SavedRun | KeptResult], Generic[R]):
             run.cancel(wire.STALE_ATTEMPT, "a snapshot was restored")
         self._oldest_incarnation = incarnation
         self._closed.clear()
-        self._spares.clear()
+        self._recovery_cache.clear()
         self._neighbours.go_home()
         if self._ahead is not None:
             self._ahead.begin_anew(incarnation)
@@ -379,7 +381,7 @@ class RunServer(Part[SavedRun | KeptResult], Generic[R]):
         )
         self._staged = {}
 
-    def share(self, file: str, restored: Mapping[str, Known]) -> Mapping[str, Any]:
+    def share(self, file: str, restored: Mapping[str, RolloutState]) -> Mapping[str, Any]:
         return self._part.share(file, restored)
 
     def live_runs(self) -> int:
@@ -389,18 +391,18 @@ class RunServer(Part[SavedRun | KeptResult], Generic[R]):
         return [known for known in self._known.entries.values() if isinstance(known, Run)]
 
 
-def _is_of(found: SavedRun | KeptResult, request: wire.RunRequest) -> bool:
+def _is_of(found: SavedRun | RetainedResult, request: wire.RunRequest) -> bool:
     """Return whether the state belongs to the history that the request continues."""
-    if isinstance(found, KeptResult):
+    if isinstance(found, RetainedResult):
         return found.run.attempt_index >= request.lineage
     return (found.lineage, found.task_digest) == (request.lineage, digest_of(request.task))
 
 
-def _next_run(known: SavedRun | KeptResult, incarnation: int) -> SavedRun | KeptResult:
+def _next_run(known: SavedRun | RetainedResult, incarnation: int) -> SavedRun | RetainedResult:
     """Renumber a staged rollout, so that run n of the snapshot continues as run n+1 (R3)."""
     attempt_index = known.run.attempt_index + 1
     if isinstance(known, SavedRun):  # updated in place, because thousands are activated at once
         known.run = wire.RunId(incarnation, attempt_index)
         return known
     reply = evolve(known.reply, attempt_index=attempt_index)
-    return KeptResult(reply, incarnation, restored=True)
+    return RetainedResult(reply, incarnation, restored=True)

@@ -10,7 +10,7 @@ from contextvars import Context
 
 import httpx
 
-from quiesce.participants.cancellation import Cutoff
+from quiesce.participants.cancellation import CallCanceller
 from quiesce.participants.gym.client.connections import Connections
 from quiesce.participants.gym.client.urls import base_url
 from quiesce.participants.gym.protocol import placement, recovery, wire
@@ -20,7 +20,7 @@ from quiesce.participants.gym.servers.http.paths import below
 NOTIFY_DELAY_S, NOTIFY_TIMEOUT_S = 0.1, 30.0
 
 
-class Neighbours:
+class ServiceRouter:
     """The servers that loops may call.
 
     A loop calls a service. The call goes to the rollout's home replica (`placement.home`), unless
@@ -57,7 +57,7 @@ class Neighbours:
         if policy not in self.services:
             known = ", ".join(self.services)
             raise ValueError(f"policy {policy!r} is not one of the servers: {known}")
-        self.reached, self.cutoff = set[str](), Cutoff()
+        self.reached, self.cutoff = set[str](), CallCanceller()
         self.failing = set[str]()  # servers that have not responded since a call or probe failed
         self._lost = frozenset[str]()
         self._displaced: dict[str, dict[str, str]] = {}  # the replacement, by rollout and service

@@ -14,7 +14,7 @@ from attrs import define
 
 from quiesce.fsm.ports.daemons import to_daemon
 from quiesce.fsm.ports.logs import logger
-from quiesce.participants.error_log import Trouble
+from quiesce.participants.error_log import ThrottledLog
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.servers.hold import journal_files
 from quiesce.participants.gym.servers.runs.rollout_states import Run, SavedRun
@@ -45,7 +45,7 @@ class WriteAhead:
     """Writes journals in batches. One thread at a time writes everything that is queued."""
 
     def __init__(self, root: Path) -> None:
-        self._root, self._trouble = root, Trouble(log)
+        self._root, self._trouble = root, ThrottledLog(log)
         self._written = WeakKeyDictionary[Run, _Written]()
         self._waiting: dict[Run, list[bytes]] = {}
         self._over: list[tuple[str, int]] = []

@@ -19,10 +19,10 @@ from quiesce.participants.controller.join import (
     sentence,
 )
 from quiesce.participants.controller.ledger import Ledger, Totals
-from quiesce.participants.controller.restoring import Books, resolve
-from quiesce.participants.controller.rollout import Rollout
+from quiesce.participants.controller.restoring import ControllerState, resolve
+from quiesce.participants.controller.rollout import LedgerEntry
 from quiesce.participants.controller.state import Found, Loaded
-from quiesce.participants.controller.training_queue import ReplayIndex
+from quiesce.participants.controller.training_queue import TrainingQueue
 from quiesce.participants.gym.protocol import merge, wire
 
 NAME, ROW = "p2_g1", "p2_g1/call-7"
@@ -51,12 +51,14 @@ PRODUCT = [
 ]
 
 
-def entry(state: str, **changes: object) -> Rollout:
+def entry(state: str, **changes: object) -> LedgerEntry:
     expect = "continuation" if state == "expecting" else "fresh"
     state = "reserved" if state == "expecting" else state
     row = NAME if state in ("sealed", "claimed", "trained") else ""
     fields = {"attempt_index": 3, "state": state, "expect": expect, "row_key": row, **changes}
-    return Rollout(rollout_id=NAME, group="p2", generation=1, prompt=2, server="agent-0", **fields)
+    return LedgerEntry(
+        rollout_id=NAME, group="p2", generation=1, prompt=2, server="agent-0", **fields
+    )
 
 
 def gym_of(case: Case) -> dict[str, dict[str, object]]:
@@ -70,16 +72,16 @@ def gym_of(case: Case) -> dict[str, dict[str, object]]:
     }
 
 
-def resolved(case: Case) -> tuple[Rollout | None, Loaded]:
+def resolved(case: Case) -> tuple[LedgerEntry | None, Loaded]:
     """The entry after the restore, and what the others are told."""
     # What nothing is owed for has left the ledger.
     owed = (ROW,) if case.state == "dropped" else ()
     entries = [entry(case.state, rows=owed)] if case.state else []
-    replay = ReplayIndex(("p2",) if case.state == "sealed" else ())
+    replay = TrainingQueue(("p2",) if case.state == "sealed" else ())
     if case.state == "claimed":  # of a step that the anchor does not contain
-        replay = ReplayIndex(claims={"1": ("p2",)})
+        replay = TrainingQueue(claims={"1": ("p2",)})
     books, loaded = resolve(
-        Books(Ledger(entries, Totals()), replay),
+        ControllerState(Ledger(entries, Totals()), replay),
         Found(incarnation=2, anchor_step=0, gym=gym_of(case)),
         {ROW} if case.capture else set(),
         {NAME} if case.train else set(),

@@ -9,7 +9,7 @@ import pytest
 from quiesce.fsm.ports import strict
 from quiesce.fsm.ports.outcome import InvariantError
 from quiesce.participants.controller.loader import ListLoader
-from quiesce.participants.controller.training_queue import ReplayIndex
+from quiesce.participants.controller.training_queue import TrainingQueue
 
 TASKS = [{"seed": number} for number in range(3)]
 
@@ -71,8 +71,8 @@ def test_bad_arguments_of_the_loader() -> None:
         ListLoader(TASKS).put_back(3)
 
 
-def replay(*groups: str) -> ReplayIndex:
-    index = ReplayIndex()
+def replay(*groups: str) -> TrainingQueue:
+    index = TrainingQueue()
     for group in groups:
         index.add(group)
     return index
@@ -101,7 +101,7 @@ def test_undone_claims_come_back_in_front_in_their_order() -> None:
     index = replay("p0", "p1", "p2", "p3")
     for step in (1, 2, 3):
         index.claim(step, 1)
-    index = strict.read(ReplayIndex, json.loads(json.dumps(strict.write(index))), "index")
+    index = strict.read(TrainingQueue, json.loads(json.dumps(strict.write(index))), "index")
     assert index.roll_back(1) == (("p0",), ("p1", "p2"))
     assert index.claim(2, 3) == ("p1", "p2", "p3")
 
@@ -112,4 +112,4 @@ def test_a_dropped_group_is_not_claimed() -> None:
     index.remove("p9")
     assert index.claim(1, 1) == ("p1",)
     with pytest.raises(ValueError, match="buffered"):
-        strict.read(ReplayIndex, {"buffered": 3}, "index")
+        strict.read(TrainingQueue, {"buffered": 3}, "index")

@@ -18,7 +18,7 @@ from attrs import evolve
 from quiesce import FolderStore
 from quiesce.finding.archive_files import files_in
 from quiesce.finding.search import read
-from quiesce.participants.histories.archive import KeptRollouts
+from quiesce.participants.histories.archive import RolloutArchive
 from quiesce.participants.histories.history import History
 from quiesce.storage.disk import durable
 from tests.crashes.whole import told
@@ -65,7 +65,7 @@ async def test_a_history_comes_back_exactly(tmp_path: Path) -> None:
         ended("p0_g1", result=None, error="ValueError: \x1b\n"),
         History(rollout_id='p1 "é"', finished=True, result=[2**70]),
     ]
-    keeper = KeptRollouts(tmp_path / "kept")
+    keeper = RolloutArchive(tmp_path / "kept")
     for history in kept:
         await keeper.keep(history, 1)
     assert list(read(keeper.folder, forkable=True)) == kept
@@ -79,14 +79,14 @@ async def test_token_ids_take_room_in_proportion_to_the_turns(
     sizes = []
     for turns in (30, 120):
         folder, history = tmp_path / str(turns), answered_with(rows_of(turns, conversations))
-        await KeptRollouts(folder).keep(history, 1)
+        await RolloutArchive(folder).keep(history, 1)
         assert list(read(folder, forkable=True)) == [history]
         sizes.append(sum(file.stat().st_size for file in folder.iterdir()))
     assert sizes[1] < 4.5 * sizes[0]
 
 
 async def test_files_are_rotated_and_any_may_be_deleted(tmp_path: Path) -> None:
-    keeper = KeptRollouts(tmp_path, segment_bytes=1000)
+    keeper = RolloutArchive(tmp_path, segment_bytes=1000)
     await asyncio.gather(*(keeper.keep(ended(f"p{number}"), 1) for number in range(5)))
     oldest, _, present = files_in(tmp_path)
     oldest.unlink()
@@ -96,7 +96,7 @@ async def test_files_are_rotated_and_any_may_be_deleted(tmp_path: Path) -> None:
 
 
 async def test_incarnations_and_processes_have_files_of_their_own(tmp_path: Path) -> None:
-    one, other = KeptRollouts(tmp_path), KeptRollouts(tmp_path)
+    one, other = RolloutArchive(tmp_path), RolloutArchive(tmp_path)
     for number, (keeper, incarnation) in enumerate([(one, 1), (other, 1), (one, 2)]):
         await keeper.keep(ended(f"p{number}"), incarnation)
     assert [name.split("_")[1] for name in sorted(os.listdir(tmp_path))] == [
@@ -109,7 +109,7 @@ async def test_a_full_disk_costs_one_warning_and_no_other_line(tmp_path, monkeyp
         os.write(fd, data[: len(data) // 2])
         raise OSError(errno.ENOSPC, "No space left on device")
 
-    keeper = KeptRollouts(tmp_path)
+    keeper = RolloutArchive(tmp_path)
     await keeper.keep(ended("p0"), 1)
     with monkeypatch.context() as full:
         full.setattr(durable, "write_all", half)
@@ -132,7 +132,7 @@ async def test_a_disk_that_hangs_is_waited_for_once(tmp_path, monkeypatch, caplo
         write_all(*arguments)
 
     monkeypatch.setattr(durable, "write_all", hanging)
-    keeper = KeptRollouts(tmp_path, limit_s=0.01)
+    keeper = RolloutArchive(tmp_path, limit_s=0.01)
     await asyncio.gather(*(keeper.keep(ended(f"p{number}"), 1) for number in range(3)))
     keeper._limit_s = 3600
     await keeper.keep(ended("p3"), 1)
@@ -145,7 +145,7 @@ async def test_a_disk_that_hangs_is_waited_for_once(tmp_path, monkeypatch, caplo
 
 
 async def test_a_cancelled_call_does_not_disturb_the_next(tmp_path: Path) -> None:
-    keeper = KeptRollouts(tmp_path)
+    keeper = RolloutArchive(tmp_path)
     first = asyncio.create_task(keeper.keep(ended("p0"), 1))
     await asyncio.sleep(0)
     first.cancel()
@@ -154,7 +154,7 @@ async def test_a_cancelled_call_does_not_disturb_the_next(tmp_path: Path) -> Non
 
 
 async def test_a_volume_that_is_not_mounted_is_not_replaced(tmp_path: Path, caplog) -> None:
-    await KeptRollouts(tmp_path / "volume" / "rollouts").keep(ended(), 1)
+    await RolloutArchive(tmp_path / "volume" / "rollouts").keep(ended(), 1)
     assert os.listdir(tmp_path) == []
     assert "No such file or directory" in caplog.text
 
@@ -166,14 +166,14 @@ async def test_a_volume_that_is_not_mounted_is_not_replaced(tmp_path: Path, capl
 async def test_files_are_for_whom_the_root_is(tmp_path: Path, access, modes) -> None:
     store, folder = FolderStore(tmp_path / "root", access=access), tmp_path / "root" / "rollouts"
     await store.open()
-    await KeptRollouts(folder).keep(ended(), 1)
+    await RolloutArchive(folder).keep(ended(), 1)
     await store.close()
     assert tuple(stat.S_IMODE(path.stat().st_mode) for path in (folder, *folder.iterdir())) == modes
 
 
 async def test_the_store_and_its_commands_leave_the_folder_alone(tmp_path: Path, caplog) -> None:
     """It is there before the root is first opened."""
-    await KeptRollouts(tmp_path / "rollouts").keep(ended(), 1)
+    await RolloutArchive(tmp_path / "rollouts").keep(ended(), 1)
     for _ in range(2):
         store = FolderStore(tmp_path)
         await store.open()

@@ -23,7 +23,7 @@ from quiesce.participants.gym.servers.policy.formats.reply_format import (
     ReplyFormat,
     ToolCall,
 )
-from quiesce.participants.gym.servers.program.program_journal import SHELL, Talk
+from quiesce.participants.gym.servers.program.program_journal import SHELL, ProgramJournal
 from quiesce.participants.gym.servers.program.requests import Request
 from quiesce.participants.histories.conversation import (
     NO_JOURNAL,
@@ -248,7 +248,7 @@ def test_a_fork_says_where_it_left_and_what_it_was_given() -> None:
 
 
 def test_a_program_has_its_requests_and_what_its_commands_printed() -> None:
-    talk, messages = Talk(History(rollout_id="p").journal), [ASKS]
+    talk, messages = ProgramJournal(History(rollout_id="p").journal), [ASKS]
     reply = Reply(200, (), json.dumps({"content": [{"type": "text", "text": "ls"}]}).encode())
     for _ in range(2):
         request = Request.of("/v1/messages", {"system": "Hi.", "messages": messages})

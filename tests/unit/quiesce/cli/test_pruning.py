@@ -13,7 +13,7 @@ import pytest
 from quiesce.cli import main
 from quiesce.cli import pruning as command
 from quiesce.storage.disk import durable, tree
-from quiesce.storage.folder.catalog import Catalog, CatalogEntry, Left, Why
+from quiesce.storage.folder.catalog import Abandonment, AbandonReason, Catalog, CatalogEntry
 from quiesce.storage.folder.pruning import Rule
 from quiesce.storage.folder.reader import Summary
 from quiesce.storage.folder.store import FolderStore
@@ -234,16 +234,16 @@ def test_an_interruption_says_where_it_left_off(
 # -- the rule alone ----------------------------------------------------------------------------
 
 
-def seen(number: int, days_old: float | None, left: Left | None = None) -> CatalogEntry:
+def seen(number: int, days_old: float | None, left: Abandonment | None = None) -> CatalogEntry:
     at = None if days_old is None else f"2026-01-{31 - days_old:02.0f}T00:00:00+00:00"
     return CatalogEntry(Summary(f"snapshot_000001-{number:06}", at), left, None)
 
 
 NOW_S = 1769817600.0  # 2026-01-31
 OLD, YOUNG, DAMAGED, NEW = seen(1, 9), seen(2, 2), seen(3, None), seen(4, 0)
-WENT_BACK = seen(5, 9, Left(Why.WENT_BACK, NOW_S - 3 * DAY_S, OLD.id))
-LATE = seen(6, 1, Left(Why.REPLACED, NOW_S - 3 * DAY_S))
-COPIED = seen(7, 9, Left(Why.UNKNOWN))
+WENT_BACK = seen(5, 9, Abandonment(AbandonReason.WENT_BACK, NOW_S - 3 * DAY_S, OLD.id))
+LATE = seen(6, 1, Abandonment(AbandonReason.REPLACED, NOW_S - 3 * DAY_S))
+COPIED = seen(7, 9, Abandonment(AbandonReason.UNKNOWN))
 FOUND = Catalog(
     Path("root"),
     (OLD, YOUNG, DAMAGED, NEW, WENT_BACK, LATE, COPIED),

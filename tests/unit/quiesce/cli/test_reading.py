@@ -19,7 +19,7 @@ from attrs import evolve
 
 from quiesce.cli import main
 from quiesce.participants.gym.protocol.reply import Reply
-from quiesce.participants.histories.archive import KeptRollouts
+from quiesce.participants.histories.archive import RolloutArchive
 from quiesce.participants.histories.history import History
 from quiesce.participants.replay.journal import GIVEN, Fork
 from tests.security.test_text import HARMFUL, harmful_in
@@ -62,7 +62,7 @@ def saying(text: str) -> History:
 def show(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> Show:
     def shown(history: History, *options: str, code: int = 0, name: str = "p7_g2") -> str:
         shutil.rmtree(folder := tmp_path / "kept", ignore_errors=True)
-        asyncio.run(KeptRollouts(folder).keep(history, 1))
+        asyncio.run(RolloutArchive(folder).keep(history, 1))
         assert main(["rollout", str(folder), name, *options]) == code
         said = capsys.readouterr()
         return said.err if code else said.out

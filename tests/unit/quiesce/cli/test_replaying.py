@@ -16,7 +16,7 @@ from attrs import evolve
 
 from quiesce.cli import main
 from quiesce.cli.side_by_side import side_by_side
-from quiesce.participants.histories.archive import KeptRollouts
+from quiesce.participants.histories.archive import RolloutArchive
 from quiesce.participants.testing.replay_check.verdict import Act
 from tests.branches import job as branches
 from tests.http_faults.processes import disk, run
@@ -82,7 +82,10 @@ def kept(tmp_path_factory: pytest.TempPathFactory) -> Path:
     folder = tmp_path_factory.mktemp("job")
 
     async def keep() -> None:
-        history, kept = await loops.finished(script["loop"], folder), KeptRollouts(folder / "kept")
+        history, kept = (
+            await loops.finished(script["loop"], folder),
+            RolloutArchive(folder / "kept"),
+        )
         for number in range(5):
             await kept.keep(evolve(history, rollout_id=f"p{number}_g0"), 1)
 
@@ -199,7 +202,7 @@ def test_replaying_nothing_fails(tmp_path: Path, capfd: pytest.CaptureFixture[st
     async def keep() -> None:
         history = await loops.finished(loops.Agent(), tmp_path)
         without_task = evolve(history, journal=evolve(history.journal, task=""))
-        await KeptRollouts(tmp_path / "kept").keep(without_task, 1)
+        await RolloutArchive(tmp_path / "kept").keep(without_task, 1)
 
     asyncio.run(keep())
     code, out, err = replay(capfd, tmp_path / "kept", "--loop", SAME)

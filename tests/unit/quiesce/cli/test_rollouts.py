@@ -12,7 +12,7 @@ from attrs import evolve
 
 from quiesce.cli import main
 from quiesce.finding import archive_files
-from quiesce.participants.histories.archive import KeptRollouts
+from quiesce.participants.histories.archive import RolloutArchive
 from quiesce.participants.histories.history import History
 from quiesce.participants.replay.journal import Fork
 from tests.crashes.whole import told
@@ -31,7 +31,7 @@ def played(name: str, turns: int, reward: Any, task: str = "sum", **more: Any) -
 
 def kept(folder: Path, *histories: History, incarnation: int = 1) -> str:
     async def keeping() -> None:
-        keeper = KeptRollouts(folder)
+        keeper = RolloutArchive(folder)
         for history in histories:
             await keeper.keep(history, incarnation)
 

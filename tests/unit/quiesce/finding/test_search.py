@@ -17,8 +17,8 @@ from quiesce.finding import search
 from quiesce.finding.search import Search, read
 from quiesce.participants.gym.servers.hold import chunked_records
 from quiesce.participants.gym.servers.resource import sessions
-from quiesce.participants.histories.archive import KeptRollouts
-from quiesce.participants.histories.found import Found
+from quiesce.participants.histories.archive import RolloutArchive
+from quiesce.participants.histories.found import StoredHistory
 from quiesce.participants.testing import virtual_time
 from quiesce.storage.bucket.store import BucketStore
 from tests.branches import job as branches
@@ -43,7 +43,7 @@ def searched(root: Path | str, snapshot: str | None = None, **options: Any) -> S
     return Search(root, snapshot, None, pytest.fail, **options)
 
 
-def by_id(root: Path | str, **options: Any) -> dict[str, Found]:
+def by_id(root: Path | str, **options: Any) -> dict[str, StoredHistory]:
     return {found.history.rollout_id: found for found in searched(root, **options).newest()}
 
 
@@ -51,7 +51,7 @@ def keep(root: Path, *runs: tuple[str, int, int]) -> None:
     """runs: id, incarnation, run."""
 
     async def keeping() -> None:
-        keeper = KeptRollouts(root / "rollouts")
+        keeper = RolloutArchive(root / "rollouts")
         for name, incarnation, run in runs:
             await keeper.keep(ended(name, run=run), incarnation)
 
@@ -283,7 +283,7 @@ def test_a_snapshot_that_is_pruned_meanwhile_gives_way_to_the_next(tmp_path, mon
     older, newer = sorted(tmp_path.glob("root/snapshot_*"))
     aside, rollouts_in = newer.rename(tmp_path / "aside"), search.rollouts_in
 
-    def late(*arguments: Any, **options: Any) -> list[Found]:
+    def late(*arguments: Any, **options: Any) -> list[StoredHistory]:
         if aside.exists():
             aside.rename(newer)
             shutil.rmtree(older)

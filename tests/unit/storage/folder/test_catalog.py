@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from quiesce.storage.folder.catalog import Why, read_catalog
+from quiesce.storage.folder.catalog import AbandonReason, read_catalog
 from quiesce.storage.folder.reader import list_snapshots
 from quiesce.storage.format.lineage import Record, eligible, left_behind
 from quiesce.storage.format.names import Order, order_of
@@ -52,7 +52,7 @@ def test_going_back_says_to_what_and_when(tmp_path: Path) -> None:
     assert found.eligible == (third, first)
     left = found.of(second).left
     assert left is not None
-    assert (left.why, left.to, left.since_s) == (Why.WENT_BACK, first, 4_000_000_000)
+    assert (left.why, left.to, left.since_s) == (AbandonReason.WENT_BACK, first, 4_000_000_000)
     assert str(left) == f"left by going back to {first} on 2096-10-02T07:06:40+00:00"
 
 
@@ -73,7 +73,7 @@ def test_a_replaced_controller_is_told_from_going_back(tmp_path: Path) -> None:
     os.utime(record, (0, 1_000_000_000))
     left = read_catalog(tmp_path).of(second).left
     assert left is not None
-    assert left.why is Why.REPLACED
+    assert left.why is AbandonReason.REPLACED
     assert "a controller that another one had replaced on 2001-09-09" in str(left)
 
 
@@ -83,7 +83,7 @@ def test_a_snapshot_of_no_known_controller(tmp_path: Path) -> None:
     found = read_catalog(tmp_path)
     left = found.of("snapshot_000007-000001").left
     assert left is not None
-    assert (left.why, left.since_s) == (Why.UNKNOWN, None)
+    assert (left.why, left.since_s) == (AbandonReason.UNKNOWN, None)
     assert found.eligible == (first,)
 
 

@@ -12,7 +12,7 @@ import pytest
 from quiesce.fsm.ports.outcome import Refused
 from quiesce.participants.gym.client import retire_queue
 from quiesce.participants.gym.client.client import GymClient, GymServer
-from quiesce.participants.gym.client.liveness import Presence
+from quiesce.participants.gym.client.presence import Presence
 from quiesce.participants.gym.protocol import placement, wire
 from quiesce.participants.testing.virtual_time import VirtualTimeLoop
 from tests.cluster import Cluster, replicas
@@ -69,7 +69,7 @@ async def test_each_rollout_is_retired_where_its_home_is() -> None:
     listed = [GymServer(kind, name, f"http://{name[-1]}") for name, kind in kinds.items()]
     names = [f"p{number}_g0" for number in range(20)]
     client = GymClient(listed, None, transport=httpx.MockTransport(answer))
-    retire_queue.Retiring(client, Presence(client, 60.0)).tell(names, 1)
+    retire_queue.RetireQueue(client, Presence(client, 60.0)).tell(names, 1)
     await until(lambda: len(told) == 3)
     at_home = [placement.home(name, ("tools/0", "tools/1"))[-1] for name in names]
     for home in "01":

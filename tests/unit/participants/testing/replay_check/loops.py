@@ -15,7 +15,7 @@ from quiesce.gym import step
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.servers.resource.server import ResourceServer
 from quiesce.participants.histories.history import History
-from quiesce.participants.testing.loop_check.check import Life, LoopCheck
+from quiesce.participants.testing.loop_check.check import LoopCheck, ServerSet
 from quiesce.participants.testing.loop_check.model import ScriptedModel
 from quiesce.participants.testing.one_rollout import ROLLOUT, Reports
 from tests.gym_world import Counter
@@ -89,12 +89,12 @@ def changed(**members: Any) -> Agent:
     return type("Changed", (Agent,), members)()
 
 
-def _life(loop: Any, folder: Path, model: ScriptedModel) -> Life:
+def _life(loop: Any, folder: Path, model: ScriptedModel) -> ServerSet:
     def tools(root: Path, token: str) -> ResourceServer:
         counter = Counter()
         return ResourceServer("tools", counter.app, codec=counter, root=root, token=token)
 
-    return Life(LoopCheck(loop, TASK, (), [tools]), folder, model)
+    return ServerSet(LoopCheck(loop, TASK, (), [tools]), folder, model)
 
 
 def _model(**options: Any) -> ScriptedModel:

@@ -8,7 +8,7 @@ import httpx
 import pytest
 from starlette.responses import JSONResponse, RedirectResponse
 
-from quiesce.participants.gym.servers.runs.service_router import Neighbours
+from quiesce.participants.gym.servers.runs.service_router import ServiceRouter
 from quiesce.participants.replay.journal import Address, Beginning, Record
 from tests.gym_world import World, fence, until
 
@@ -25,7 +25,9 @@ LIVES = {  # the addresses of the policy server and of the tools, in each
 def life(root, loop, policy, tools, **options):
     """The tools name their own address, which they know from their configuration."""
     world = World(root, loop, **options)
-    world.agent._neighbours = Neighbours({"policy": policy, "tools": tools}, world.inner, "policy")
+    world.agent._neighbours = ServiceRouter(
+        {"policy": policy, "tools": tools}, world.inner, "policy"
+    )
     page = str(httpx.URL(f"{tools}/page", userinfo=b""))
     answers = {
         "link": JSONResponse(page),

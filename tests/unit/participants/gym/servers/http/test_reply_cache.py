@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from quiesce.participants.gym.protocol.reply import Reply
 from quiesce.participants.gym.servers.http import limits
-from quiesce.participants.gym.servers.http.reply_cache import KeptReplies
+from quiesce.participants.gym.servers.http.reply_cache import ReplyCache
 
 IDS = json.dumps(list(range(100_000, 130_000)))[1:-1].encode()
 PIECES = st.sampled_from([b"[", b"]", b"text" * 300, IDS[:100], IDS[:5000], IDS[:9000]])
@@ -19,7 +19,7 @@ BODIES = st.lists(PIECES, max_size=8).map(b"".join)
 
 @given(st.lists(st.tuples(st.sampled_from("ab"), st.sampled_from("123"), BODIES), max_size=8))
 def test_replies_come_back_unchanged_and_leave_nothing_behind(puts):
-    kept, latest = KeptReplies(), {}
+    kept, latest = ReplyCache(), {}
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(limits, "KEPT_BYTES", 60_000)
         for rollout, call, body in puts:
@@ -33,7 +33,7 @@ def test_replies_come_back_unchanged_and_leave_nothing_behind(puts):
 
 
 def test_each_prompt_id_is_stored_once():
-    kept = KeptReplies()
+    kept = ReplyCache()
     for turn in range(1, 11):
         body = b'{"prompt_token_ids": [%b]}' % IDS[: turn * len(IDS) // 10]
         kept.put("p7", f"call-{turn}", "", Reply(200, (), body))

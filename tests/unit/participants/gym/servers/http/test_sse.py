@@ -14,7 +14,7 @@ def test_events_of_any_line_end_and_in_any_pieces(end):
     line = end[: len(end) // 2]
     body = b": comment" + end + b"event: x" + line + b'data: {"a":' + line + b"data: 1}" + end
     for size in (1, 2, 3, 5, len(body)):
-        cutter, events = sse.Cutter(), []
+        cutter, events = sse.EventSplitter(), []
         for at in range(0, len(body), size):
             events += cutter.feed(body[at : at + size])
         assert events == list(sse.cut(body))
@@ -41,7 +41,7 @@ def by_the_standard(body):
 
 @given(st.lists(st.sampled_from([b"data", b"data:a", b":", b" ", b"\x0c", b"\n", b"\r"])))
 def test_any_stream_says_what_the_standard_reads_in_it(pieces):
-    cutter, body = sse.Cutter(), b"".join(pieces)
+    cutter, body = sse.EventSplitter(), b"".join(pieces)
     events = [*(event for piece in pieces for event in cutter.feed(piece)), cutter.rest()]
     assert b"".join(events) == body
     said = filter(None, map(sse.text_of, events))

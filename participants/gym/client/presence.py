@@ -9,7 +9,7 @@ from collections.abc import Iterable, Sequence
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import Refused, Unavailable
 from quiesce.fsm.ports.store import Fence
-from quiesce.participants.cancellation import Cutoff
+from quiesce.participants.cancellation import CallCanceller
 from quiesce.participants.gym.client.client import GymClient, GymServer, cancel_all, now_s
 from quiesce.participants.gym.protocol import placement, wire
 
@@ -31,12 +31,14 @@ class Presence:
     def __init__(self, client: GymClient, lost_after_s: float) -> None:
         if not lost_after_s > 0:
             raise ValueError(f"lost_after_s must be a positive number of seconds: {lost_after_s!r}")
-        self._client, self.lost_after_s, self.runs = client, lost_after_s, Cutoff()
+        self._client, self.lost_after_s, self.runs = client, lost_after_s, CallCanceller()
         self.services = placement.services(client.servers)
         self.replicas = {name for names in self.services.values() if names[1:] for name in names}
         self.lost, self.emptied, self.ever_lost = set[str](), set[str](), set[str]()
         self.losses, self.loss_count = False, 0
-        self.connections = Cutoff()  # /run requests, which are sent again if the server restarts
+        self.connections = (
+            CallCanceller()
+        )  # /run requests, which are sent again if the server restarts
         self.broken: dict[tuple[str, str], float] = {}  # when each (caller, callee) link broke
         self.departing = set[str]()  # being handed over, so they cannot replace others
         self.said: dict[str, wire.Capabilities] = {}
