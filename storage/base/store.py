@@ -41,8 +41,7 @@ class BaseStore(Store, Generic[D]):
     _drafts: type[D]
 
     def __init__(self, root: BaseRoot, keep_latest: int) -> None:
-        if keep_latest < 1:
-            raise ValueError(f"keep_latest must be at least 1, not {keep_latest!r}")
+        _check_keep_latest(keep_latest)
         self._root: BaseRoot = root
         self._keep_latest, self._sequence = keep_latest, 0
         self._parent: str | None = None
@@ -388,10 +387,14 @@ class BaseStore(Store, Generic[D]):
         Args:
             kept_anchors: Trainer steps whose newest snapshot is retained.
             keep_latest: How many snapshots to retain, counting back from the newest durable one.
-                The default is the store's own setting.
+                None or 0 stands for the store's own setting.
+
+        Raises:
+            ValueError: `keep_latest` is negative.
         """
         self._check_open()
         keep = keep_latest or self._keep_latest
+        _check_keep_latest(keep)
         await self._run(self._prune, kept_anchors or frozenset(), keep)
 
     def _prune(self, kept_anchors: frozenset[int], keep: int) -> None:
@@ -431,3 +434,8 @@ class BaseStore(Store, Generic[D]):
         if isinstance(draft, self._drafts):
             return draft
         raise TypeError(f"{draft!r} is not a draft of a {type(self).__name__}")
+
+
+def _check_keep_latest(keep_latest: int) -> None:
+    if keep_latest < 1:
+        raise ValueError(f"keep_latest must be at least 1, not {keep_latest!r}")

@@ -293,6 +293,15 @@ async def test_pruning_keeps_the_newest_and_kept_anchors(start: Start) -> None:
     assert published(store) == ["snapshot_000001-000002", "snapshot_000001-000004"]
 
 
+async def test_pruning_with_a_negative_count_is_refused_and_deletes_nothing(start: Start) -> None:
+    store = await opened(start)
+    await save(store, 1)
+    await save(store, 2)
+    with pytest.raises(ValueError, match="keep_latest"):
+        await store.prune(keep_latest=-1)
+    assert len(published(store)) == 2
+
+
 async def test_a_new_start_may_prune_what_is_whole(start: Start) -> None:
     store = await opened(start)
     await save(store, 1)
