@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import signal
 import subprocess
@@ -92,7 +93,8 @@ class ServerProcess:
 
     def end(self) -> None:
         """Kill the process without a shutdown, as a crash would."""
-        os.kill(self._pid, signal.SIGKILL)
+        with contextlib.suppress(ProcessLookupError):  # The user's server may have ended it.
+            os.kill(self._pid, signal.SIGKILL)
         self._pipe.close()
 
     def _do(self, what: str, *given: Any) -> Any:

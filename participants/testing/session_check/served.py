@@ -38,7 +38,7 @@ def main(address: str, module: str, function: str) -> None:
     make: Make | Broke
     try:
         make = operator.attrgetter(function)(importlib.import_module(module))
-    except Exception:  # noqa: BLE001  # any error is sent to the test
+    except (Exception, SystemExit):  # noqa: BLE001  # any error is sent to the test
         make = Broke(f"{module} cannot be imported:\n{traceback.format_exc()}")
     clocks.install()
     while os.read(sys.stdin.fileno(), 1):

@@ -2,12 +2,17 @@
 
 from __future__ import annotations
 
+import importlib
+import os
 import re
+import signal
+import time
 from typing import Any
 
 import httpx
 import pytest
 
+from quiesce.participants.testing.session_check.life import ForkServer
 from quiesce.testing import check_loop, check_sessions
 from tests.unit.participants.testing import shop
 
@@ -67,6 +72,26 @@ WRONG = [
 def test_a_wrong_one_is_told_what_is_wrong(make: Any, play: Any, said: str) -> None:
     with pytest.raises(AssertionError, match=re.escape(said)):
         check_sessions(make, play)
+
+
+def test_a_process_that_has_died_can_still_be_ended(tmp_path) -> None:
+    forks = ForkServer(shop.right, tmp_path, 60.0)
+    try:
+        pid = forks.begin()._pid
+        os.kill(pid, signal.SIGKILL)
+        while os.path.exists(f"/proc/{pid}"):
+            time.sleep(0.01)
+    finally:
+        forks.end()
+    assert forks._parent.returncode is not None
+
+
+def test_a_module_that_exits_on_import_fails_the_check(tmp_path, monkeypatch) -> None:
+    source = f"import os\nif os.getpid() != {os.getpid()}: raise SystemExit(2)\ndef make(): ..."
+    (tmp_path / "exits_on_import.py").write_text(source)
+    monkeypatch.syspath_prepend(tmp_path)
+    with pytest.raises(AssertionError, match="SystemExit: 2"):
+        check_sessions(importlib.import_module("exits_on_import").make, buy)
 
 
 def test_make_has_to_be_found_by_a_new_process() -> None:
