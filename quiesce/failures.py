@@ -177,7 +177,7 @@ def _paused(outcome: Paused) -> str:
 
 
 def _of_reason(reason: str, rollouts: Sequence[str]) -> str:
-    """Return a sentence such as `Left out 2 (p0_g0, p0_g1): its tool server restarted.`"""
+    """Return a sentence such as `Left out 2 (p0_g0, p0_g1): its tool server restarted`."""
     names = ", ".join(rollouts[:MOST_NAMED]) + ", ..." * (len(rollouts) > MOST_NAMED)
     return f"Left out {len(rollouts)} ({names}): {wire.START_OVER.get(reason, reason)}."
 

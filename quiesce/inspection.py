@@ -148,7 +148,8 @@ def references(
             }
             if missing := sorted(needed - has.get(kind, set())):
                 named = ", ".join(missing[:MISSING_SHOWN])
-                more = f" and {len(missing) - MISSING_SHOWN} more" if len(missing) > 10 else ""
+                unnamed = len(missing) - MISSING_SHOWN
+                more = f" and {unnamed} more" if unnamed > 0 else ""
                 raise SnapshotRejected(snapshot, who, f"names {kind} {named}{more}: not there")
             counts[kind] = counts.get(kind, 0) + len(needed)
     return counts

@@ -30,7 +30,7 @@ class AckOutbox:
         """Send pending acknowledgements for at most `limit_s` seconds. Return how many remain."""
         try:
             async with asyncio.timeout(limit_s):
-                await self._all(limit_s)
+                await self._send_all(limit_s)
         except (Refused, OSError, TimeoutError) as error:
             owed = len(self._rl.ledger.owed())
             self.trouble.met(f"Could not acknowledge {owed} results", error)
@@ -43,7 +43,7 @@ class AckOutbox:
         if not self._rl.gate.closed:
             await self._rl.gate.while_open(self.flush(SEND_TIMEOUT_S))
 
-    async def _all(self, limit_s: float) -> None:
+    async def _send_all(self, limit_s: float) -> None:
         """Send all pending acknowledgements, newest first, then raise the first refusal if any.
 
         Continuing after a refusal lets the other servers receive each acknowledgement once, and

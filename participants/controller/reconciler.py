@@ -59,7 +59,9 @@ class Reconciler:
             if over := {server: names for server, names in over.items() if names}:
                 await answer_of(self._gym.retire_on(over, TIMEOUT_S, incarnation))
             # Rollouts that are still in the ledger have their rows cleared through it.
-            rows = [key for key in await rl.plane.keys(CAPTURE) if self._has_left(owner_of(key))]
+            rows = [
+                key for key in await rl.plane.keys(CAPTURE) if self._has_left_ledger(owner_of(key))
+            ]
             if rows:
                 async with rl.change("clear", incarnation) as slot:
                     if slot is not None and not rl.gate.closed:
@@ -73,9 +75,9 @@ class Reconciler:
     def _is_over(self, rollout_id: str) -> bool:
         if (entry := self._rl.ledger.get(rollout_id)) is not None:
             return not (entry.unfinished or entry.ack_owed)
-        return self._has_left(rollout_id)
+        return self._has_left_ledger(rollout_id)
 
-    def _has_left(self, rollout_id: str) -> bool:
+    def _has_left_ledger(self, rollout_id: str) -> bool:
         """Return whether this controller created the rollout, and has removed it from the ledger.
 
         Other rollouts, such as those of an evaluation, use the same servers under other names.

@@ -42,10 +42,10 @@ _CHAT_KEYS = frozenset(["messages", "conversations", "prompt", "input", "tools"]
 def read_json(
     text: TextIO, *, forced_format: str | None, named_jsonl: bool, tasks_key: str | None
 ) -> Iterator[Task]:
-    """Return the file's tasks. The first value alone decides how the file is laid out.
+    r"""Return the file's tasks. The first value alone decides how the file is laid out.
 
     Args:
-        text: The file, with its line ends translated to "\\n".
+        text: The file, with its line ends translated to "\n".
         forced_format: The value of --format.
         named_jsonl: Whether the file's extension says JSONL.
         tasks_key: The value of --tasks-key.

@@ -1,4 +1,4 @@
-"""The scripted policy of the coding agents: python -m quiesce.demo.programs.model SPEC
+"""The scripted policy of the coding agents: `python -m quiesce.demo.programs.model SPEC`.
 
 It survives the kills, so its log shows which calls were repeated. Like a chat template, it derives
 the prompt's token ids from the messages that it actually receives.
