@@ -24,6 +24,7 @@ class AnchorCheck:
         self._warned = False
 
     def observe(self, anchor: Anchor | None, replay: TrainingQueue) -> None:
+        """If the trainer's checkpoint is a new one, note which steps have already claimed rows."""
         if anchor != self._anchor:
             self._anchor, self._claimed_before = anchor, frozenset(replay.claims)
 

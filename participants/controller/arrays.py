@@ -36,7 +36,8 @@ class HasRow(Protocol):
     """An object that has a training row, such as a `quiesce.Rollout`."""
 
     @property
-    def packed_row(self) -> PackedRow: ...
+    def packed_row(self) -> PackedRow:
+        """The training row, in which long lists of numbers may be compact arrays."""
 
 
 class _Sequence(NamedTuple):
@@ -71,7 +72,7 @@ def padded_batch(
         ValueError: A sequence is longer than `length`, or a row cannot be trained on.
     """
     check_choice("side", side, Side)
-    np, sequences = _numpy(), list(_sequences(rows, need_logprobs))
+    np, sequences = _import_numpy(), list(_sequences(rows, need_logprobs))
     longest = max((one.length for one in sequences), default=0)
     width = longest if length is None else length
     if width < longest:
@@ -106,7 +107,7 @@ def packed_batch(rows: Iterable[Row | HasRow], *, need_logprobs: bool = True) ->
     Raises:
         ValueError: A row cannot be trained on.
     """
-    np, sequences = _numpy(), list(_sequences(rows, need_logprobs))
+    np, sequences = _import_numpy(), list(_sequences(rows, need_logprobs))
     batch = {
         name: np.concatenate([np.empty(0, kind), *(one.tokens.pop(name) for one in sequences)])
         for name, (kind, _) in _PER_TOKEN.items()
@@ -120,24 +121,26 @@ def with_arrays(row: PackedRow) -> dict[str, Any]:
 
     The prompts repeat each other, so they become `TokenSpans`, which expand only on demand.
     """
-    np = _numpy()
+    np = _import_numpy()
 
     def converted(name: str, value: Any) -> Any:
+        """Return a list column as a NumPy array, prompt ids as spans, and other values as is."""
         if not isinstance(value, list | tuple | array | TokenSpans):
             return value
         if name == PROMPT and (spans := as_tokens(value)) is not None:
             return spans
-        numbers = np.array(value if len(value) else np.empty(0, _empty_type(name)))
+        numbers = np.array(value if len(value) else np.empty(0, _dtype_if_empty(name)))
         return numbers.astype("int64") if numbers.dtype.kind == "i" else numbers
 
     return {name: converted(name, value) for name, value in row.items()}
 
 
-def _empty_type(column: str) -> str:
+def _dtype_if_empty(column: str) -> str:
     return "float64" if column == "logprobs" else "int64"
 
 
 def _sequences(rows: Iterable[Row | HasRow], need_logprobs: bool) -> Iterator[_Sequence]:
+    """Yield the token sequences of all rows, each with its row's index and reward."""
     for index, given in enumerate(rows):
         row: Any = getattr(given, "packed_row", given)
         if not hasattr(row, "keys"):
@@ -152,7 +155,8 @@ def _sequences(rows: Iterable[Row | HasRow], need_logprobs: bool) -> Iterator[_S
 
 
 def _per_token(one: Trajectory, length: int) -> dict[str, Array]:
-    np, start = _numpy(), len(one.prompt_ids)
+    """Return a trajectory's ids, mask, logprobs and so on, as arrays with one item per token."""
+    np, start = _import_numpy(), len(one.prompt_ids)
     tokens = {name: np.full(length, fill, kind) for name, (kind, fill) in _PER_TOKEN.items()}
     tokens["position_ids"][:] = np.arange(length)
     tokens["input_ids"][:start], tokens["input_ids"][start:] = one.prompt_ids, one.completion_ids
@@ -163,7 +167,8 @@ def _per_token(one: Trajectory, length: int) -> dict[str, Array]:
 
 
 def _per_sequence(sequences: list[_Sequence]) -> dict[str, Array]:
-    np = _numpy()
+    """Return the arrays that have one item per sequence: lengths, row indices and rewards."""
+    np = _import_numpy()
     return {
         "lengths": np.array([one.length for one in sequences], "int64"),
         "prompt_lengths": np.array([one.prompt_length for one in sequences], "int64"),
@@ -172,7 +177,7 @@ def _per_sequence(sequences: list[_Sequence]) -> dict[str, Array]:
     }
 
 
-def _numpy() -> Any:
+def _import_numpy() -> Any:
     try:
         import numpy as np
     except ModuleNotFoundError as error:

@@ -25,5 +25,8 @@ class CleanupOwner(Protocol):
     incarnation: int
 
     @property
-    def owes(self) -> bool: ...
-    def change(self, kind: str, incarnation: int) -> AbstractAsyncContextManager[Slot | None]: ...
+    def owes(self) -> bool:
+        """Whether any results remain to be acknowledged, or any rows to be deleted."""
+
+    def change(self, kind: str, incarnation: int) -> AbstractAsyncContextManager[Slot | None]:
+        """Return a context for one ledger change. It yields None if a restore has made it stale."""

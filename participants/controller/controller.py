@@ -266,6 +266,7 @@ class RlController:
         return False
 
     def _any_adrift(self) -> bool:
+        """Return whether any unfinished rollout has lost contact with its agent server."""
         return any(map(self._is_unfinished, self.adrift))
 
     async def unsaved(
@@ -584,6 +585,7 @@ class RlController:
         return entry if request.run == RunId(self.incarnation, entry.attempt_index) else None
 
     def _request(self, entry: LedgerEntry) -> RunRequest:
+        """Build the request that asks an agent server to run this rollout."""
         point = self.forks.points.get(entry.group)
         may_begin = point is not None and entry.expect in ("fresh", "recovery")
         return RunRequest(
@@ -599,6 +601,7 @@ class RlController:
         )
 
     def _task(self, prompt: int, generation: object) -> dict[str, Any]:
+        """Return the loader's task for a prompt, with the rollout's index in its group added."""
         return {**self.loader.task(prompt), "generation": generation}
 
     async def keep(self, request: RunRequest, reply: RunReply) -> None:
@@ -628,6 +631,7 @@ class RlController:
         return with_plain_rows(await self._packed_history(rollout_id))
 
     async def _packed_history(self, rollout_id: str) -> History:
+        """Fetch a running rollout's history, with its token rows left in compact form."""
         entry = self.ledger.get(rollout_id)
         history = await history_of(cast("Forks", self.gym), self.plane, rollout_id)
         return evolve(history, prompt=None if entry is None else entry.prompt)
@@ -718,9 +722,11 @@ class RlController:
 
     # -- RlState -------------------------------------------------------------------------------
 
+    # Stop sending rollouts and other requests to the servers until `open_dispatch`.
     def stop_dispatch(self) -> None:
         self.gate.close()
 
+    # Resume sending, except to the servers in `unavailable`, and report what a restore lost.
     def open_dispatch(self, unavailable: frozenset[str]) -> None:
         if self._replaced is not None:
             self.recoveries.clear()  # Run numbers repeat after a restore.
@@ -729,9 +735,11 @@ class RlController:
         self.gate.open(unavailable)
         self.bell.ring()
 
+    # Acknowledge stored results for at most `limit_s` seconds, and return how many remain.
     async def flush_acks(self, limit_s: float) -> int:
         return await self.outbox.flush(limit_s)
 
+    # Return a copy of the controller's state for a snapshot.
     def state(self) -> RlCut:
         counts = self.conservation()
         place = self.loader.state_dict()
@@ -747,6 +755,7 @@ class RlController:
             train=tuple(entry.row_key for entry in finished if entry.held),
         )
 
+    # Replace the state with saved records, and return what becomes of each rollout.
     async def load(self, state: Records | None, found: Found | None) -> Loaded:
         books = (
             ControllerState.read(state)
@@ -783,6 +792,7 @@ class RlController:
 
     # -- Watched -------------------------------------------------------------------------------
 
+    # Return a value that changes when there is something new to save, or None if unknown.
     def changes(self) -> object:
         if self._turns is None:
             return None if self.ledger.sent() else self.barrier.mutations
@@ -790,10 +800,12 @@ class RlController:
 
     # -- Anchored ------------------------------------------------------------------------------
 
+    # Note a new snapshot's trainer checkpoint, and warn if its step is not the committed one.
     def anchor_saved(self, anchor: Anchor | None) -> None:
         self._anchors.observe(anchor, self.replay)
         self._anchors.warn_of_mismatch(self.replay, self.ledger.totals)
 
+    # Note the trainer checkpoint that the restored snapshot belongs to.
     def anchor_restored(self, anchor: Anchor | None) -> None:
         self._anchors.observe(anchor, self.replay)
 

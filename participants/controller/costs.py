@@ -33,6 +33,7 @@ MAX_COUNT = 2.0**63
 
 
 def _check(_: object, __: object, value: float | Mapping[str, float]) -> None:
+    """Raise ValueError unless every number is between 0 and `MAX_COUNT`."""
     for number in value.values() if isinstance(value, Mapping) else [value]:
         if not 0 <= number <= MAX_COUNT:
             raise ValueError(f"{number!r} is not a count")
@@ -76,6 +77,7 @@ class Costs:
         return {key: _plain(count) for key, count in everything.items()}
 
     def count(self, name: Name, cause: str, amount: float = 1) -> None:
+        """Add `amount` to the counter `name/cause`."""
         if amount:
             key = f"{name}/{cause}"
             self._counts[key] = self._counts.get(key, 0) + amount
@@ -85,12 +87,14 @@ class Costs:
         self.count("rollouts_recovered", cause)
 
     def started_over(self, cause: str, turns: int, tokens: int) -> None:
+        """Count a rollout that restarts from its prompt, and the turns and tokens it discards."""
         self.count("start_overs", cause)
         self.redone(cause, turns, tokens)
         # Otherwise a restore after a crash would count these turns again.
         self._seen_turns = max(0, self._seen_turns - turns)
 
     def redone(self, cause: str, turns: int, tokens: int) -> None:
+        """Count turns and tokens that were discarded for this cause."""
         self.count("turns_redone", cause, turns)
         self.count("tokens_redone", cause, tokens)
 
@@ -107,16 +111,18 @@ class Costs:
         return Note(dict(self._counts), turns, self._tokens_per_turn)
 
     def take_over(self, note: Note) -> None:
-        """Merge in the note that the previous process left."""
+        """Merge in the counters and progress that the previous trainer process recorded."""
         self._merge(note)
         self._seen_turns = note.turns
 
     # -- in a snapshot -------------------------------------------------------------------------
 
     def saved(self) -> Note:
+        """Return the counters to store in a snapshot, with the turns of ended rollouts only."""
         return Note(dict(self._counts), self.ended_turns, self._tokens_per_turn)
 
     def load(self, saved: Note) -> None:
+        """Merge in the counters from a snapshot, and take its number of ended turns."""
         self._merge(saved)
         self.ended_turns = saved.turns
 
@@ -128,6 +134,7 @@ class Costs:
         return lost
 
     def _merge(self, note: Note) -> None:
+        """Raise each counter to its value in `note`, if that is higher."""
         for key, count in note.counts.items():
             self._counts[key] = max(count, self._counts.get(key, 0))
         self._tokens_per_turn = self._tokens_per_turn or note.tokens_per_turn

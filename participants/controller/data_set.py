@@ -42,6 +42,7 @@ def changed_columns(saved: Mapping[str, str], now: Mapping[str, str]) -> list[st
 
 
 def _digests(rows: Sequence[Any], sample: Sequence[int]) -> dict[str, str]:
+    """Return a digest of each column, over the rows whose indexes are in `sample`."""
     cells = defaultdict[str, dict[int, str]](dict)
     for index in sample:
         # A non-JSON value counts as missing, because its `repr` may differ between processes.

@@ -22,6 +22,7 @@ class ChangeNotifier:
         return self._event
 
     def ring(self) -> None:
+        """Wake all tasks that are waiting for a change."""
         event, self._event = self._event, asyncio.Event()
         event.set()
 
@@ -38,10 +39,12 @@ class DispatchGate:
         self._unavailable: frozenset[str] = frozenset()
 
     def close(self) -> None:
+        """Stop work from being sent to any server."""
         self.closed = True
         self._bell.ring()
 
     def open(self, unavailable: frozenset[str] = frozenset()) -> None:
+        """Allow work to be sent to all servers except those named in `unavailable`."""
         self.closed, self._unavailable = False, unavailable
         self._bell.ring()
 

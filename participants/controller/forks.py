@@ -37,6 +37,7 @@ class ForkedGroups:
     points: dict[str, ForkPoint] = field(factory=dict)
 
     def next_name(self, prompt: int) -> str:
+        """Return the name for the next group that is forked from this prompt, such as `p7f0`."""
         return f"p{prompt}f{self.made}"
 
     @staticmethod
@@ -45,6 +46,7 @@ class ForkedGroups:
         return member.group.startswith(f"p{member.prompt}f")
 
     def add(self, group: str, point: ForkPoint) -> None:
+        """Record a new forked group, and the point in its parent's history where it begins."""
         self.points[group], self.made = point, self.made + 1
 
     def release(self, group: str, ledger: Ledger) -> None:
@@ -69,6 +71,7 @@ class ForkedGroups:
         return {"parent": point.parent, "shared": [int(key in shared) for key in rows]}
 
     def records(self) -> list[Any]:
+        """Return the number of forked groups and their fork points, as records for a snapshot."""
         points = ({"group": g, "point": asdict(p, recurse=False)} for g, p in self.points.items())
         return [{"groups": self.made}, *points]
 

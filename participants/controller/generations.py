@@ -82,6 +82,7 @@ def generations_of(row: Row) -> Iterator[Generation]:
 def _logprob_counts(
     row: Row, ids: Sequence[Sequence[Sequence[int]]], missing: Sequence[Sequence[str]]
 ) -> Sequence[int]:
+    """Return how many of the row's logprobs belong to each model call."""
     if "logprob_counts" in row:
         return list(row["logprob_counts"])
     if not len(row["logprobs"]):
@@ -104,6 +105,7 @@ def _versions(row: Row, ids: Sequence[Sequence[Sequence[int]]]) -> Iterator[int]
 
 
 def _listed(value: Any) -> Any:
+    """Convert an array to a list, and return any other value unchanged."""
     return value.tolist() if hasattr(value, "tolist") else value
 
 
@@ -118,10 +120,12 @@ def _token_columns(row: Row) -> tuple[Sequence[int], Sequence[int]]:
 
 
 def _split(values: Sequence[T], lengths: Sequence[int]) -> list[list[T]]:
+    """Split the values into consecutive lists of these lengths."""
     return list(map(list, _slices(values, lengths)))
 
 
 def _slices(values: Sequence[T], lengths: Sequence[int]) -> list[Sequence[T]]:
+    """Split the values into slices of these lengths. Raise ValueError if they do not add up."""
     if sum(lengths) != len(values):
         raise ValueError(f"a column has {len(values)} values where {sum(lengths)} are expected")
     return [values[start:stop] for start, stop in pairwise(accumulate(lengths, initial=0))]

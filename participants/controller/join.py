@@ -57,6 +57,7 @@ class GymPart:
 
     @classmethod
     def read(cls, facts: Mapping[str, Any]) -> GymPart:
+        """Build it from the dict that the Gym participant's `restore` returned."""
         names = ("_continuations", "_finished", "_restarts", "_rows", "_recover")
         return cls(*(facts.get(name, {}) for name in names))
 
@@ -111,10 +112,10 @@ def mismatch(entry: LedgerEntry, server: str, attempt_index: int) -> str:
 
 def sentence(before: LedgerEntry, after: LedgerEntry) -> str:
     """Return a human-readable description of what the restore did with a ledger entry."""
-    return f"{before.rollout_id}: {_what_became(before, after)}"
+    return f"{before.rollout_id}: {_describe_outcome(before, after)}"
 
 
-def _what_became(before: LedgerEntry, after: LedgerEntry) -> str:
+def _describe_outcome(before: LedgerEntry, after: LedgerEntry) -> str:
     if after.state == "dropped":
         as_named = before.state == "dropped" or after.reason == OTHER_PROMPTS
         return f"dropped, {after.reason if as_named else 'its group started over too often'}"

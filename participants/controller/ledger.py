@@ -39,6 +39,7 @@ class Slot:
         self.kind, self._open = kind, True
 
     def close(self) -> None:
+        """Mark the mutation as ended, so that `check` fails from now on."""
         self._open = False
 
     def check(self, *kinds: str) -> None:
@@ -61,6 +62,7 @@ class Totals:
     dropped: dict[str, int] = field(factory=dict)
 
     def after_drop(self, reason: str, groups: int = 1) -> Totals:
+        """Return the totals with this many more groups counted as dropped for this reason."""
         dropped = {**self.dropped, reason: self.dropped.get(reason, 0) + groups}
         return evolve(self, dropped=dropped)
 
@@ -141,6 +143,7 @@ class Ledger:
         return {place: counts[place] for place in PLACES}
 
     def records(self) -> Sequence[Any]:
+        """Return the entries as JSON records for a snapshot, serialized on access."""
         return Written(self.entries())
 
     @classmethod
@@ -228,6 +231,7 @@ class Ledger:
         self._change(evolve(entry.next_run("recovery"), server=server, rows=entry.rows))
 
     def claim(self, slot: Slot, group: str) -> None:
+        """Mark a finished group's rollouts as taken by a training step."""
         slot.check("claim")
         for entry in self.group(group):
             self._change(evolve(entry, state="claimed"))
@@ -304,6 +308,7 @@ class Ledger:
             self._forget(entry)
 
     def _forget(self, entry: LedgerEntry) -> None:
+        """Remove an entry, and its group if that becomes empty."""
         del self._entries[entry.rollout_id]
         siblings = self._groups[entry.group]
         siblings.remove(entry.rollout_id)
@@ -328,6 +333,7 @@ def _place(group: str, states: set[State]) -> str:
 
 
 def _mark(names: dict[str, None], name: str, present: bool) -> None:
+    """Add `name` to the ordered set `names` if `present`, and otherwise remove it."""
     if present:
         names[name] = None
     else:
@@ -335,6 +341,7 @@ def _mark(names: dict[str, None], name: str, present: bool) -> None:
 
 
 def _must(condition: bool, otherwise: str) -> None:
+    """Raise `InvariantError` with the message `otherwise` if the condition is false."""
     if not condition:
         raise InvariantError(otherwise)
 

@@ -114,6 +114,7 @@ class ListLoader:
         columns = column_digests(tasks) if name is None else {}
         self._at = Place(len(tasks), name=name, columns=columns)
 
+    # How many prompts have been drawn, over all epochs and restores.
     @property
     def drawn(self) -> int:
         return self._at.drawn
@@ -122,6 +123,7 @@ class ListLoader:
     def exhausted(self) -> bool:
         return self._at.ended and not self._at.spare
 
+    # Return the index of the next prompt, or None if there are no more.
     def draw(self) -> int | None:
         at = self._at
         if at.spare:
@@ -136,6 +138,7 @@ class ListLoader:
         self._at = evolve(at, drawn=at.drawn + 1, epoch=epoch, next=following, ended=ended)
         return at.next
 
+    # Have this prompt drawn again before any new one.
     def put_back(self, index: int) -> None:
         self.task(index)
         self._at = evolve(self._at, spare=(*self._at.spare, int(index)))
@@ -159,6 +162,7 @@ class ListLoader:
         self._at = evolve(place, ended=ended, name=self._at.name, columns=self._at.columns)
 
     def _ends_at(self, epoch: int) -> bool:
+        """Return whether this epoch, counted from 0, is past the last one."""
         return self._epochs is not None and bool(epoch >= self._epochs)
 
     def _difference(self, place: Place) -> str:
@@ -182,6 +186,7 @@ class ListLoader:
         return found
 
     def _other_content(self, place: Place) -> str:
+        """Describe how the saved data set's name or content differs from this one, or return ""."""
         name, columns = self._at.name, self._at.columns
         if place.name is not None:
             return "" if place.name == name else f"its name was {place.name!r}, and is {name!r}"

@@ -54,9 +54,11 @@ class RestoreLosses:
         self._staged = _Staged(loaded, live_turns, steps)
 
     def roll_back(self) -> None:
+        """Forget the losses of a restore that did not take effect."""
         self._staged = None
 
     def report(self) -> None:
+        """Log what the last restore discarded, and add it to the cost counters, once."""
         if self._staged is None:
             return
         staged, self._staged = self._staged, None
@@ -109,6 +111,7 @@ async def _work_in(plane: DataPlane, keys: Sequence[str]) -> Work:
 
 
 def _summary(loaded: Loaded, lost_turns: int) -> str:
+    """Return the log line that counts the restored rollouts by outcome."""
     counts = [
         f"{len(loaded.continued)} continue",
         f"{len(loaded.kept) + len(loaded.answered)} finished",
@@ -121,6 +124,7 @@ def _summary(loaded: Loaded, lost_turns: int) -> str:
 
 
 def _reasons(by_rollout: Mapping[str, str]) -> str:
+    """Format how often each reason occurs, in parentheses, or return "" if there is none."""
     counts = Counter(by_rollout.values()).most_common()
     reasons = "; ".join(f"{count}: {explained(reason)}" for reason, count in counts)
     return f" ({reasons})" if reasons else ""

@@ -73,9 +73,11 @@ class Controller(Participant):
         if unchanged and not attempt.independent:
             raise Skip(SkipReason.NOTHING_CHANGED)
 
+    # Before the save pauses anything, wait for rollouts that are moving off a lost server.
     async def precopy(self, attempt: Attempt) -> None:
         await self._until_recovered(attempt, attempt.remaining_s() / 2)
 
+    # Stop sending rollouts, and acknowledge the results that are already stored.
     async def pause(self, attempt: Attempt) -> None:
         if not isinstance(attempt, Pause):  # The servers' precopy may have found a loss.
             await self._until_recovered(attempt, min(SETTLE_S, attempt.remaining_s() / 2))
@@ -102,6 +104,7 @@ class Controller(Participant):
             self.rl.check_recovered(runs.keys() - unsaved.keys())
         return unsaved
 
+    # Write the controller's state into the snapshot, and return its summary for the manifest.
     async def cut(self, attempt: Attempt) -> Facts:
         unsaved = await self._unsaved(attempt)
         if isinstance(self.rl, Anchored):
@@ -139,6 +142,7 @@ class Controller(Participant):
         if restore.snapshot is None:
             await self._load(None, Found(incarnation=restore.fence.incarnation))
 
+    # Load the controller's saved state, and return what becomes of each rollout.
     async def restore(self, restore: Restore) -> Facts:
         snapshot = restore.snapshot
         assert snapshot is not None, "restore is not called in a start from nothing"
@@ -211,6 +215,7 @@ def check_index(facts: Facts, found: Facts) -> None:
 
 
 def _write(part: PartWriter, records: Records, index: Mapping[str, Any]) -> None:
+    """Write each list of records, and then the index, into the controller's part."""
     for name, lines in records.items():
         write = part.records(name)
         for line in lines:

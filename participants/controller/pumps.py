@@ -83,7 +83,7 @@ class RolloutPump:
         self._running: dict[str, asyncio.Task[None]] = {}
         self._of_servers, self._of_the_plane = ServerErrorLog(_log), ThrottledLog(_log)
         self._recovering = RecoverySteps(rl)
-        self._outages = Outages(rl, lambda attempt: sleep(self._delay(attempt)), self._persist)
+        self._outages = Outages(rl, lambda attempt: sleep(self._backoff_s(attempt)), self._persist)
         self._answered = False  # whether any run has ever had a response
         self._bad_tasks = 0  # since the last task that could be sent
         self.last_refusal = ""
@@ -139,6 +139,7 @@ class RolloutPump:
             raise BadValue(what, self.last_refusal)
 
     def _done(self, groups: Collection[str] | None) -> bool:
+        """Return whether all rollouts of these groups, or of the loader if None, have ended."""
         waiting = next(self._waiting(groups), None)
         drawn = groups is not None or self.rl.loader.exhausted
         return not self._running and waiting is None and drawn
@@ -165,6 +166,7 @@ class RolloutPump:
                 self._start(tasks, [entry.rollout_id for entry in self.rl.ledger.group(group)])
 
     def _start(self, tasks: asyncio.TaskGroup, waiting: Iterable[str]) -> None:
+        """Start a task for each waiting rollout, up to the concurrency limit."""
         for rollout_id in waiting:
             if len(self._running) >= self.concurrency:
                 return
@@ -172,6 +174,7 @@ class RolloutPump:
                 self._running[rollout_id] = tasks.create_task(self._one(rollout_id))
 
     def _may_draw(self) -> bool:
+        """Return whether dispatch is open and the limits allow drawing another prompt."""
         if self.rl.gate.closed or self.rl.loader.exhausted or self._bad_tasks >= MAX_BAD_TASKS:
             return False
         return self.rl.open_groups < self.max_open_groups
@@ -182,7 +185,7 @@ class RolloutPump:
             heard = self.rl.bell.heard()
             await self.rl.tend()
             if self.rl.owes and not self.rl.gate.closed:
-                await self._sleep(self._delay(self.rl.troubles))
+                await self._sleep(self._backoff_s(self.rl.troubles))
             else:
                 with contextlib.suppress(TimeoutError):
                     async with asyncio.timeout(self.rl.reconciler.due_in_s()):
@@ -229,7 +232,7 @@ class RolloutPump:
                 return None
             except Exception as error:  # noqa: BLE001  The loader is user code.
                 why = error
-            await self._sleep(self._delay(attempt))
+            await self._sleep(self._backoff_s(attempt))
         await self._drop(rollout_id, NO_TASK, f"the loader does not give its prompt: {why!r}")
         return None
 
@@ -257,7 +260,7 @@ class RolloutPump:
         return True
 
     async def _see_through(self, request: wire.RunRequest) -> None:
-        """Follow `RECOVER` until the run is sealed, stale, resubmitted or started over."""
+        """Drive a run until it has finished, is stale, is resubmitted or starts over."""
         state, reason, waits = RECOVER.initial, "", 0
         while (step := RECOVER.states[state].step) and (entry := self.rl.in_flight(request)):
             event = OK
@@ -284,7 +287,7 @@ class RolloutPump:
             self.rl.adrift.discard(request.rollout_id)
 
     async def _play(self, server: str, request: wire.RunRequest) -> str | None:
-        """Call `_result`, and drop the group if the task or the result cannot be sent."""
+        """Send the run and wait for its result. Drop its group if task or result is invalid."""
         try:
             return await self._result(server, request)
         except BadValue as error:
@@ -293,9 +296,10 @@ class RolloutPump:
             return None
 
     async def _start_over(self, request: wire.RunRequest, reason: str, start_overs: int) -> None:
+        """Restart the rollout from its prompt, after a backoff if its own loop failed."""
         _log.info("%s starts over: %s", request.rollout_id, wire.explained(reason))
         if reason in OF_THE_LOOP:
-            await self._sleep(self._delay(start_overs))
+            await self._sleep(self._backoff_s(start_overs))
         await self._persist(partial(self._recovering.start_over, request, reason))
 
     async def _result(self, server: str, request: wire.RunRequest) -> str | None:
@@ -329,11 +333,11 @@ class RolloutPump:
     async def _back_off(self, server: str, request: wire.RunRequest, attempt: int) -> bool:
         """Wait before the next attempt. Return False if the wait was interrupted."""
         if request.rollout_id not in self.rl.adrift:
-            await self._sleep(self._delay(attempt))
+            await self._sleep(self._backoff_s(attempt))
             return True
         with contextlib.suppress(TimeoutError):
             async with self.rl.backoffs.calling(server):
-                await self._sleep(self._delay(attempt))
+                await self._sleep(self._backoff_s(attempt))
                 return True
         return False
 
@@ -350,12 +354,12 @@ class RolloutPump:
                 self._of_the_plane.met("A call to the data plane failed", error)
                 if attempt + 1 == 2 * self._attempts:
                     raise
-                await self._sleep(self._delay(attempt))
+                await self._sleep(self._backoff_s(attempt))
             else:
                 self._of_the_plane.over()
                 return
 
-    def _delay(self, attempt: int) -> float:
+    def _backoff_s(self, attempt: int) -> float:
         doubled = min(attempt, 64)  # During a long outage, the power would overflow a float.
         return float(min(self._delay_s * 2**doubled, MAX_RETRY_DELAY_S))
 

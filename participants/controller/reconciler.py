@@ -43,6 +43,7 @@ class Reconciler:
         return max(0.0, self._due_at_s - now_s)
 
     async def run_if_due(self) -> None:
+        """Delete leftovers if the interval has passed, or the last rollout has just ended."""
         rl = self._rl
         is_idle = not rl.ledger.sent() and next(rl.ledger.unsent(), None) is None
         self._has_played |= not is_idle
@@ -51,6 +52,7 @@ class Reconciler:
             await rl.gate.while_open(self._run())
 
     async def _run(self) -> None:
+        """Delete the server state and per-call token rows of ended rollouts. Log any failure."""
         assert self._gym is not None
         rl, incarnation = self._rl, self._rl.incarnation
         try:
@@ -73,6 +75,7 @@ class Reconciler:
         self._due_at_s, self._has_played = None, bool(rl.ledger.sent())
 
     def _is_over(self, rollout_id: str) -> bool:
+        """Return whether the rollout has ended, so that no server needs to retain its state."""
         if (entry := self._rl.ledger.get(rollout_id)) is not None:
             return not (entry.unfinished or entry.ack_owed)
         return self._has_left_ledger(rollout_id)

@@ -40,6 +40,7 @@ class Recoveries:
         self.unreachable = frozenset[str]()
 
     def resubmitted(self, rollout_id: str, run: int, cause: str) -> None:
+        """Record that the rollout was sent again, as run number `run`, because of `cause`."""
         self._pending.setdefault(rollout_id, []).append((run, cause))
 
     def waiting(self, ledger: Ledger) -> set[str]:
@@ -70,6 +71,7 @@ class Recoveries:
         self.forget(reply.rollout_id)
 
     def forget(self, rollout_id: str) -> None:
+        """Stop tracking this rollout, without counting it as recovered."""
         self._pending.pop(rollout_id, None)
 
     def clear(self) -> None:
@@ -88,4 +90,5 @@ class Recoveries:
 
 
 def _runs_of(capture_keys: Iterable[str]) -> set[str]:
+    """Return the keys of the runs that these per-call token rows belong to."""
     return {key.partition("/")[0] for key in capture_keys}

@@ -59,7 +59,7 @@ class RecoverySteps:
         return self._gym is not None
 
     async def recall(self, entry: LedgerEntry, reason: str, *, excused: bool) -> str:
-        """Check the servers' health, have lost state read from the snapshot, and return the event.
+        """Check the servers after a failed run, and return the event that picks the next step.
 
         Args:
             entry: The rollout whose run got no result.

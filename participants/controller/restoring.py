@@ -69,6 +69,7 @@ class ControllerState:
         return cls(ledger, replay, loader, strict.read(Note, costs, "the run's costs"), forks, late)
 
     def records(self) -> Records:
+        """Return the state as lists of JSON records by name, for a snapshot."""
         return {
             "ledger": self.ledger.records(),
             "totals": [strict.write(self.ledger.totals)],
@@ -233,6 +234,7 @@ def _moved(entry: LedgerEntry, gym: GymPart, servers: Sequence[str]) -> LedgerEn
 
 
 def _dropped(entry: LedgerEntry, reason: str) -> LedgerEntry:
+    """Return a copy of the entry that is marked as dropped and refers to no rows."""
     return evolve(entry, state="dropped", reason=reason, row_key="", rows=())
 
 

@@ -86,6 +86,7 @@ def _summary(value: Any) -> Any:
 
 
 async def _captured(plane: DataPlane, reply: RunReply) -> list[PackedRow]:
+    """Read the token rows of the reply's model calls. Raise `Refused` if one is missing."""
     try:
         found = await get_packed(plane, CAPTURE, reply.rows)
     except KeyError as error:

@@ -52,6 +52,7 @@ class LedgerEntry:
 
     @property
     def unfinished(self) -> bool:
+        """Whether it is waiting to be sent or is running."""
         return self.state in UNFINISHED
 
     @property

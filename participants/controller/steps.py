@@ -55,6 +55,7 @@ class Place:
 
 
 def _digests(tasks: Sequence[Task]) -> tuple[str, ...]:
+    """Return a digest of each task's content."""
     return tuple(digest_by_value(task, "task") for task in tasks)
 
 
@@ -104,22 +105,27 @@ class StepLoader:
 
     @property
     def drawn(self) -> int:
+        """How many prompts have been drawn, over all steps."""
         return self._at.drawn
 
     @property
     def exhausted(self) -> bool:
+        """Whether all prompts of the current step have been drawn."""
         return not self._to_draw
 
     def draw(self) -> int | None:
+        """Return the number of the current step's next prompt, or None if none is left."""
         if self.exhausted:
             return None
         self._at = Place(self.drawn + 1, self._at.steps)
         return self._to_draw.pop(0)
 
     def put_back(self, index: int) -> None:
+        """Raise ValueError, because only the trainer decides which prompts are repeated."""
         raise ValueError(f"prompt {index}: the trainer's own data loader decides what comes again")
 
     def task(self, index: int) -> dict[str, Any]:
+        """Return a copy of the current step's task with this prompt number."""
         return dict(self._tasks[index])
 
     def state_dict(self) -> dict[str, Any]:
@@ -135,6 +141,7 @@ class _OfSteps(RlController):
     """The controller behind `StepRollouts`, which does not allow forks."""
 
     async def fork(self, *_: Any, **__: Any) -> str:
+        """Raise `Refused`, because a step has exactly one group for each task."""
         raise Refused(NOT_FORKABLE, "a step has one group for each of its tasks: use a Runner")
 
 

@@ -49,6 +49,7 @@ class TrainingQueue:
         return tuple(groups) if set(groups) <= set(self.buffered) else None
 
     def claim(self, step: int, groups: int | Collection[str]) -> tuple[str, ...]:
+        """Assign this many queued groups, or the named ones, to a step, and return their names."""
         claimed = self.ready(groups)
         if self.of_step(step) is not None or claimed is None:
             raise InvariantError(f"step {step} cannot claim {groups}")

@@ -176,6 +176,7 @@ def marked(row: Row, rollbacks: Rollbacks) -> dict[str, Any]:
 
 
 def _may_exceed(label: int, version: int) -> bool:
+    """Return whether the policy version `label` is newer than `version`, or is unknown."""
     return label > version or label == UNKNOWN_VERSION
 
 

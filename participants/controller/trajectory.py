@@ -136,6 +136,7 @@ def _chains(generations: Sequence[Generation]) -> list[Chain]:
 
 
 def _length(generation: Generation) -> int:
+    """Return the number of tokens in the generation's prompt and output together."""
     return len(generation.prompt_ids) + len(generation.ids or ())
 
 
@@ -153,6 +154,7 @@ def _extends(later: Generation, earlier: Generation) -> bool:
 
 
 def _joined(chain: Chain, row: Mapping[str, Any], *, need_logprobs: bool) -> Trajectory:
+    """Merge generations that extend one another into one sequence with a loss mask."""
     start = end = len(chain[0].prompt_ids)
     logprobs, mask, versions, calls = list[float](), list[int](), list[int](), list[int]()
     for one in chain:
@@ -183,6 +185,7 @@ def _joined(chain: Chain, row: Mapping[str, Any], *, need_logprobs: bool) -> Tra
 
 
 def _name(row: Mapping[str, Any]) -> str:
+    """Return the row's rollout id for error messages, or "the row" if it has none."""
     return str(row.get("rollout", "the row"))
 
 
