@@ -138,6 +138,7 @@ class AsyncBarrier:
             raise
 
     def _leave(self) -> None:
+        """Count a mutation as ended, and wake a waiting snapshot if it was the last one."""
         self._entered -= 1
         if not self._entered:
             self._quiet.set()

@@ -67,6 +67,7 @@ def collect_chunks(row: PackedRow, known: dict[str, Chunk]) -> None:
 
 
 def encode_chunk(chunk: Chunk) -> dict[str, Any]:
+    """Return a chunk of token ids as a JSON record, which refers to its parent by id."""
     return {
         "id": chunk.id,
         "parent": chunk.parent.id if chunk.parent else None,
@@ -89,6 +90,7 @@ def decode_chunks(records: Iterable[Any]) -> dict[str, Chunk]:
 
 
 def _parents_first(records: Iterable[Any]) -> Iterator[_Chunk]:
+    """Parse saved chunks, and yield them so that each comes after its parent."""
     saved = [msgspec.convert(record, _Chunk) for record in records]
     saved.sort(key=lambda chunk: chunk.start, reverse=True)
     while saved:
@@ -96,12 +98,14 @@ def _parents_first(records: Iterable[Any]) -> Iterator[_Chunk]:
 
 
 def _known(chunks: Mapping[str, Chunk], chunk_id: str) -> Chunk:
+    """Return the chunk with this id, or raise ValueError if it is missing."""
     if chunk_id not in chunks:
         raise ValueError(f"token chunk {chunk_id!r:.40} is missing")
     return chunks[chunk_id]
 
 
 def _span(chunks: Mapping[str, Chunk], chunk_id: str, start: int, stop: int) -> Span:
+    """Return a range of a chunk's tokens. Raise ValueError if the chunk or range is invalid."""
     chunk = _known(chunks, chunk_id)
     if not 0 <= start < stop <= chunk.stop:
         raise ValueError(f"token chunk {chunk_id} has no tokens from {start} to {stop}")
@@ -122,6 +126,7 @@ def _encode_numbers(typecode: str, data: bytes) -> dict[str, Any]:
 
 
 def _decode_numbers(saved: _Numbers) -> array[Any]:
+    """Rebuild an array from the output of `_encode_numbers`, or raise ValueError."""
     numbers: array[Any] = array(saved.type)
     size, planes = numbers.itemsize, saved.planes
     if not planes or len(saved.data) % len(planes) or not 0 <= min(planes) <= max(planes) < size:

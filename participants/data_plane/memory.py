@@ -43,6 +43,7 @@ class _Partition(dict[str, _Stored]):
         self.versions: dict[str, object] = {}
 
     def put(self, key: str, entry: _Stored) -> None:
+        """Store a row, and give it a new version unless it has no tag and so is uncommitted."""
         self[key], self.versions[key] = entry, object()
         if entry.tag is None:
             del self.versions[key]
@@ -80,6 +81,7 @@ class MemoryDataPlane:
 
     # -- DataPlane -----------------------------------------------------------------------------
 
+    # Store the token row of one model call.
     async def put(self, key: str, row: Row) -> None:
         await self.put_rows(CAPTURE, {key: row}, {})
 
@@ -91,6 +93,7 @@ class MemoryDataPlane:
     async def get_rows(self, partition: str, keys: Iterable[str]) -> dict[str, dict[str, Any]]:
         return {key: unpack_row(row) for key, row in (await self._get(partition, keys)).items()}
 
+    # Return the committed keys, each with a copy of its tag.
     async def keys(self, partition: str) -> dict[str, dict[str, Any]]:
         stored = await self._called(partition)
         return {
@@ -99,6 +102,7 @@ class MemoryDataPlane:
             if entry.tag is not None
         }
 
+    # Return the keys of the rows whose writer died before committing them.
     async def half_born(self, partition: str) -> list[str]:
         stored = await self._called(partition)
         return (
@@ -131,6 +135,7 @@ class MemoryDataPlane:
         return self._partitions[partition].versions.copy()
 
     async def _put(self, partition: str, rows: Mapping[str, PackedRow], tag: Tag) -> None:
+        """Store packed copies of validated rows, each with this tag."""
         stored = await self._called(partition)
         mark = None if self._lose_tag else copy.deepcopy(dict(tag))
         for key, row in rows.items():
@@ -140,6 +145,7 @@ class MemoryDataPlane:
             raise OSError(f"the writer of {sorted(rows)} in {partition!r} died before the tag")
 
     async def _get(self, partition: str, keys: Iterable[str]) -> dict[str, PackedRow]:
+        """Return the stored rows, not copies. Raise KeyError if one is missing or uncommitted."""
         stored = await self._called(partition)
         result = {}
         for key in keys:

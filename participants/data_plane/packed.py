@@ -86,6 +86,7 @@ def offers(plane: object, method: str) -> bool:
 async def put_capture(
     sink: CaptureSink, key: str, row: PackedRow, base: SharedPrefix | None = None
 ) -> None:
+    """Store one model call's token row, as plain lists if the sink takes no packed rows."""
     if offers(sink, "put_capture"):
         await cast("PackedSink", sink).put_capture(key, row, base)
     else:
@@ -95,6 +96,7 @@ async def put_capture(
 async def put_packed(
     plane: DataPlane, partition: str, rows: Mapping[str, PackedRow], tag: Tag
 ) -> None:
+    """Store packed rows, converting them to plain lists if the plane needs that."""
     if offers(plane, "put_packed"):
         await cast("PackedPlane", plane).put_packed(partition, rows, tag)
     else:
@@ -102,6 +104,7 @@ async def put_packed(
 
 
 async def get_packed(plane: DataPlane, partition: str, keys: Iterable[str]) -> dict[str, PackedRow]:
+    """Return rows by key, packed if the plane supports that and otherwise plain."""
     if offers(plane, "get_packed"):
         return await cast("PackedPlane", plane).get_packed(partition, keys)
     return dict(await plane.get_rows(partition, keys))
@@ -124,6 +127,7 @@ def unpack_row(row: PackedRow) -> dict[str, Any]:
 
 
 def unpack(value: Any) -> Any:
+    """Return a packed column as a list, and a copy of any other value."""
     return value.tolist() if isinstance(value, PACKED_TYPES) else _copied(value)
 
 
@@ -140,6 +144,7 @@ def with_packed_lists(row: Row) -> dict[str, Any]:
 
 
 def _packed(value: Any) -> Any:
+    """Return a copy of the value, as an array if it is a long list of only ints or only floats."""
     if type(value) is array:
         return value[:] if len(value) >= MIN_PACKED else value.tolist()
     if type(value) is list and len(value) >= MIN_PACKED:
@@ -177,6 +182,7 @@ def concatenate(values: Sequence[Any]) -> Any:
 
 
 def _copied(value: Any) -> Any:
+    """Return a deep copy of the value, with shortcuts for immutable values and flat lists."""
     if type(value) in _IMMUTABLE_TYPES:
         return value
     if type(value) is list and (not value or type(value[0]) in SCALAR_TYPES):

@@ -90,10 +90,12 @@ class Listing:
 
     @property
     def train(self) -> Mapping[str, Tag]:
+        """The tags of the committed training rows, by key."""
         return self.tags.get(TRAIN, {})
 
     @property
     def capture(self) -> Mapping[str, Tag]:
+        """The tags of the committed per-call token rows, by key."""
         return self.tags.get(CAPTURE, {})
 
     def __len__(self) -> int:
@@ -101,6 +103,7 @@ class Listing:
         return sum(map(len, (*self.tags.values(), *self.half_born.values())))
 
     def counts(self) -> dict[str, int]:
+        """Return the number of training rows and of per-call token rows."""
         return {"train_rows": len(self.train), "capture_rows": len(self.capture)}
 
     def half_born_names(self) -> list[str]:
@@ -213,6 +216,7 @@ class DataPlanePart(Participant):
             check_counts(restore.snapshot.id, said, held.counts())
         return {**held.counts(), "_train": dict(held.train), "_capture": list(held.capture)}
 
+    # Adopt the rows that another process loaded for this restore, so a rollback deletes them.
     async def take_over(self, restore: Restore) -> None:
         self._loading = restore.fence
 
@@ -268,6 +272,7 @@ class DataPlanePart(Participant):
         return offers(self.plane, "row_versions")
 
     async def _write(self, attempt: Attempt, part: PartWriter, held: Listing) -> None:
+        """Write the listed rows into the snapshot, except those that are already saved."""
         await self._write_changes(attempt, part, held, self._read)
 
     async def _write_changes(
@@ -324,7 +329,7 @@ class DataPlanePart(Participant):
         locations: dict[str, dict[str, Location]] = {partition: {} for partition in PARTITIONS}
         for partition in PARTITIONS:
             located = saved.located(partition)
-            while some := await restore.in_thread(partial(_next, located)):
+            while some := await restore.in_thread(partial(_next_batch, located)):
                 records = [record for record, _ in some]
                 await self._put(restore, partition, records)
                 locations[partition] |= {record.key: location for record, location in some}
@@ -382,6 +387,7 @@ class DataPlanePart(Participant):
             raise SnapshotRejected(snapshot_id(restore), where, str(error)) from error
 
     async def _list(self) -> Listing:
+        """Return the keys, tags and versions of all rows in the plane, and the uncommitted keys."""
         versions = await self._row_versions()
         return Listing(
             tags={name: await self.plane.keys(name) for name in PARTITIONS},
@@ -390,6 +396,7 @@ class DataPlanePart(Participant):
         )
 
     async def _row_versions(self) -> Versions | None:
+        """Return each row's version by partition and key, or None if the plane tracks none."""
         if not offers(self.plane, "row_versions"):
             return None
         plane = cast("PackedPlane", self.plane)
@@ -420,11 +427,13 @@ class DataPlanePart(Participant):
         return aside
 
     async def _empty(self, held: Listing) -> None:
+        """Delete all listed rows from the plane, including uncommitted ones."""
         for of_partition in (held.tags, held.half_born):
             for partition, keys in of_partition.items():
                 await self._clear(partition, keys)
 
     async def _clear(self, partition: str, keys: Iterable[str]) -> None:
+        """Delete these rows from the plane, in batches."""
         for batch in batches(keys):
             await self.plane.clear(partition, batch)
 
@@ -443,6 +452,7 @@ def _same(one: Listing, other: Listing) -> bool:
 
 
 def snapshot_id(restore: Restore) -> str:
+    """Return the id of the snapshot that is being restored, or "(none)"."""
     return restore.snapshot.id if restore.snapshot else "(none)"
 
 
@@ -462,13 +472,14 @@ def has_rows(train: Iterable[str], capture: Iterable[str]) -> dict[str, list[str
 def _write_chunks(
     part: PartWriter, chunks: Mapping[str, Chunk], restored: Mapping[str, RestoredRecords]
 ) -> None:
+    """Write the token chunks that the part does not have yet."""
     # A chunk's id is a digest of its content, so it needs no version.
     stale, write = part.keyed(TOKENS, dict.fromkeys(chunks), restored.get(TOKENS))
     for chunk_id in stale:
         write(chunk_id, encode_chunk(chunks[chunk_id]))
 
 
-def _next(records: Iterator[T]) -> list[T]:
+def _next_batch(records: Iterator[T]) -> list[T]:
     return list(islice(records, BATCH_ROWS))
 
 

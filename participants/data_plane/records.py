@@ -42,6 +42,7 @@ class Record:
 
     @staticmethod
     def of(key: str, tag: Tag, row: PackedRow) -> Record:
+        """Build the saved form of a row, with its tag and plain columns as JSON text."""
         plain, packed = encoding.split_row(row)
         return Record(key, json.dumps(dict(tag)), json.dumps(plain), packed=packed)
 
@@ -74,6 +75,7 @@ class SavedRows:
         return any(entry.path.endswith(files) for entry in self.saved.files())
 
     def records(self, partition: str) -> Iterator[Record]:
+        """Yield each saved row of a partition."""
         return (record for record, _ in self.located(partition))
 
     def located(self, partition: str) -> Iterator[tuple[Record, Location]]:
@@ -96,7 +98,10 @@ class SavedRows:
 
     @cached_property
     def _chunks(self) -> dict[str, Chunk]:
+        """The part's token chunks by id. Reading them also fills `chunk_locations`."""
+
         def records() -> Iterator[Any]:
+            """Yield each saved chunk, and note where it is stored."""
             for data, location in self.saved.located(TOKENS):
                 yield data
                 self.chunk_locations[data["id"]] = location  # It has been validated by now.
@@ -118,11 +123,13 @@ class Aside:
         self._chunks: dict[str, Chunk] = {}
 
     def write(self, partition: str, records: list[Record]) -> None:
+        """Append one batch of a partition's rows to the backup file."""
         for record in records:
             encoding.collect_chunks(record.packed, self._chunks)
         self._file.write(json.dumps([partition, list(map(data_of, records))]) + "\n")
 
     def rewind(self) -> None:
+        """Make `read` start again from the first batch."""
         self._file.seek(0)
 
     def read(self) -> tuple[str, list[Record]] | None:
@@ -133,6 +140,7 @@ class Aside:
         return partition, [_record(it, self._chunks, "a row put aside", "(none)") for it in records]
 
     def close(self) -> None:
+        """Close the backup file, which deletes it."""
         self._file.close()
 
     __del__ = close  # If another process finishes the restore, no hook closes the file here (R8).
@@ -155,6 +163,7 @@ def content_of(record: Record) -> tuple[dict[str, Any], dict[str, Any]]:
 
 
 def _record(data: Any, chunks: Mapping[str, Chunk], what: str, snapshot: str) -> Record:
+    """Parse one saved row, or raise `SnapshotRejected`. `what` names it in the error."""
     if not isinstance(data, dict):
         return read_saved(Record, data, what, snapshot)
     packed, data[_PACKED] = data.get(_PACKED), {}

@@ -42,6 +42,7 @@ class ChunkReferences:
         return set(filterfalse(known.__contains__, present))
 
     def _acquire(self, chunk: Chunk | None) -> None:
+        """Count a reference to a chunk. A new chunk also counts as one to its parent."""
         while chunk is not None:
             self._counts[chunk.id] += 1
             if chunk.id in self.chunks:
@@ -49,6 +50,7 @@ class ChunkReferences:
             self.chunks[chunk.id], chunk = chunk, chunk.parent
 
     def _release(self, chunk: Chunk | None) -> None:
+        """Drop a reference to a chunk, and forget it and any ancestors that become unused."""
         while chunk is not None:
             self._counts[chunk.id] -= 1
             if self._counts[chunk.id]:

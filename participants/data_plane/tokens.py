@@ -69,6 +69,7 @@ class TokenSpans(Sequence[int]):
 
     @classmethod
     def joined(cls, parts: Iterable[TokenSpans]) -> Self:
+        """Concatenate the sequences without copying their tokens."""
         return cls(span for part in parts for span in part.spans)
 
     def tobytes(self) -> bytes:
@@ -170,6 +171,7 @@ class PrefixTree:
 
 
 def _key(parent: Chunk | None, start: int, first_token: bytes) -> tuple[str, int, bytes]:
+    """Return the key by which the prefix tree finds the chunk that branches off at this token."""
     return parent.id if parent else "", start, first_token
 
 
