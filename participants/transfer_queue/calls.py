@@ -33,6 +33,7 @@ class Found(NamedTuple):
 
     @property
     def indexes(self) -> dict[str, int]:
+        """TransferQueue's global index of each row, by key."""
         return dict(zip(self.tags, self.meta.global_indexes, strict=True))
 
 
@@ -54,6 +55,7 @@ async def list_tags(partition: str | None = None) -> dict[str, dict[str, Tag]]:
 
 
 async def write_cells(found: Found, values: Sequence[bytes]) -> None:
+    """Write one encoded value into the `PACKED` column of each of these rows."""
     fields = TensorDict({PACKED: NonTensorStack(*values)}, batch_size=len(values))
     await tq.get_client().storage_manager.put_data(fields, found.meta)
 

@@ -91,6 +91,7 @@ class ChunkCell(NamedTuple):
 
 
 def encode(cell: RowCell | ChunkCell) -> bytes:
+    """Pickle a row's or chunk's fields for storage in TransferQueue."""
     return pickle.dumps(tuple(cell), protocol=5)
 
 
@@ -108,6 +109,7 @@ def build_chunks(cells: Iterable[ChunkCell], chunks: MutableMapping[str, Chunk])
 
 
 def unique_name() -> str:
+    """Return a random 72-bit name in hex."""
     return f"{_random.getrandbits(72):x}"
 
 
@@ -117,14 +119,17 @@ def chunk_key(parent_key: str) -> str:
 
 
 def name_of(key: str) -> str:
+    """Return the chunk's own name from its key, `<name>.<parent's name>`."""
     return key.partition(".")[0]
 
 
 def parent_name_of(key: str) -> str:
+    """Return the parent's name from a chunk's key, or "" if it has no parent."""
     return key.partition(".")[2]
 
 
 def chunk_names(keys: Iterable[str]) -> str:
+    """Return the names of the chunks with these keys, joined by commas."""
     return ",".join(map(name_of, keys))
 
 
@@ -134,6 +139,7 @@ def is_committed(stored: Tag) -> bool:
 
 
 def is_packed(stored: Tag) -> bool:
+    """Return whether this tag marks a row that is stored as one encoded value."""
     return str(stored.get(MARK, "")).startswith(_PACKED_MARK)
 
 

@@ -64,6 +64,7 @@ def rows_in(saved: SavedPart, partition: str, keys: Collection[str]) -> dict[str
 
 
 def _cells(saved: SavedPart, indexes: Iterable[int]) -> dict[int, dict[str, Any]]:
+    """Read the rows with these indexes from the storage units' files, by index and column."""
     cells: dict[int, dict[str, Any]] = {index: {} for index in indexes}
     for entry in saved.files():
         if UNITS in entry.path and entry.path.endswith(".pkl"):

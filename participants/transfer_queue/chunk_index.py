@@ -67,6 +67,7 @@ class ChunkIndex:
         self._recent_bytes = 0
 
     def is_recent(self, row_key: str) -> bool:
+        """Return whether this row's token chunks are still cached in memory."""
         return row_key in self._recent
 
     def plan(self, chunks: Iterable[Chunk]) -> Plan:

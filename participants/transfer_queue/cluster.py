@@ -106,6 +106,7 @@ def stop(plane: TransferQueuePlane) -> None:
 
 
 def _init_ray(**where: Any) -> None:
+    """Start or connect to Ray quietly. Raise `Unavailable` if it cannot be reached."""
     try:
         ray.init(include_dashboard=False, log_to_driver=False, logging_level=logging.ERROR, **where)
     except ConnectionError as error:
@@ -113,6 +114,7 @@ def _init_ray(**where: Any) -> None:
 
 
 def _configuration(num_storage_units: int, sampler: Any) -> Any:
+    """Return the settings for `tq.init`: polling mode, and storage without a size limit."""
     return OmegaConf.create(
         {
             # Without polling mode, a reader that finds too few rows blocks the controller for 5 s.
@@ -130,6 +132,7 @@ def _configuration(num_storage_units: int, sampler: Any) -> Any:
 
 
 def _controller() -> Any | None:
+    """Return TransferQueue's controller actor, or None if none runs in this Ray cluster."""
     try:
         return ray.get_actor(_ACTOR, namespace=_NAMESPACE)
     except ValueError:
@@ -137,6 +140,7 @@ def _controller() -> Any | None:
 
 
 def _topology() -> Topology:
+    """Return the running TransferQueue's version, storage settings and sampler."""
     controller = _controller()
     assert controller is not None, "init returned"
     conf = ray.get(controller.get_config.remote(), timeout=_ANSWER_TIMEOUT_S)

@@ -110,11 +110,13 @@ def read_tag(stored: Mapping[str, Any]) -> tuple[dict[str, Any], Shape | None]:
 # put, and lists the tags of all rows at once.
 @functools.lru_cache
 def _written(shape: Shape, names: tuple[str, ...]) -> str:
+    """Encode a row's column types and its tag's entry names as the JSON of its commit mark."""
     return json.dumps({"columns": dict(shape), "tag": names})
 
 
 @functools.lru_cache
 def _read(text: str) -> tuple[tuple[str, ...], Shape]:
+    """Parse a commit mark into the tag's entry names and the row's column types."""
     said = json.loads(text)
     return tuple(said["tag"]), tuple(sorted(said["columns"].items()))
 
@@ -251,6 +253,7 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]  # cloudpickle is unt
     """Pickles tensors of the `UNREADABLE` dtypes as views of another dtype of the same size."""
 
     def reducer_override(self, value: Any) -> Any:
+        """Pickle a tensor whose dtype could not be loaded again as a view of a loadable one."""
         if isinstance(value, torch.Tensor) and value.dtype in UNREADABLE:
             return torch.Tensor.view, (value.view(_ALIKE[value.itemsize]), value.dtype)
         return super().reducer_override(value)
@@ -343,6 +346,7 @@ def _cell(key: str, name: str, value: Any, kinds: dict[str, str]) -> Any:
 
 
 def _normalized(key: str, name: str, value: Any, kinds: dict[str, str]) -> Any:
+    """Return the value as it would be read back from a column, and check its type in `kinds`."""
     if (kind := _obvious_type(value)) == NOTHING:
         return []
     if kind is None or kinds.setdefault(name, kind) != kind:
@@ -384,6 +388,7 @@ def _type(kind: str) -> str:
 
 
 def _kind(cell: Any) -> str:
+    """Describe a cell's type: a tensor's dtype and inner dimensions, `OBJECT` or `NOTHING`."""
     if not isinstance(cell, torch.Tensor):
         return NOTHING if cell is EMPTY else OBJECT
     if not cell.dim():
@@ -392,10 +397,12 @@ def _kind(cell: Any) -> str:
 
 
 def _dtype(tensor: torch.Tensor) -> str:
+    """Return the name of the tensor's dtype, such as "int64"."""
     return str(tensor.dtype).removeprefix("torch.")
 
 
 def _tensor(key: str, name: str, value: Any, known: str | None) -> torch.Tensor:
+    """Convert numbers to a tensor, of float64 if any is a float or the `known` dtype is that."""
     if type(value) is TokenSpans:
         value = value.toarray()
     if type(value) is array and value and value.typecode in _ARRAY_TYPES:
@@ -412,6 +419,7 @@ def _tensor(key: str, name: str, value: Any, known: str | None) -> torch.Tensor:
 
 
 def _fields(group: Mapping[str, Mapping[str, Any]], shape: Shape) -> TensorDict | None:
+    """Stack the rows into a TensorDict, or return None if all of their columns are empty."""
     fields: dict[str, Any] = {}
     for name in stored_columns(shape):
         cells = [row[name] for row in group.values()]
@@ -423,4 +431,5 @@ def _fields(group: Mapping[str, Mapping[str, Any]], shape: Shape) -> TensorDict 
 
 
 def _plain(column: Any) -> list[Any]:
+    """Return a batch's column as one value per row, with tensors converted to lists."""
     return [cell.tolist() if isinstance(cell, torch.Tensor) else cell for cell in cells_of(column)]

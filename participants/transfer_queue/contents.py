@@ -51,6 +51,7 @@ class Contents:
 
 
 def contents_of(topology: Topology, held: Listing) -> Contents:
+    """Build the document that records a TransferQueue's configuration and keys in a snapshot."""
     keys = {partition: sorted(tags) for partition, tags in held.tags.items()}
     half_born = {partition: list(names) for partition, names in held.half_born.items()}
     return Contents(1, topology, keys, half_born, inventory_digest(held))
@@ -63,6 +64,7 @@ def inventory_digest(held: Listing) -> str:
 
 
 def read_contents(saved: SavedPart, snapshot: str) -> Contents:
+    """Parse the part's `transfer_queue.json`, or raise `SnapshotRejected`."""
     what = f"{DOCUMENT}.json"
     contents = read_saved(Contents, saved.document(DOCUMENT), what, snapshot)
     if contents.schema_version != 1:

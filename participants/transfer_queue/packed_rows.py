@@ -107,10 +107,12 @@ class PackedRows:
         return self.released >= max(MIN_SWEPT, self._chunks_after_sweep // 2)
 
     async def sweep(self) -> None:
+        """Delete the token chunks that no row refers to."""
         self.released = 0
         self._chunks_after_sweep = await sweeping.sweep()
 
     async def _write_waiting(self) -> None:
+        """Write the queued puts in batches, and pass each caller its result or error."""
         while puts := self._next_batch():
             rows = {key: row for put in puts for key, row in put.rows.items()}
             base_keys = {put.base_key for put in puts if put.base_key}

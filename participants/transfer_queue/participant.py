@@ -73,13 +73,16 @@ class _OnTransferQueue(DataPlanePart):
     async def _read(
         self, partition: str, keys: Iterable[str]
     ) -> AsyncIterator[Mapping[str, Stored | PackedRow]]:
+        """Yield these rows in batches, with the types that TransferQueue stores them in."""
         async for rows in self.plane.export_rows(partition, keys):
             yield rows
 
     def _written(self, key: str, tag: Tag, row: Stored | PackedRow) -> Record:
+        """Convert a row to the record that is saved."""
         return columns.written(key, tag, row, self._tokens)
 
     async def _put(self, restore: Restore, partition: str, records: Sequence[Record]) -> None:
+        """Load saved rows into TransferQueue. Raise `SnapshotRejected` if one is invalid."""
         try:
             may_pack = self.plane.packs(partition)
             packed, plain = await restore.in_thread(partial(_rows, records, may_pack=may_pack))
@@ -95,9 +98,11 @@ class _OnTransferQueue(DataPlanePart):
         partition: str,
         rows: Mapping[str, tuple[Tag, Stored]],
     ) -> None:
+        """Store restored rows as ordinary TransferQueue columns."""
         await self.plane.put_stored(partition, rows)
 
     async def _empty(self, held: Listing) -> None:
+        """Delete all listed rows, and then the token chunks that have become unused."""
         await super()._empty(held)
         await self.plane.sweep()
 
@@ -137,24 +142,29 @@ class TransferQueue(_OnTransferQueue):
         """Delete unused tokens, which the checkpoint would otherwise include."""
         await self.plane.sweep()
 
+    # Return the TransferQueue settings that must be the same at a restore.
     async def describe(self) -> Mapping[str, Any]:
         return asdict(self.plane.topology)
 
     async def _list(self) -> Listing:
+        """Return the keys and tags of all partitions."""
         return await self.plane.listing()
 
     async def _write(self, attempt: Attempt, part: PartWriter, held: Listing) -> None:
+        """Save TransferQueue's own checkpoint into the part, with a document that describes it."""
         # The path is absolute because the actors have their own working directories.
         folder = part.path.absolute() / CHECKPOINT
         await self._watched(attempt.in_thread(partial(_save, folder)))
         part.document(DOCUMENT, write(contents_of(self.plane.topology, held)))
         await attempt.in_thread(part.adopt)
 
+    # Check that the saved configuration matches this queue's, then load the checkpoint.
     async def restore(self, restore: Restore) -> Facts:
         self._must_fit(read_contents(restore.saved(), snapshot_id(restore)).topology)
         return await super().restore(restore)
 
     async def _load(self, restore: Restore) -> dict[str, dict[str, Location]]:
+        """Verify and load TransferQueue's checkpoint. Return {}, since no save can reuse it."""
         saved = restore.saved()
         contents = read_contents(saved, snapshot_id(restore))
         # Verify the pickles again, because time has passed since the store did so.
@@ -236,21 +246,25 @@ class TransferQueueRows(_OnTransferQueue):
 
     @property
     def _precopies(self) -> bool:
+        """Whether to write rows before the pause. Always true, since checksums reveal changes."""
         return True
 
     async def _write(self, attempt: Attempt, part: PartWriter, held: Listing) -> None:
+        """Write the changed rows into the snapshot, comparing freshly computed checksums."""
         self._checksums.clear()  # A precopy may rely on old checksums, but the cut must not.
         await super()._write(attempt, part, held)
 
     async def _write_changes(
         self, attempt: Attempt, part: PartWriter, held: Listing, read: RowReader
     ) -> int:
+        """Write the rows whose version or checksum has changed, and return how many there were."""
         for partition in PARTITIONS:
             await self._take_checksums(attempt, partition, held)
         read = partial(self._read_checked, attempt, held, read)
         return await super()._write_changes(attempt, part, self._with_checksums(held), read)
 
     async def _take_checksums(self, attempt: Attempt, partition: str, held: Listing) -> None:
+        """Compute the missing checksums of rows that can change without their tags changing."""
         tags, packed = held.tags.get(partition, {}), (held.versions or {}).get(partition, {})
         changeable = await self.plane.keys_with_plain_columns(partition) if packed else ()
         keys = [key for key in tags if key not in packed or key in changeable]
@@ -282,6 +296,7 @@ class TransferQueueRows(_OnTransferQueue):
     async def _read_remaining(
         self, partition: str, keys: Iterable[str]
     ) -> AsyncIterator[Mapping[str, Any]]:
+        """Yield these rows in batches, skipping those that are deleted meanwhile."""
         for some in batches(keys):
             with contextlib.suppress(KeyError):  # The next round, or the cut, reads the rest.
                 async for rows in self.plane.export_rows(partition, some, missing_ok=True):
@@ -300,6 +315,7 @@ class TransferQueueRows(_OnTransferQueue):
         return evolve(held, versions=versions)
 
     async def _load(self, restore: Restore) -> dict[str, dict[str, Location]] | None:
+        """Verify the saved files, load their rows, and return where each record is stored."""
         # Verify the files again, because rows may hold pickles and time has passed since the store
         # did so.
         await restore.in_thread(partial(_read_to_the_end, restore.saved()))
@@ -309,6 +325,7 @@ class TransferQueueRows(_OnTransferQueue):
     async def _put_plain(
         self, restore: Restore, partition: str, rows: Mapping[str, tuple[Tag, Stored]]
     ) -> None:
+        """Store restored rows as ordinary columns, and remember their checksums."""
         await super()._put_plain(restore, partition, rows)
         tags = {key: tag for key, (tag, _) in rows.items()}
         stored = {key: row for key, (_, row) in rows.items()}
@@ -317,9 +334,11 @@ class TransferQueueRows(_OnTransferQueue):
     def _note_restored(
         self, restore: Restore, locations: Mapping[str, Mapping[str, Location]], held: Listing
     ) -> None:
+        """Remember the restored rows and their checksums, so the next save can reuse them."""
         super()._note_restored(restore, locations, self._with_checksums(held))
 
     async def _list(self) -> Listing:
+        """List all keys and tags. Raise `Refused` if a partition that is not saved has rows."""
         held = await self.plane.listing()
         filled = [*held.tags.items(), *held.half_born.items()]
         if others := sorted({name for name, keys in filled if keys} - {TRAIN, CAPTURE}):
@@ -329,6 +348,7 @@ class TransferQueueRows(_OnTransferQueue):
 
 
 def _checksums(tags: Mapping[str, Tag], rows: Mapping[str, Stored | PackedRow]) -> dict[str, bytes]:
+    """Return a checksum of each row and its tag, skipping packed rows."""
     return {
         key: columns.digest(tags[key], it) for key, it in rows.items() if isinstance(it, Stored)
     }
@@ -358,10 +378,12 @@ def _read_to_the_end(saved: SavedPart) -> None:
 
 
 def _lost(gone: Sequence[str]) -> str:
+    """Return the error message for TransferQueue processes that have died."""
     return f"{', '.join(gone)} of TransferQueue is gone, with its rows; {START_ANEW}"
 
 
 def _save(folder: Path) -> None:
+    """Write TransferQueue's checkpoint into the folder, or raise OSError."""
     if not folder.parent.is_dir():  # TransferQueue would create it again.
         raise FileNotFoundError(f"{folder.parent} is gone: this save comes after its attempt ended")
     try:
@@ -371,6 +393,7 @@ def _save(folder: Path) -> None:
 
 
 def _fresh_start(why: str) -> Refused:
+    """Return the error that tells the user to restart TransferQueue and restore again."""
     return Refused(
         "fresh_start_needed",
         f"{why}; the snapshot is untouched: {START_ANEW}",

@@ -84,6 +84,7 @@ class TransferQueuePlane:
 
     # -- DataPlane -----------------------------------------------------------------------------
 
+    # Store the token row of one model call.
     async def put(self, key: str, row: Row) -> None:
         check_row(key, row)
         if offers(self, "put_capture"):
@@ -118,13 +119,16 @@ class TransferQueuePlane:
     async def get_rows(self, partition: str, keys: Iterable[str]) -> dict[str, dict[str, Any]]:
         return {key: unpack_row(row) for key, row in (await self._rows(partition, keys)).items()}
 
+    # Return the committed keys, each with its tag.
     async def keys(self, partition: str) -> dict[str, dict[str, Any]]:
         tags = (await self.listing(partition)).tags.get(partition, {})
         return {key: dict(tag) for key, tag in tags.items()}
 
+    # Return the keys of the rows that are uncommitted or unreadable.
     async def half_born(self, partition: str) -> list[str]:
         return [*(await self.listing(partition)).half_born.get(partition, ())]
 
+    # Delete these rows, and the unused token chunks once enough have piled up.
     async def clear(self, partition: str, keys: Iterable[str]) -> None:
         for some in batches(keys):
             await self._call("clear rows", self._packed.clear(partition, some))
@@ -263,7 +267,7 @@ class TransferQueuePlane:
         servers += [
             (f"storage unit {name}", info, "put_get_socket") for name, info in units.items()
         ]
-        asked = [_accepts(info.ip, info.ports[port]) for _, info, port in servers]
+        asked = [_accepts_connection(info.ip, info.ports[port]) for _, info, port in servers]
         return [
             f"{name} at {info.ip}:{info.ports[port]}"
             for (name, info, port), there in zip(servers, await asyncio.gather(*asked), strict=True)
@@ -273,6 +277,7 @@ class TransferQueuePlane:
     async def _stored(
         self, partition: str, keys: list[str], shape: Shape, names: tuple[str, ...]
     ) -> dict[str, Stored]:
+        """Read the columns `names` of rows that share one shape, keeping TransferQueue's types."""
         ours = dict(shape)
         others = frozenset(names) - ours.keys()
         empty = {name: columns.EMPTY for name, kind in shape if kind == columns.NOTHING}
@@ -290,6 +295,7 @@ class TransferQueuePlane:
     async def _put_checked(
         self, partition: str, rows: Mapping[str, PackedRow], tag: Tag, base_key: str | None
     ) -> None:
+        """Validate and store rows. `base_key` names an earlier row whose tokens they may share."""
         for key, row in rows.items():
             check_packed(key, row)
         rows = columns.normalized(rows, self._kinds.setdefault(partition, {}))
@@ -307,6 +313,7 @@ class TransferQueuePlane:
                 await self._put_plain(partition, {key: rows[key] for key in some if key in refused})
 
     async def _put_plain(self, partition: str, rows: TaggedRows) -> None:
+        """Store rows as ordinary TransferQueue columns, each with its tag."""
         kinds = self._kinds.setdefault(partition, {})
         groups = columns.pack({key: row for key, (_, row) in rows.items()}, kinds)
         await self._put(partition, groups, [tag for tag, _ in rows.values()], list(rows))
@@ -314,6 +321,7 @@ class TransferQueuePlane:
     async def _put(
         self, partition: str, groups: list[Group], tags: Sequence[Tag], keys: Sequence[str]
     ) -> None:
+        """Write each group of same-shaped rows in one call. `tags` lines up with `keys`."""
         tag_of_key = dict(zip(keys, tags, strict=True))
         for group in groups:
             marks = [columns.tag_of(group.shape, tag_of_key[key]) for key in group.keys]
@@ -321,6 +329,7 @@ class TransferQueuePlane:
             await self._call("put rows", put)
 
     async def _rows(self, partition: str, keys: Iterable[str]) -> dict[str, PackedRow]:
+        """Read rows by key, whether packed or in columns. Raise KeyError if one is missing."""
         wanted, rows = list(dict.fromkeys(keys)), dict[str, PackedRow]()
         for some in batches(wanted):
             found, packed = await self._call("get rows", self._packed.read(partition, some))
@@ -342,6 +351,7 @@ class TransferQueuePlane:
     async def _get(
         self, partition: str, keys: list[str], shape: Shape | None
     ) -> dict[str, dict[str, Any]]:
+        """Read rows that share one shape as plain data. With no shape, read all their columns."""
         names = None if shape is None else columns.stored_columns(shape)
         if names == []:
             empty = TensorDict({}, batch_size=len(keys))
@@ -350,6 +360,7 @@ class TransferQueuePlane:
         return dict(zip(keys, columns.unpack(batch, shape), strict=True))
 
     async def _batch(self, partition: str, keys: list[str], names: list[str] | None) -> TensorDict:
+        """Fetch the columns `names`, or all, of these rows. Raise KeyError if a row is missing."""
         try:
             get = tq.async_kv_batch_get(keys, partition, names)
             batch: TensorDict = await self._call("get rows", get)
@@ -432,10 +443,11 @@ def _shapes(
 
 
 def _merged(key: str, packed: PackedRow, added: Stored) -> Stored:
+    """Expand a packed row into columns, and overlay those that other code added."""
     return Stored(columns.expanded(key, packed).cells | added.cells, added.others - packed.keys())
 
 
-async def _accepts(ip: str, port: int) -> bool:
+async def _accepts_connection(ip: str, port: int) -> bool:
     try:
         async with asyncio.timeout(LOOK_S):
             _, writer = await asyncio.open_connection(ip, port)

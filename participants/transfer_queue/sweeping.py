@@ -41,10 +41,12 @@ async def sweep() -> int:
 
 
 def _has_expired(lock: str) -> bool:
+    """Return whether the time in a sweep lock's key is more than `LOCK_EXPIRY_S` ago."""
     return time.time() - float(lock.split()[1]) > LOCK_EXPIRY_S
 
 
 def _reachable(chunk_keys: list[str], rows: Mapping[str, Mapping[str, Tag]]) -> set[str]:
+    """Return the names of the chunks that some row refers to, and of their ancestors."""
     parents = {cells.name_of(key): cells.parent_name_of(key) for key in chunk_keys}
     wanted = [
         name for tags in rows.values() for it in tags.values() for name in cells.references(it)
