@@ -77,4 +77,5 @@ def _reports(saved: SavedPart) -> dict[str, wire.Report]:
 
 
 def _read(saved: SavedPart, place: str, records: str) -> Any:
+    """Return the named records from one server's folder, `place`, in the saved part."""
     return saved.records(f"{place}/{records}")

@@ -112,6 +112,7 @@ class Gym(Participant):
         await self._ask(attempt, lambda actor: actor.precopy(message))
         return left_s - attempt.remaining_s()
 
+    # Have all servers stop accepting new work.
     async def prepare(self, attempt: Attempt) -> None:
         self._phases, self._saving = CLOSED, attempt.fence
         message = wire.Prepare(
@@ -128,6 +129,7 @@ class Gym(Participant):
             control = wire.Control(**_control(attempt))
             await together({name: at.stop_clocks(control) for name, at in self._actors.items()})
 
+    # Wait until the servers' calls in flight have ended. A pause may also freeze the models.
     async def drain(self, attempt: Attempt) -> None:
         message = wire.Drain(**_control(attempt))
         if isinstance(attempt, Pause):  # every server is closed by now
@@ -143,6 +145,7 @@ class Gym(Participant):
             await self._ask(attempt, lambda actor: actor.freeze_models(control))
         self._updating = attempt.fence if isinstance(attempt, Pause) else None
 
+    # Have each server write its state, and return the merged summary for the manifest.
     async def commit(self, attempt: Attempt) -> Facts:
         message = wire.Commit(**_control(attempt), folder=attempt.folder)
         outlooks = await self._each(lambda actor: actor.outlook(), offers="outlook")
@@ -168,10 +171,12 @@ class Gym(Participant):
             self._note_files(attempt, reports)
 
     def _note_files(self, attempt: Attempt, reports: Mapping[str, wire.Report]) -> None:
+        """Register the servers' files with the save, and remember them for recovery."""
         for report in reports.values():
             attempt.note(report.files)
             self._files += report.files
 
+    # Tell the actors to recover lost servers from the new snapshot from now on.
     async def after_publish(self, attempt: Attempt) -> None:
         incarnation = attempt.fence.incarnation
         newest = Recall(incarnation=incarnation, snapshot=attempt.snapshot_id, files=self._files)
@@ -179,6 +184,7 @@ class Gym(Participant):
 
     # -- pause ---------------------------------------------------------------------------------
 
+    # Have the servers label new tokens with the new policy version, and reset prefix caches.
     async def new_weights(self, pause: Pause) -> None:
         assert pause.policy_version is not None, "the engine calls this with one"
         message = weights.NewWeights(**_control(pause), policy_version=pause.policy_version)
@@ -189,6 +195,7 @@ class Gym(Participant):
         await self._after_update(pause, pause.lease_s / 2)  # an evaluation may follow in the block
 
     async def _before_update(self, pause: Pause, drained: Mapping[str, wire.Report]) -> None:
+        """Tell the policy servers that the weights may change next, and whether tools still run."""
         tools_work = any(report.counts.get(weights.STATELESS_CALLS) for report in drained.values())
         message = weights.BeforeUpdate(**_control(pause), wait_for_tools=tools_work)
         async with self._watching(pause):
@@ -219,7 +226,7 @@ class Gym(Participant):
         await self._each(lambda at: at.announce_weights(state), offers="announce_weights")
 
     async def _renew_all(self, message: wire.Renew) -> dict[str, wire.Report]:
-        """Renew the holds of a pause on all servers, even if some of them fail (U3).
+        """Extend the time for which each server stays paused, even if some of them fail (U3).
 
         `moved` is ignored, because a pause writes nothing. The trainer may acknowledge results and
         drop groups inside its block.
@@ -268,7 +275,7 @@ class Gym(Participant):
             log.warning("every save will fail: %s", detail)
 
     async def _keep(self, restore: Restore) -> None:
-        """Keep renewing the leases while `fence` waits (H3).
+        """Keep extending the time for which servers stay paused, while `fence` waits (H3).
 
         The engine starts to renew only after `fence` returns, and a model call may outlast a lease.
         """
@@ -301,11 +308,13 @@ class Gym(Participant):
     def _must_be_owned(
         self, files: tuple[FileEntry, ...], reports: Iterable[str], snapshot: str
     ) -> None:
+        """Raise `SnapshotRejected` if a saved file belongs to none of the reporting services."""
         known = placement.services(reports)
         if lost := [file.path for file in files if placement.service_at(file.path) not in known]:
             why = "no server of this Gym owns it: start the snapshot's services under their names"
             raise SnapshotRejected(snapshot, merge.some(lost), why, way_out="")
 
+    # Adopt a restore that another process staged. Refuse if it used other servers.
     async def take_over(self, restore: Restore) -> None:
         self._phases = frozenset({hold.STAGED})
         ours = set[str]().union(*await self._each(lambda actor: actor.take_over(restore.fence)))
@@ -326,6 +335,7 @@ class Gym(Participant):
             message = wire.Discard(**_control(restore), rollouts=leftovers)
             await self._ask(restore, lambda actor: actor.discard_continuations(message))
 
+    # Undo a failed restore: have the servers drop what they staged, and resume.
     async def rollback(self, restore: Restore) -> None:
         if restore.fence == self._refused:
             return  # Sending the fence would lock out the trainer that owns these servers.
@@ -339,6 +349,7 @@ class Gym(Participant):
         files: tuple[FileEntry, ...],
         said: merge.SavedFacts,
     ) -> dict[str, wire.Report]:
+        """Have the servers load these files without activating them. Return their reports."""
         message = wire.Stage(
             **_control(restore),
             snapshot=snapshot,
@@ -357,10 +368,12 @@ class Gym(Participant):
 
     # -- lost servers --------------------------------------------------------------------------
 
+    # Declare lost the replicas that do not respond in time, and return their names.
     async def leave_out_silent(self, timeout_s: float) -> Sequence[str]:
         found = list[tuple[str, ...]]()
 
         async def check(limit_s: float) -> None:
+            """Declare unresponsive replicas lost, then check that the other servers respond."""
             found.extend(await self._each(lambda actor: actor.look(limit_s), offers="look"))
             # This raises Unavailable for an unreachable server that no replica can replace (S16).
             await self._each(lambda actor: actor.discover_checkpoint_capabilities(limit_s))
@@ -389,6 +402,7 @@ class Gym(Participant):
             pass
 
     async def _find_stand_ins(self, names: Sequence[str], timeout_s: float) -> None:
+        """Raise ValueError if one of these servers is unknown, or no replica can replace it."""
         answers = await self._each(lambda actor: actor.stand_ins(names, timeout_s))
         found = {name: others for answer in answers for name, others in answer.items()}
         if unknown := {*names} - found.keys():
@@ -437,6 +451,7 @@ class Gym(Participant):
         if problems := merge.hold_problems(reports, attempt.fence, phases):
             raise Refused("hold_lost", merge.some(problems))
 
+    # Let the paused servers accept work again. After a restore, activate the loaded state.
     async def resume(self, attempt: Attempt | Restore) -> None:
         message = wire.Release(**_control(attempt), activate=isinstance(attempt, Restore))
         if isinstance(attempt, Restore):
@@ -459,7 +474,7 @@ class Gym(Participant):
             await self._report_wait(attempt)
 
     async def _report_wait(self, attempt: Attempt) -> None:
-        """Report how long the hold made the average rollout wait, if all servers measured it."""
+        """Report how long the save made the average rollout wait, if all servers measured it."""
         answers = await self._each(lambda actor: actor.last_waits(), offers="last_waits")
         servers = [counts for answer in answers for counts in answer]
         if servers and all(wire.WAITED_US in counts for counts in servers):
@@ -507,6 +522,7 @@ class Gym(Participant):
         fence, timeout_s, found = attempt.fence, attempt.answer_timeout_s, list[Unresponsive]()
 
         async def watch() -> None:
+            """Check the servers' health periodically, and interrupt the block if one is down."""
             while not found:
                 await asyncio.sleep(min(CHECK_EVERY_S, timeout_s or math.inf))
                 try:
@@ -546,10 +562,11 @@ class Gym(Participant):
         attempt: Attempt | Restore,
         call: Callable[[NemoGymActor], Coroutine[Any, Any, tuple[Timing, ...]]],
     ) -> None:
-        """Release through every actor, even if some fail. Raises `NotReleased` if any did."""
+        """Resume the servers through every actor, then raise `NotReleased` if any actor failed."""
         self._saving = None
 
         async def let_go(actor: NemoGymActor) -> None:
+            """Resume one actor's servers, and record its slowest calls in the trace."""
             for slow in await call(actor):
                 attempt.called(**asdict(slow))
 
@@ -579,6 +596,7 @@ async def meanwhile(work: Coroutine[Any, Any, None]) -> AsyncIterator[None]:
 
 @contextlib.contextmanager
 def _refusing_foreign_files() -> Iterator[None]:
+    """Turn a ValueError about the files that a server reported into `Refused`."""
     try:
         yield
     except ValueError as error:
@@ -587,11 +605,12 @@ def _refusing_foreign_files() -> Iterator[None]:
 
 
 def _freezes(attempt: Attempt) -> bool:
+    """Return whether this is a pause that freezes the generations in flight."""
     return isinstance(attempt, Pause) and attempt.generations == "freeze"
 
 
 def _control(attempt: Attempt | Restore) -> dict[str, Any]:
-    """Return the fields of `wire.Control` for this attempt.
+    """Return the fence, label and timeout that every control message of this attempt carries.
 
     The timeout ends a little before the step's deadline, so that a response which names the late
     server or rollout still arrives in time.

@@ -57,6 +57,7 @@ class VersionHistory:
         return step if is_step else self.version
 
     def facts(self) -> dict[str, Any]:
+        """Return this history as an entry for the snapshot's manifest, or {} if it is empty."""
         return {} if self == VersionHistory() else {FACT: strict.write(self)}
 
     @classmethod
@@ -117,7 +118,7 @@ class WeightsLog:
         return history
 
     async def add(self, context: Context, history: VersionHistory, *, paused: bool) -> WeightsState:
-        """Record a new state, and return it."""
+        """Record and return the weights' current version and whether a pause is in progress."""
         before = self._state
         self._state = state = WeightsState(
             fence=context.fence,
@@ -138,6 +139,7 @@ class WeightsLog:
 
 
 def _read(root: Path) -> WeightsState | None:
+    """Return the weights state stored in the root, or None if it is unreadable or invalid."""
     try:
         return WeightsState.decoded(durable.read_file(root / FILE, FILE_BYTES))
     except OSError:
@@ -145,6 +147,7 @@ def _read(root: Path) -> WeightsState | None:
 
 
 def _write(root: Path, state: WeightsState) -> None:
+    """Store the weights state durably in the root's `weights.json`."""
     data = f"{state.encoded()}\n".encode()
     if durable.exists(root / FILE):
         tree.replace_file(root.resolve(), FILE, data)

@@ -294,6 +294,7 @@ class NemoGymActor:
         """
 
         async def stage(server: GymServer, whole: wire.Stage) -> wire.Report:
+            """Have one server load its share of the snapshot's files."""
             members = self._presence.members(whole.fence)
             own = placement.share(server.kind, server.name, members, whole)
             return await self._client.operate("restore", server, own)
@@ -344,6 +345,7 @@ class NemoGymActor:
         """
 
         async def ask(server: GymServer, timed: P) -> wire.Report:
+            """Get one server's report, and retry once in full if a delta was not understood."""
             try:
                 return await ask_for_news(server, timed)
             except Refused as refusal:
@@ -352,6 +354,7 @@ class NemoGymActor:
                 return await ask_for_news(server, timed)  # it restarted, so send everything
 
         async def ask_for_news(server: GymServer, timed: P) -> wire.Report:
+            """Request only what has changed on a server, and return its complete report."""
             receiver, operation = self._receivers[server.name], operation_of(server.name)
             known = evolve(timed, known=receiver.now)
             if server.kind == "policy":
@@ -384,13 +387,17 @@ class NemoGymActor:
         message: M,
         call: Callable[[GymServer, M], Coroutine[Any, Any, wire.Report]],
     ) -> Reports:
+        """Call the policy, agent and resource servers, in that order, under one deadline."""
         left_s, reports = countdown(message.timeout_s), Reports()
         for kind in wire.STOP_ORDER:
             reports |= await self._each(kind, left_s, message, call)
         return reports
 
     async def _stop(self, operation: str, message: wire.Control, **for_policies: Any) -> Reports:
+        """Send all servers an operation that pauses them, and record which ones confirm it."""
+
         async def tell(server: GymServer, timed: wire.Control) -> wire.Report:
+            """Pause one server. Record it first, so that it is resumed even if this fails."""
             # before sending, so no release misses it (S6)
             self._held_servers.add(message.fence, server.name)
             own = evolve(timed, **for_policies) if server.kind == "policy" else timed
@@ -401,6 +408,7 @@ class NemoGymActor:
         return await self._in_order(message, tell)
 
     async def _drain(self, message: wire.Drain, code: str, way_out: str = "") -> Reports:
+        """Wait for all servers' calls in flight. At the deadline, raise `Refused` with `code`."""
         left_s, reports = countdown(message.timeout_s), Reports()
         # Policy and agent servers wait for each other. Resource servers freeze last, when no
         # rollout calls them any more.
@@ -428,9 +436,10 @@ class NemoGymActor:
     async def _release(
         self, operation: str, message: wire.Release, over: frozenset[str]
     ) -> tuple[Timing, ...]:
-        """Release the servers, kind by kind. The error codes in `over` count as success."""
+        """Resume the paused servers, kind by kind. The error codes in `over` count as success."""
 
         async def let_go(server: GymServer, timed: wire.Release) -> None:
+            """Resume one server, and stop tracking it as paused."""
             try:
                 report = await self._client.operate(operation, server, timed)
                 self._waits[server.name] = report.counts
@@ -503,6 +512,7 @@ class NemoGymActor:
         message = wire.Acknowledge(incarnation=incarnation, results=tuple(results))
 
         async def tell(agent: GymServer) -> None:
+            """Acknowledge to one agent, and have the other servers forget what it reports."""
             report = await self._client.tell(agent, wire.ACKNOWLEDGE, message, timeout_s)
             self._retiring.tell({result.rollout_id for result in report.finished}, incarnation)
 
@@ -539,6 +549,7 @@ class NemoGymActor:
             self._recalling.watch()  # This clears the state of a lost server that is back.
 
         async def ask(server: GymServer) -> None:
+            """Add the rollouts that this server has state for to `found`."""
             message = recovery.TakeInventory(incarnation=incarnation)
             route, kind = recovery.INVENTORY, recovery.Inventory
             answer = await self._client.ask(server, route, message, kind, timeout_s)
@@ -721,6 +732,7 @@ class NemoGymActor:
         )
 
     def _homes(self, rollout_id: str) -> dict[str, GymServer]:
+        """Return the resource server that hosts this rollout's session, for each service."""
         services = placement.services(server.name for server in self._presence.of("resource"))
         homes = {service: placement.home(rollout_id, at) for service, at in services.items()}
         return {service: self._client.servers[name] for service, name in homes.items()}
@@ -728,6 +740,7 @@ class NemoGymActor:
     async def _copies(
         self, servers: Iterable[GymServer], rollout_id: str, timeout_s: float
     ) -> dict[str, branching.Copy]:
+        """Fetch each server's copy of the rollout's state, skipping servers without that route."""
         message = branching.Lookup(rollout_id=rollout_id)
         copies = await together(
             {
@@ -778,6 +791,7 @@ class NemoGymActor:
         return await self._tell_policies(weights.POLICY_VERSION, message)
 
     async def _tell_policies(self, route: str, message: wire.Control) -> dict[str, wire.Report]:
+        """POST a message to all policy servers, even if some fail, and return their reports."""
         tell, policies = self._client.tell, self._presence.of("policy", message.fence)
         return await to_their_ends(
             {policy.name: tell(policy, route, message, message.timeout_s) for policy in policies}

@@ -106,6 +106,7 @@ class GymClient:
         self._runs = Caller(transport or Connections(sockets=sockets), runs)
 
     def of(self, kind: wire.Kind) -> tuple[GymServer, ...]:
+        """Return the servers of this kind."""
         return tuple(server for server in self.servers.values() if server.kind == kind)
 
     async def aclose(self) -> None:
@@ -113,6 +114,7 @@ class GymClient:
         await self._control.transport.aclose()
 
     async def capabilities(self, server: GymServer, timeout_s: float) -> wire.Capabilities:
+        """Fetch a server's description of itself, and record that it has responded."""
         answer = await self._ask(server, "GET", wire.CAPABILITIES, None, timeout_s)
         capabilities = _read(wire.Capabilities, answer, server, wire.CAPABILITIES)
         self.heard(server.name, capabilities.instance)
@@ -174,6 +176,7 @@ class GymClient:
     async def _ask(
         self, server: GymServer, method: str, route: str, body: bytes | None, timeout_s: float
     ) -> httpx.Response:
+        """Send a control request with retries. Raise `Unavailable` if it fails or times out."""
         try:
             async with asyncio.timeout(timeout_s):
                 return await self._persist(server, method, route, body)
@@ -203,6 +206,7 @@ def _encoded(message: Any) -> bytes:
 
 
 def now_s() -> float:
+    """Return the event loop's monotonic time in seconds."""
     return asyncio.get_running_loop().time()
 
 
@@ -244,6 +248,7 @@ async def to_their_ends(calls: Mapping[str, Coroutine[Any, Any, T]]) -> dict[str
     answers: dict[str, T] = {}
 
     async def note(name: str) -> None:
+        """Await the named call, and store its result."""
         answers[name] = await calls[name]
 
     if refusals := (await past_failures({name: note(name) for name in calls})).values():
@@ -254,6 +259,7 @@ async def to_their_ends(calls: Mapping[str, Coroutine[Any, Any, T]]) -> dict[str
 
 
 def _checked(servers: Iterable[GymServer]) -> tuple[GymServer, ...]:
+    """Return the servers as a tuple. Raise ValueError for an invalid or conflicting name."""
     listed = tuple(servers)
     names = [server.name for server in listed]
     for server in listed:
@@ -282,6 +288,7 @@ def _read(kind: type[T], answer: httpx.Response, server: GymServer, route: str) 
 
 
 def _refusal(status: int, body: Any, server: GymServer, route: str) -> Refused:
+    """Return the exception that corresponds to a server's error response."""
     error = body.get("error") if isinstance(body, dict) else None
     if isinstance(error, dict) and isinstance(error.get("code"), str):
         return Refused(error["code"], f"{server}, {route}: {error.get('detail', '')}")
@@ -296,6 +303,7 @@ def _refusal(status: int, body: Any, server: GymServer, route: str) -> Refused:
 
 
 def _lost(server: GymServer, route: str, error: httpx.RequestError) -> Unavailable:
+    """Return the `Unavailable` error for a request that failed in transport."""
     what = str(error) or type(error).__name__
     way_out = "" if tls.is_to_blame(error) else ". Check that it is running"
     return Unavailable(f"{server} could not be reached for {route} ({what}){way_out}")

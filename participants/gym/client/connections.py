@@ -56,10 +56,11 @@ class Connections(httpx.AsyncBaseTransport):
         self._closed = False
 
     async def handle_async_request(self, request: httpx.Request) -> httpx.Response:
+        """Send a request on an idle or new connection, which is pooled when the body is closed."""
         origin = _origin(request.url)
         idle = self._idle[origin]
         reused = idle and not request.extensions.get(NEW_CONNECTION)
-        since_s, connection = idle.pop() if reused else (math.inf, self._connection(origin))
+        since_s, connection = idle.pop() if reused else (math.inf, self._new_connection(origin))
         try:
             if not self._keep_idle and since_s < time.monotonic() - MAX_IDLE_S:
                 await connection.aclose()  # its server may be about to close it
@@ -82,10 +83,11 @@ class Connections(httpx.AsyncBaseTransport):
             while idle:
                 await idle.pop()[1].aclose()
 
-    def _connection(self, origin: _Origin) -> httpx.AsyncBaseTransport:
+    def _new_connection(self, origin: _Origin) -> httpx.AsyncBaseTransport:
         return Http1Connection(tls.for_calls, self._sockets.get(origin), self._retries)
 
     async def _take_back(self, idle: _Idle, connection: httpx.AsyncBaseTransport) -> None:
+        """Return a connection to the pool, and close those that are surplus or idle too long."""
         now_s = time.monotonic()
         idle.append((now_s, connection))
         most = 0 if self._closed else MAX_IDLE
@@ -114,6 +116,7 @@ class _Lent(httpx.AsyncByteStream):
             raise
 
     async def aclose(self) -> None:
+        """Close the body, and return its connection to the pool unless closing fails."""
         give_back, self._give_back = self._give_back, None
         if give_back is None:
             return
@@ -156,6 +159,7 @@ class Caller:
 
 
 def _redact(record: logging.LogRecord) -> bool:
+    """Remove secrets from a log record's message. As a logging filter, it passes all records."""
     record.msg, record.args = redacted(record.getMessage()), None
     return True
 

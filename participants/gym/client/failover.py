@@ -49,7 +49,7 @@ class Failover:
         self._checking_links: asyncio.Task[None] | None = None
 
     async def remember(self, newest: recovery.Recall, *, restored: bool, unsettled: bool) -> None:
-        """Record the snapshot that was just published or restored, as the source for recalls.
+        """Record the newest snapshot, from which the state of lost servers is recovered.
 
         Args:
             unsettled: Whether the restored snapshot has rollouts that need to be recovered.
@@ -68,7 +68,7 @@ class Failover:
             presence.ever_lost &= set(map(placement.service_of, presence.lost))
 
     async def recover(self) -> recovery.Outlook:
-        """Run a health check that begins after this call, send recalls, and return the outlook.
+        """Run a new health check, have replicas load lost servers' state, and return the health.
 
         Concurrent callers share one check, because thousands of runs may call at once.
         """
@@ -81,11 +81,13 @@ class Failover:
         return self.outlook()
 
     async def _look(self, *, wanted: bool) -> None:
+        """Check the servers, and announce losses. `wanted` forces a read of the saved state."""
         await self._presence.look(self._every_s, self._presence.lost_after_s)
         async with self._turn:
             await self._tell_all(wanted=wanted)
 
     def outlook(self) -> recovery.Outlook:
+        """Return which servers are lost, unreachable or paused, without making any request."""
         presence = self._presence
         silent = {name for name in presence.present() if not presence.answers(name)}
         held = {name for name, said in presence.said.items() if said.phase != hold.OPEN}
@@ -96,12 +98,13 @@ class Failover:
         )  # fmt: skip
 
     async def catch_up(self) -> None:
-        """Send pending recalls, before a newer snapshot replaces the one with the lost state."""
+        """Have servers load lost state now, before a newer snapshot replaces its source."""
         if self._has_what_was_lost():
             async with self._turn:
                 await self._tell_all()
 
     def _has_what_was_lost(self) -> bool:
+        """Return whether the newest snapshot has files of a server that has lost its state."""
         servers = self._client.servers
         return any(self._parts(servers[name], [name]) for name in self._presence.emptied)
 
@@ -135,6 +138,7 @@ class Failover:
             self._watching = asyncio.create_task(self._watch())
 
     async def _watch(self) -> None:
+        """Check servers and links periodically, while runs are in flight or a server is down."""
         presence, next_s, is_first = self._presence, now_s() + self._every_s, True
         while True:
             await asyncio.sleep(next_s - now_s())
@@ -151,7 +155,7 @@ class Failover:
                 await self._look(wanted=False)
 
     async def _tell_all(self, *, wanted: bool = False) -> None:
-        """Take back lost servers that respond again, and send the pending recalls.
+        """Take back lost servers that respond again, and tell the others what state to load.
 
         Agents go last, so that sessions have been read before agents send calls to them.
 
@@ -176,13 +180,14 @@ class Failover:
             presence.runs.cut(name)
 
     def _reading(self) -> dict[str, asyncio.Task[None]]:
-        """Return the recalls in flight, except those to servers that have stopped responding."""
+        """Return the requests to load lost state that are in flight to responsive servers."""
         tasks = self._telling.items()
         return {
             name: task for name, task in tasks if not task.done() and self._presence.answers(name)
         }
 
     async def _take_back(self, server: GymServer) -> None:
+        """Clear a lost server that responds again, and let it take new rollouts."""
         if await self._empty(server):
             self._presence.lost.discard(server.name)
             log.warning("%s is back, and takes new rollouts", server.name)
@@ -200,7 +205,7 @@ class Failover:
         return True
 
     async def _tell(self, server: GymServer, *, reads: bool) -> None:
-        """Send the server a recall, unless it has already received the same one."""
+        """Tell a server which ones are lost and which files to load, unless it already knows."""
         presence, name = self._presence, server.name
         instance, lost = presence.instances.get(name), tuple(sorted(presence.lost))
         told = self._told.get(name)

@@ -64,10 +64,12 @@ class Health:
         self._false_alarms.clear()
 
     def _check_not_lost(self, members: Collection[str]) -> None:
+        """Raise `Unresponsive` if one of these servers has been declared lost."""
         if lost := self._presence.lost.intersection(members):
             raise Unresponsive(f"{some(lost)} was declared lost meanwhile")
 
     async def _check_servers(self, members: Collection[str], timeout_s: float | None) -> None:
+        """Ping these servers, and raise `Unresponsive` if one does not respond in time."""
         began_s = now_s()
         try:
             silent = await self._presence.ping(members, timeout_s or self.patience_s)
@@ -82,6 +84,7 @@ class Health:
             raise Unresponsive(f"{servers} does not answer. Check that it runs, and read its log")
 
     async def _check_links_among(self, members: Collection[str], timeout_s: float) -> None:
+        """Raise `Unresponsive` if one of these servers cannot reach a server that it calls."""
         await self.check_links(members, timeout_s)
         broken = [
             f"{caller} cannot reach {callee}"
@@ -101,6 +104,7 @@ class Health:
         await together({name: self._update_links(name, timeout_s) for name in asked})
 
     async def _update_links(self, caller: str, timeout_s: float) -> None:
+        """Record which responsive servers `caller` cannot reach, checking new failures twice."""
         broken, began_s = self._presence.broken, now_s()
         known = {callee for its, callee in broken if its == caller}
         with contextlib.suppress(Refused):  # The ping detects a caller that is unreachable itself.
@@ -121,6 +125,7 @@ class Health:
                 broken.pop((caller, callee), None)
 
     async def _unreachable_from(self, caller: str, timeout_s: float) -> set[str]:
+        """Ask the server `caller` which servers, or the data plane, it cannot reach."""
         server, message = self._client.servers[caller], recovery.CheckLinks(timeout_s=timeout_s)
         try:
             links = await self._client.ask(

@@ -16,18 +16,21 @@ class HeldServers:
         self._told: dict[Fence, dict[str, str | None]] = {}
 
     def add(self, fence: Fence, name: str) -> None:
+        """Record that this server is being asked to pause, and forget any other fence's servers."""
         self._told = {fence: self._told.get(fence, {})}  # a newer hold ends the older (H1)
         self._told[fence].setdefault(name, None)
 
     def confirm(self, fence: Fence, name: str, instance: str = "") -> None:
+        """Record that this server has confirmed its pause, with the id of its process."""
         if name in self._told.get(fence, ()):
             self._told[fence][name] = instance
 
     def remove(self, fence: Fence, name: str) -> None:
+        """Record that this server has resumed."""
         self._told.get(fence, {}).pop(name, None)
 
     def confirmed(self, fence: Fence | None) -> dict[str, str]:
-        """Return the instance id of each server that confirmed this hold, or "" if it sent none."""
+        """Return the process instance id, or "", of each server that confirmed this pause."""
         told = {} if fence is None else self._told.get(fence, {})
         return {name: instance for name, instance in told.items() if instance is not None}
 

@@ -76,6 +76,7 @@ class Http1Connection(httpx.AsyncBaseTransport):
             protocol.transport.abort()
 
     async def _connect(self, url: httpx.URL, timeout_s: float | None) -> _Protocol:
+        """Open the connection, retrying with backoff if that fails."""
         if url.scheme not in ("http", "https"):
             raise httpx.UnsupportedProtocol("The URL must begin with http:// or https://.")
         for retry in range(self._retries):
@@ -86,6 +87,7 @@ class Http1Connection(httpx.AsyncBaseTransport):
         return await self._connect_once(url, timeout_s)
 
     async def _connect_once(self, url: httpx.URL, timeout_s: float | None) -> _Protocol:
+        """Try once to connect, and convert a failure to the matching httpx error."""
         try:
             async with asyncio.timeout(timeout_s):
                 return await self._open(url)
@@ -95,6 +97,7 @@ class Http1Connection(httpx.AsyncBaseTransport):
             raise httpx.ConnectError(_reason(error)) from error
 
     async def _open(self, url: httpx.URL) -> _Protocol:
+        """Open the Unix socket or a TCP connection with keep-alive, using TLS for https."""
         loop, host = asyncio.get_running_loop(), url.raw_host.decode("ascii")
         tls = self._tls() if url.scheme == "https" else None
         if self._socket is not None:
@@ -105,7 +108,7 @@ class Http1Connection(httpx.AsyncBaseTransport):
         port = url.port or (443 if tls else 80)
         # Skip happy eyeballs for an IP address. In asyncio it takes several tasks, and if it is
         # cancelled it leaves the winning socket to the garbage collector.
-        delay_s = None if _is_address(host) else NEXT_ADDRESS_S
+        delay_s = None if _is_ip_address(host) else NEXT_ADDRESS_S
         transport, protocol = await loop.create_connection(
             _Protocol, host, port, ssl=tls, happy_eyeballs_delay=delay_s
         )
@@ -154,6 +157,7 @@ class _Protocol(asyncio.Protocol):
         self._changed.set()
 
     def is_reusable(self) -> bool:
+        """Return whether the connection is open and idle, with no unexpected data to read."""
         if self._is_lost or self._unread or self._http.our_state is not h11.IDLE:
             return False
         if self.transport.is_closing() or self._http.trailing_data[0]:
@@ -164,6 +168,7 @@ class _Protocol(asyncio.Protocol):
         return not poll.poll(0)
 
     async def exchange(self, request: httpx.Request, timeouts: Mapping[str, Any]) -> httpx.Response:
+        """Send a request, and return the response once its head arrives. The body is streamed."""
         try:
             await self._send(request, timeouts.get("write"))
         except h11.LocalProtocolError as error:
@@ -178,6 +183,7 @@ class _Protocol(asyncio.Protocol):
         )
 
     async def _send(self, request: httpx.Request, timeout_s: float | None) -> None:
+        """Write the request's head and body to the connection."""
         encode, target = self._http.send, request.url.raw_path
         head = encode(
             h11.Request(method=request.method, target=target, headers=request.headers.raw)
@@ -226,6 +232,7 @@ class _Protocol(asyncio.Protocol):
         return data
 
     async def _wait(self, timeout_s: float | None, kind: type[httpx.TimeoutException]) -> None:
+        """Wait until the connection is readable, writable or lost. Raise `kind` on a timeout."""
         self._changed.clear()
         try:
             async with asyncio.timeout(timeout_s):
@@ -251,9 +258,10 @@ class _Body(httpx.AsyncByteStream):
             self._protocol.transport.abort()
 
 
-def _is_address(host: str) -> bool:
+def _is_ip_address(host: str) -> bool:
     return ":" in host or host.replace(".", "").isdecimal()
 
 
 def _reason(error: Exception) -> str:
+    """Return the error's message, or its type's name if it has none."""
     return str(error) or type(error).__name__

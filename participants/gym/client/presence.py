@@ -53,10 +53,11 @@ class Presence:
         client.heard = self._heard
 
     def present(self) -> dict[str, GymServer]:
+        """Return the servers that are not declared lost, by name."""
         return {name: at for name, at in self._client.servers.items() if name not in self.lost}
 
     def members(self, fence: Fence | None) -> dict[str, GymServer]:
-        """Return the servers that take part in this hold. The set is fixed when it begins (L8)."""
+        """Return the servers in this fence's save, pause or restore, fixed at its start (L8)."""
         if fence is None:
             return self.present()
         if fence != self._members[0]:
@@ -64,6 +65,7 @@ class Presence:
         return self._members[1]
 
     def of(self, kind: wire.Kind, fence: Fence | None = None) -> list[GymServer]:
+        """Return the servers of this kind that are not lost, or were not when `fence` began."""
         return [server for server in self.members(fence).values() if server.kind == kind]
 
     def answers(self, name: str) -> bool:
@@ -81,6 +83,7 @@ class Presence:
         )
 
     def is_silent(self, name: str) -> bool:
+        """Return whether the server has missed a request and has not responded since."""
         return name in self._silent_since_s
 
     def miss(self, name: str, since_s: float | None = None) -> None:
@@ -165,11 +168,13 @@ class Presence:
         return True
 
     def _emptied(self, name: str) -> None:
+        """Record that this server has lost its state."""
         self.emptied.add(name)
         self.losses = True
         self.loss_count += 1
 
     async def _probe(self, name: str, began_s: float) -> None:
+        """Request the server's capabilities, and record whether it responded."""
         try:
             self.said[name] = await self._client.capabilities(
                 self._client.servers[name], self.lost_after_s

@@ -30,7 +30,7 @@ class RetireQueue:
         self._tasks: dict[str, asyncio.Task[None]] = {}
 
     def tell(self, rollouts: Collection[str], incarnation: int) -> None:
-        """Queue a message for each rollout's home replica in every service.
+        """Queue a message to forget these rollouts for the replicas that may have their state.
 
         If a service has ever lost a replica, all of its remaining replicas get the message.
         """
@@ -49,6 +49,7 @@ class RetireQueue:
                 self._tasks[name] = asyncio.create_task(self._send_all(name))
 
     async def _send_all(self, name: str) -> None:
+        """Send this server's queued messages in order, ignoring failures."""
         server, waiting = self._client.servers[name], self._waiting[name]
         while waiting:
             with contextlib.suppress(Refused):

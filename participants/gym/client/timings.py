@@ -53,6 +53,7 @@ class Timings:
 
     @contextmanager
     def timing(self, fence: Fence, operation: str, server: str) -> Iterator[None]:
+        """Record the block's duration and any error as this server's time for the operation."""
         if operation in BETWEEN_STEPS:
             yield
             return

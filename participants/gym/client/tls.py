@@ -57,6 +57,7 @@ def for_servers() -> ssl.SSLContext | None:
     first = files.context()
 
     def take_newest(connection: ssl.SSLObject, _name: str | None, _first: ssl.SSLContext) -> None:
+        """Switch a new connection to the current certificate, in case its file has changed."""
         connection.context = files.context()
 
     first.sni_callback = take_newest  # also called for clients that send no server name
@@ -85,6 +86,7 @@ def is_to_blame(error: httpx.RequestError) -> bool:
 
 
 def _advice(said: str) -> str:
+    """Return advice for a known TLS error message, or "" for any other."""
     return next((advice for sign, advice in _ADVICE.items() if sign in said), "")
 
 
@@ -100,6 +102,7 @@ class _Files:
         self._read: object = None
 
     def context(self) -> ssl.SSLContext:
+        """Return the SSL context, reloaded if its files have changed and are still valid."""
         found = _state(self._cert), _state(self._ca)
         if self._made is None or found != self._read:
             self._read = found
@@ -131,6 +134,7 @@ def _named() -> tuple[str | None, str | None]:
 
 
 def _context(serves: bool, cert: str | None, ca: str | None) -> ssl.SSLContext:
+    """Build a server or client SSL context from these PEM files, or raise ValueError."""
     if serves:
         context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
         if ca is not None:

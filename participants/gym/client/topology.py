@@ -88,6 +88,7 @@ def must_be_equal(found: Mapping[str, wire.Capabilities]) -> dict[str, dict[str,
 
 
 def _must_stay(capabilities: wire.Capabilities, replicas: tuple[str, ...]) -> dict[str, Any]:
+    """Return the properties of a server that must match across its replicas and at a restore."""
     facts: dict[str, Any] = {
         "kind": capabilities.kind,
         "mode": capabilities.mode,

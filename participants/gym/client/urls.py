@@ -26,6 +26,7 @@ def base_url(url: str, argument: str) -> httpx.URL:
 
 
 def _problem(text: str) -> str | None:
+    """Describe what is wrong with a base URL and how to fix it, or return None if it is valid."""
     if text != text.strip() or not text.isprintable():
         return "has a space, line break or invisible character: remove it"
     if text[0] in "'\"":

@@ -84,6 +84,7 @@ def recorded_body(body: bytes) -> str:
 
 
 def _without_secret(member: re.Match[str]) -> str:
+    """Return the matched JSON string value, emptied if its key names a credential."""
     text, end = member.string, member.start()
     return '":""' if _IN_BODIES.search(text[text.rfind('"', 0, end) : end]) else member[0]
 

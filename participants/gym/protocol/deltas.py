@@ -75,6 +75,7 @@ class DeltaReceiver:
         return self.books
 
     def forget(self) -> None:
+        """Forget the last version received, so that the sender must send complete lists."""
         self.now = ""
 
 
@@ -89,6 +90,7 @@ def lists_of(report: wire.Report) -> Lists:
 def with_lists(
     report: wire.Report, lists: Mapping[str, Mapping[str, Any]], delta: wire.Delta
 ) -> wire.Report:
+    """Return a copy of the report with these per-rollout lists and this delta header."""
     said: dict[str, Any] = {name: dict(lists[name]) for name in MAPPINGS if name in lists}
     said |= {name: tuple(lists[name].values()) for name in TUPLES if name in lists}
     return evolve(report, **said, delta=delta)

@@ -32,6 +32,7 @@ def _loads(body: bytes) -> Any:
 
 
 def mapping(value: Any) -> Mapping[str, Any]:
+    """Return the value if it is a JSON object, and otherwise an empty dict."""
     return value if isinstance(value, dict) else {}
 
 

@@ -85,6 +85,7 @@ def lost_by_all(policies: Reports) -> dict[str, wire.Report]:
     known = {rollout for report in policies.values() for rollout in report.rows}
 
     def stands(restart: wire.Restart) -> bool:
+        """Return False if the reason is a lost history that some policy server still has."""
         return restart.reason != wire.LINEAGE_LOST or restart.rollout_id not in known
 
     return {
@@ -189,7 +190,7 @@ def waited_for(reports: Reports) -> list[str]:
 
 
 def commit_facts(reports: Reports, outlooks: Sequence[Outlook] = ()) -> dict[str, Any]:
-    """Return Gym's facts for the manifest.
+    """Merge the servers' reports of a save into the summary that the manifest records.
 
     Keys that start with "_" are only for later steps of the same save.
     """

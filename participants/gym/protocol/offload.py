@@ -22,10 +22,12 @@ async def offload_if_long(message: Any, work: Callable[[], T]) -> T:
 
 
 async def offload_if(is_long: bool, work: Callable[[], T]) -> T:
+    """Return `work()`, running it in a thread if `is_long`."""
     return await asyncio.to_thread(work) if is_long else work()
 
 
 def _is_long(message: Any) -> bool:
+    """Return whether processing this message could block the event loop noticeably."""
     if isinstance(message, dict):
         return any(map(_is_long, message.values()))
     if isinstance(message, bytes):

@@ -36,6 +36,7 @@ class Reply:
 
     @property
     def good(self) -> bool:
+        """Whether the status is below 400."""
         return self.status < 400
 
 
@@ -80,6 +81,7 @@ def may_name_the_run(body: bytes, start: int = 0) -> bool:
 
 
 def _without_identity(body: bytes) -> bytes:
+    """Return a JSON body with sorted keys, and without the rollout id and run number."""
     data = json_of(body)
     if not isinstance(data, dict):
         return body
@@ -88,6 +90,7 @@ def _without_identity(body: bytes) -> bytes:
 
 
 def call_id(number: int) -> str:
+    """Return the id of the model call with this number, such as `call-3`."""
     return f"call-{number}"
 
 

@@ -32,6 +32,7 @@ class TrackedDict(Generic[V]):
         return news
 
     def put(self, name: str, value: V) -> None:
+        """Set an entry, and mark it as changed for all readers."""
         self.entries[name] = value
         self.stir(name)
 

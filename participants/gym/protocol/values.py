@@ -99,5 +99,6 @@ def _refusal(message: Any, where: str, error: Exception) -> BadValue:
 
 
 def _key(key: Any) -> Any:
+    """Convert a mapping's key to a built-in scalar if possible, or else return it unchanged."""
     made = to_builtins(key)
     return made if type(made) in _SCALARS else key

@@ -60,6 +60,7 @@ class WeightsState:
     checkpoint_version: int | None = None
 
     def encoded(self) -> str:
+        """Return the state as JSON text, for an HTTP header or a file."""
         return msgspec.json.encode(self).decode()
 
     @classmethod

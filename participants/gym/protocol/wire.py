@@ -420,6 +420,7 @@ class RunRequest:
     go_back: bool = False
     during_pause: str = ""
 
+    # The id of the requested run: the trainer's incarnation and the run number.
     @property
     def run(self) -> RunId:
         return RunId(self.incarnation, self.attempt_index)
