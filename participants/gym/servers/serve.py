@@ -87,7 +87,10 @@ def serve(
 
 
 def _stop_at(number: int, server: Any) -> None:
+    """Make the signal `number` the only one that stops the uvicorn server."""
+
     def stop(*_: object) -> None:
+        """Silence logging, and make the server exit without waiting for requests."""
         logging.disable()  # every request in flight would log its cancellation
         server.config.timeout_graceful_shutdown, server.should_exit = 0, True
 

@@ -69,11 +69,13 @@ class Addresses:
 
 @functools.cache
 def _of_base(base: httpx.URL) -> tuple[int, str]:
+    """Return the length of a base URL's path, and the digest of the URL."""
     length = len(base.raw_path.rstrip(b"/"))
     return length, _digest(base, length)
 
 
 def _digest(url: httpx.URL, path_bytes: int) -> str:
+    """Hash the URL's scheme, host and port, and the first `path_bytes` of its path."""
     address = b"%b://%b%b" % (url.raw_scheme, url.netloc, url.raw_path[:path_bytes])
     return hashlib.sha256(address).hexdigest()[:16]
 

@@ -32,6 +32,7 @@ class Branch:
 
     @classmethod
     def of_fork(cls, journal: Journal) -> Branch:
+        """Return a new fork's branch, listing the servers whose sessions the journal changed."""
         return cls(True, frozenset(_mutated(journal)))
 
     def back(self, whole: Journal, agreed: Journal) -> Branch:

@@ -84,6 +84,7 @@ class OutgoingCalls(Calls):
         self._detach(entry, partial(self._step, entry, work), context)
 
     def _detach(self, entry: Entry, work: Callable[[], Awaitable[Told]], context: Context) -> None:
+        """Start a call's work in a task of its own, which runs in `context`."""
         scheduler = self._run.scheduler
         to_its_end = self._to_its_end(entry, work, in_replay=not self._live.is_set())
         task = scheduler.loop.create_task(to_its_end, context=context)
@@ -160,6 +161,7 @@ class OutgoingCalls(Calls):
         run.scheduler.tell(entry.number, outcome)
 
     async def _step(self, entry: Entry, work: Callable[[], Awaitable[Outcome]]) -> Outcome:
+        """Run a step's work, and journal its outcome once no pause forbids changes."""
         self._move(entry, STEP)
         outcome = await work()
         await self._gate.until(lambda: not self._gate.still)
@@ -169,6 +171,7 @@ class OutgoingCalls(Calls):
     async def _call(
         self, entry: Entry, url: httpx.URL, request: httpx.Request, body: bytes
     ) -> Told:
+        """Make a model or tool call. If the run ends, return an error instead of raising."""
         outgoing = _outgoing(url, request, body)
         live = self._resource_call if entry.call is None else self._model_call
         try:
@@ -180,6 +183,7 @@ class OutgoingCalls(Calls):
             return httpx.TransportError(str(error), request=request)
 
     async def _model_call(self, entry: Entry, request: httpx.Request) -> Outcome:
+        """Send a model call and journal its outcome, waiting out any pause on the way."""
         if self._run.ahead is not None:
             self._move(entry, RETRY)
             await self._run.ahead.caught_up(self._run)
@@ -195,6 +199,7 @@ class OutgoingCalls(Calls):
     # -- calls to other servers ----------------------------------------------------------------
 
     async def _resource_call(self, entry: Entry, request: httpx.Request) -> Outcome:
+        """Send a tool call after earlier ones to its server, and journal its outcome."""
         if subscribes(request):
             self.settle(entry, NO_SUBSCRIPTION)
             return NO_SUBSCRIPTION
@@ -232,6 +237,7 @@ class OutgoingCalls(Calls):
         return outcome
 
     def _move(self, entry: Entry, place: str) -> None:
+        """Record where a call is waiting. One to a stateless server stays at STATELESS."""
         super()._move(entry, STATELESS if entry.number in self._stateless else place)
 
     async def _on_its_session(self, entry: Entry, request: httpx.Request) -> Outcome:
@@ -311,6 +317,7 @@ class OutgoingCalls(Calls):
 
 
 def _outgoing(url: httpx.URL, request: httpx.Request, body: bytes) -> httpx.Request:
+    """Return a copy of the request for `url`, with this body and headers to match."""
     # A loop may send its body in chunks, but here it is complete.
     headers = replaced(request.headers.raw, UNCOMPRESSED, without=(b"host", b"transfer-encoding"))
     headers.insert(0, (b"host", url.netloc))

@@ -33,10 +33,12 @@ def check(request: httpx.Request) -> None:
 
 
 def _is_run(url: httpx.URL) -> bool:
+    """Return whether the URL's path ends in /run."""
     return paths.segments(url.raw_path)[-1].lower() == "run"
 
 
 def _is_run_request(body: bytes) -> bool:
+    """Return whether the body is a valid request to start a rollout."""
     if "rollout_id" not in mapping(json_of(body)):
         return False  # the usual case for a tool's /run, where full validation would be slow
     try:

@@ -24,6 +24,7 @@ def for_service_name(reply: Reply, base: httpx.URL) -> Reply:
 
 
 def _rewritten(cookie: str, prefix: str) -> str:
+    """Return the cookie without Domain and Secure, and with `prefix` removed from its Path."""
     pair, *attributes = cookie.split(";")
     kept = [pair]
     for attribute in attributes:

@@ -140,11 +140,13 @@ class SessionRebuilder:
 
 
 def revision_of(outcome: Outcome) -> int | None:
+    """Return the session revision in a response's header, or None if there is none."""
     headers = dict(outcome.headers) if isinstance(outcome, Reply) else {}
     return whole_number(headers.get(wire.REVISION, ""))
 
 
 def _why_not(outcome: Outcome) -> str:
+    """Explain why a server did not rewind a session, given the outcome of that request."""
     if isinstance(outcome, Failure):
         return f"{outcome.kind}: {outcome.message}"
     ours = code_of(outcome) in (branching.NOT_FORKABLE, wire.RESTART_ONLY)

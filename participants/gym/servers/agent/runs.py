@@ -76,25 +76,30 @@ class LoopRun(Run):
         self._stir()
 
     def finish(self, reply: wire.RunReply) -> None:
+        """End the run with this result, and shut down its scheduler."""
         super().finish(reply)
         self.scheduler.end(FINISH)
         self.scheduler.release()
 
     def diverge(self, detail: str) -> Refused:
+        """Cancel the run for a replay mismatch, after `go_back` may have started another."""
         if self.go_back is not None and not self.over:
             self.go_back(self, detail)
         return self.cancel((self.branch or NO_BRANCH).code, detail)
 
     def _stop(self) -> None:
+        """End the scheduler and cancel the loop's task."""
         self.scheduler.end(CANCEL)
         super()._stop()
 
     def move(self, number: int, place: str) -> None:
+        """Record where call `number` is waiting, and start timing it when it is sent."""
         if self.under_way.get(number, GATE) == GATE and number != ALIGNING:
             self._since_s[number] = self.scheduler.loop.real_time()
         super().move(number, place)
 
     def leave(self, number: int) -> None:
+        """Record that call `number` is no longer in flight."""
         self._since_s.pop(number, None)
         super().leave(number)
 
@@ -113,9 +118,11 @@ class LoopRun(Run):
 
     @property
     def repeatable(self) -> bool:
+        """Whether a replay with the same responses would behave in the same way."""
         return self.scheduler.unrepeatable is None
 
     def record(self) -> Record:
+        """Return the journal's contents, with the loop's latest clock and random reads."""
         self.scheduler.save_reads()
         return super().record()
 
@@ -166,16 +173,19 @@ class LoopRun(Run):
             self.scheduler.loop.create_task(self._go_on(), context=Context())
 
     async def _go_on(self) -> None:
+        """Restart the run's clock once the pause ends."""
         await self._gate.until_open()
         self.scheduler.clock.start()
 
     def _came_to_rest(self) -> None:
+        """React to the loop going idle: queue its journal for disk, and wake a waiting save."""
         if self.ahead is not None and self.aligned and not self.over and self.scheduler.at_rest:
             self.ahead.note(self)
         self.stand_still_if_parked()
         self._gate.stir()
 
     def start_over_reason(self) -> str | None:
+        """Return the code for why the run cannot be saved, or None if it can."""
         if reason := super().start_over_reason():
             return reason
         if not self.repeatable:

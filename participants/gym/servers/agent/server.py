@@ -152,6 +152,7 @@ class AgentServer(RunServer[LoopRun]):
         )
 
     async def _serve(self, scope: Any, receive: Any, send: Any) -> None:
+        """Handle an ASGI request. Those of no rollout go to the agent's own app, if any."""
         request = Request(scope, receive) if scope["type"] == "http" else None
         if self._app is None or request is None or wire.ROLLOUT in request.headers:
             await super()._serve(scope, receive, send)
@@ -173,9 +174,11 @@ class AgentServer(RunServer[LoopRun]):
         await app(request.scope, request.receive, send)
 
     def _new_run(self, request: wire.RunRequest, saved: SavedRun | None) -> LoopRun:
+        """Create a run that continues `saved`, or begins afresh if that is None."""
         return self._run_of(request, None if saved is None else saved.record(), None)
 
     def _new_fork(self, request: wire.RunRequest) -> LoopRun:
+        """Create a run from the parent's journal in the request, or raise Refused."""
         if self.mode == "restart_only":
             why = f'{self.name} cannot replay its loops (mode="restart_only")'
             raise Refused(branching.NOT_FORKABLE, f"{request.rollout_id}: {why}")
@@ -188,6 +191,7 @@ class AgentServer(RunServer[LoopRun]):
     def _run_of(
         self, request: wire.RunRequest, record: Record | None, branch: Branch | None
     ) -> LoopRun:
+        """Create a run that replays `record`, if given, and may go back if it diverges."""
         http_clients.install()  # repeated for each run, because a library may be imported late
         if self._sources:
             clocks.install()
@@ -266,6 +270,7 @@ class AgentServer(RunServer[LoopRun]):
             self._detach(stand_still(self.gate, runs))
         return self.gate.status()
 
+    # At the start of a pause, reset which runs count as left out or as parked.
     def begin(self) -> None:
         for run, calls in list(self._left_out.items()):
             # A run stays left out while the same call hangs, so only one save waits for it (H8).
@@ -276,6 +281,7 @@ class AgentServer(RunServer[LoopRun]):
             self._restless.update(dict.fromkeys(self._known.entries))
             self._at_model = False
 
+    # Return the ids of the rollouts that a save still has to wait for.
     def blockers(self) -> list[str]:
         if self.mode == "restart_only":
             return []  # no runs are saved, so none can block a save
@@ -305,6 +311,7 @@ class AgentServer(RunServer[LoopRun]):
                 self._at_model = self._at_model or replies_held
         return sorted(run.rollout_id for run in moving if run.start_over_reason() is None)
 
+    # Stop waiting: hold back model replies, and leave busy runs out of the snapshot.
     def give_up(self) -> None:
         self.gate.hold_replies()  # this parks the runs that only wait for a model reply
         for rollout_id in self.blockers():
@@ -321,9 +328,11 @@ class AgentServer(RunServer[LoopRun]):
             successor.left_out, self._left_out[successor] = True, frozenset()
 
     def _leave_out(self, run: LoopRun, *, left_out: bool) -> None:
+        """Set whether the run is left out of the snapshot that is being taken."""
         run.left_out = left_out
         self._known.stir(run.rollout_id)
 
+    # Return the runs and results to save. Raises Refused if a run is still active.
     def export(self, _: wire.Commit) -> Export:
         if self.mode != "restart_only" and (moving := self._moving()):
             raise Refused(wire.BUSY, f"not parked: {', '.join(moving[:100])}")
@@ -338,5 +347,6 @@ class AgentServer(RunServer[LoopRun]):
         known = self._known.entries.get(rollout_id)
         return known is not None and (not isinstance(known, LoopRun) or known.scheduler.at_rest)
 
+    # Read and validate this server's snapshot files, and return rollouts and a report.
     def check(self, read: Read) -> tuple[dict[str, SavedRun | RetainedResult], wire.Report]:
         return checked(read)

@@ -47,6 +47,7 @@ async def in_own_time(
     now_s: Callable[[], float] = run.scheduler.loop.real_time
 
     def stood_s() -> float:
+        """Return a total that grows by the seconds for which the run's clock is stopped."""
         return now_s() - clock.elapsed_us() / 1e6
 
     silent_s = 0.0

@@ -57,6 +57,7 @@ class JournalTransport(httpx.AsyncBaseTransport):
         return await asyncio.wrap_future(elsewhere)
 
     async def _handle(self, request: httpx.Request) -> httpx.Response:
+        """Answer a request from the journal, or send it and record its outcome."""
         body = await request.aread()
         control_messages.check(request)
         server, route = self._find(request)
@@ -79,6 +80,7 @@ class JournalTransport(httpx.AsyncBaseTransport):
         return response_of(outcome)
 
     def _find(self, request: httpx.Request) -> tuple[str, bytes]:
+        """Return the request's service and route. Raises if unknown, or the run is cancelled."""
         if self._run.refusal is not None:
             raise httpx.TransportError(str(self._run.refusal), request=request)
         found = self._addresses.find(request.url)
@@ -90,6 +92,7 @@ class JournalTransport(httpx.AsyncBaseTransport):
         return found
 
     def _issue(self, server: str, route: bytes, request: httpx.Request, body: bytes) -> Entry:
+        """Return the call's journal entry, saved or new. A replay mismatch ends the run."""
         if CURRENT.get() is not self._run.scheduler:
             self._run.scheduler.cannot_repeat(
                 "makes a call from a task or thread that it did not start"
@@ -140,6 +143,7 @@ class JournalTransport(httpx.AsyncBaseTransport):
         return entry.outcome
 
     def _issue_step(self, name: str, digest: str) -> Entry:
+        """Return the step's journal entry, saved or new. A replay mismatch ends the run."""
         self._run.scheduler.pass_over_jobs()
         try:
             return self._run.journal.issue(STEP, "DO", name, digest, model=False)

@@ -26,7 +26,8 @@ class History(Protocol):
     """
 
     @property
-    def kept(self) -> tuple[int, ...]: ...
+    def kept(self) -> tuple[int, ...]:
+        """For each list, how many earlier items come before those of this increment."""
 
     def since(self, before: Self) -> Self | None:
         """Return the increment from `before` to this, or None if that is a different history."""
@@ -69,9 +70,11 @@ class _Long(Generic[H]):
     last: tuple[Any, H, H] | None = None
 
     def part_of(self, whole: H) -> H | None:
+        """Return what `whole` adds to the closed lines, or None if it does not extend them."""
         return whole if self.before is None else whole.since(self.before)
 
     def close(self) -> None:
+        """Mark the last line as final if it is long, so that later items start a new one."""
         if self.last is not None:
             version, part, self.before = self.last
             self.closed.append((version, part))
@@ -89,6 +92,7 @@ class _Long(Generic[H]):
 
 
 def _reaches(kept: tuple[int, ...], begin: tuple[int, ...]) -> bool:
+    """Return whether each count in `kept` is at least its counterpart in `begin`."""
     return all(now >= then for now, then in zip(kept, begin, strict=True))
 
 
@@ -159,6 +163,7 @@ class GrowingRecords(Generic[H]):
                 self.versions.drop(_key(name, number))
 
     def line(self, key: str) -> tuple[Any, bytes]:
+        """Serialize the line with this key, and return its version and bytes."""
         name = rollout_of(key)
         if name in self._long:
             return self._line_of_long(name, int(key[len(name) + 1 :] or 0))
@@ -169,6 +174,7 @@ class GrowingRecords(Generic[H]):
         return version, data
 
     def _line_of_long(self, name: str, number: int) -> tuple[Any, bytes]:
+        """Return the version and bytes of line `number` of a rollout that has a long record."""
         long = self._long[name]
         if number < len(long.closed):
             version, part = long.closed[number]
@@ -182,10 +188,12 @@ class GrowingRecords(Generic[H]):
 
 
 def _key(name: str, number: int) -> str:
+    """Return the key of a rollout's line: its id, plus `/number` after the first line."""
     return f"{name}/{number}" if number else name
 
 
 def rollout_of(key: str) -> str:
+    """Return the rollout id at the start of a line's key."""
     return key.partition("/")[0]  # rollout ids contain no slash
 
 

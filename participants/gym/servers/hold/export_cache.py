@@ -31,7 +31,8 @@ class ExportCache(ABC):
             self._see(name)
 
     @abstractmethod
-    def _see(self, name: str) -> None: ...
+    def _see(self, name: str) -> None:
+        """Update what is cached for this rollout from the server's live state."""
 
     @abstractmethod
     def _forget(self, name: str) -> None:
@@ -70,12 +71,14 @@ class ExportCache(ABC):
             yield
 
     def _see_now(self, name: str) -> None:
+        """Refresh a rollout even if it failed to serialize, and clear its changed mark."""
         self._odd.discard(name)
         self.see(name)
         for news in self._news:
             news.pop(name, None)
 
     def _is_gone(self, name: str) -> bool:
+        """Return whether the server no longer has this rollout."""
         for book in self._books:  # noqa: SIM110  a generator is too slow on this hot path
             if name in book.entries:
                 return False

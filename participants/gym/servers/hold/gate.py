@@ -104,6 +104,7 @@ class Gate(Hold):
         return self._report(await self._writer.ahead(message))
 
     async def check_root(self, message: wire.Control) -> wire.Report:
+        """Raise unless this server can write to the same snapshot folder as the trainer."""
         await on_disk(check_root, self.root, message.fence)
         return self._report()
 
@@ -127,7 +128,7 @@ class Gate(Hold):
         return self._report(blockers=blockers)
 
     async def renew(self, message: wire.Renew) -> wire.Report:
-        """Extend the lease, and report whether the part has changed (S4)."""
+        """Extend the time the server may stay paused, and report if its state changed (S4)."""
         self._check("renew", message)
         self._renew(message.lease_s)
         return self.status()
@@ -144,6 +145,7 @@ class Gate(Hold):
         """Stop accepting new work. This responds at once, and `drain` does the waiting."""
 
         async def close(message: wire.Prepare) -> wire.Report:
+            """Close the gate for a save, and set when to stop waiting for slow rollouts."""
             give_up_s = GIVE_UP_SHARE * message.timeout_s
             starts_over = message.straggler == "start_over"
             self._give_up_at = now_s() + give_up_s if starts_over else math.inf
@@ -161,6 +163,7 @@ class Gate(Hold):
         """
 
         async def close(message: wire.FenceOff) -> wire.Report:
+            """Close the gate for a restore, and set when to stop waiting for open calls."""
             patience_s = min(FENCE_PATIENCE_S, GIVE_UP_SHARE * message.timeout_s)
             self._give_up_at, self.drain_mode = now_s() + patience_s, "none"
             self._close(hold.FENCE, message.lease_s)
@@ -195,6 +198,7 @@ class Gate(Hold):
         """Release the hold after a save or an abort. After a restore, activate first (R1)."""
 
         async def resume(message: wire.Release) -> wire.Report:
+            """Activate the restored state, if there is one, and reopen the gate."""
             if self.phase == hold.STAGED:
                 staged = self.part._staged
                 self.part.activate(message.fence.incarnation)
@@ -225,16 +229,19 @@ class Gate(Hold):
         return await asyncio.shield(known.task)
 
     async def _perform(self, name: str, message: M, work: Work[M]) -> wire.Report:
+        """Run `work(message)`, or raise Refused if the message is no longer allowed."""
         self._check(name, message)  # a newer message may have arrived before this task began
         return await work(message)
 
     def _forget_failure(self, event: str, task: asyncio.Task[wire.Report]) -> None:
+        """Drop the cached response of an operation that failed, so a retry runs it again."""
         known = self._answers.get(event)
         failed = task.cancelled() or task.exception() is not None
         if failed and known is not None and known.task is task:
             del self._answers[event]
 
     def _adopt(self, fence: Fence) -> None:
+        """Switch to a newer fence, ending any older pause and dropping cached responses."""
         super()._adopt(fence)
         self._answers.clear()
 
@@ -267,6 +274,7 @@ class Gate(Hold):
     async def _capture(
         self, message: wire.Commit, export: Export, stop: threading.Event
     ) -> wire.Report:
+        """Serialize the export and return its report, while it is written in the background."""
         report, syncing = await self._writer.capture(message, export, stop)
         self._syncing = {message.fence: syncing}
         return evolve(
@@ -274,6 +282,7 @@ class Gate(Hold):
         )
 
     async def _commit(self, write: _Write, message: wire.Commit) -> wire.Report:
+        """Export the server's state, save it with `write`, and mark the save as committed."""
         export = self.part.export(message)
         self.moved = False
         self._writing = task = asyncio.create_task(write(message, export, self._over))
@@ -283,6 +292,7 @@ class Gate(Hold):
         return self._report(report)
 
     async def _stage(self, message: wire.Stage) -> wire.Report:
+        """Read the server's state from a snapshot, and set it aside until it is activated."""
         checked, lines = await on_disk(
             read_part, self.root, message, self.part.kind, self.part.name, self.part.check
         )
@@ -292,6 +302,7 @@ class Gate(Hold):
         return self._report(report)
 
     async def _release(self, event: str) -> wire.Report:
+        """Reopen the gate by this state machine event, and wait for any write to end."""
         writing = self._writing
         counts, self._staged_lines = self._waits() if self.closed else {}, {}
         if not self._ended_by:
@@ -308,6 +319,7 @@ class Gate(Hold):
     def _report(
         self, given: wire.Report | None = None, blockers: Sequence[str] = ()
     ) -> wire.Report:
+        """Return `given`, or a new report, with the gate's current state and these blockers."""
         return evolve(
             given or wire.Report(phase=self.phase),
             phase=self.phase,
@@ -321,6 +333,7 @@ class Gate(Hold):
 
 
 def _check_folder(message: wire.Commit) -> None:
+    """Raise Refused unless the commit names the unpublished folder of its own save."""
     if not names.is_draft_of(message.fence, message.folder):
         raise Refused(
             wire.BAD_REQUEST,

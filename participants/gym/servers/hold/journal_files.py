@@ -20,6 +20,7 @@ FOLDER = "journals"
 
 
 def append(root: Path, rollout_id: str, run: RunId, lines: bytes, *, first: bool) -> None:
+    """Append lines to a run's journal file, which is created if they are the `first`."""
     name, place = f"{run.attempt_index}.jsonl", _place(rollout_id, run.incarnation)
     with durable.opened(durable.open_below(root, place, make_from=0 if first else None)) as folder:
         opening = durable.create_file if first else durable.append_to
@@ -41,6 +42,7 @@ def last_before(root: Path, rollout_id: str, run: RunId, lineage: int) -> list[b
 
 
 def rollouts_up_to(root: Path, incarnation: int) -> list[str]:
+    """Return the ids of rollouts with journal files of this or an earlier incarnation."""
     found = list[str]()
     with contextlib.suppress(OSError):  # Other replicas remove folders meanwhile.
         for name in durable.names_in(root / FOLDER):
@@ -64,4 +66,5 @@ def remove_older(root: Path, incarnation: int) -> None:
 
 
 def _place(rollout_id: str, incarnation: int) -> tuple[str, ...]:
+    """Return the path components of a rollout's journal folder, relative to the root."""
     return FOLDER, str(incarnation), f"{rollout_id}.d"

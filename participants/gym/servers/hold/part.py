@@ -127,6 +127,7 @@ class Part(Protocol[T]):
             ValueError: The part is invalid.
         """
 
+    # Set aside the state that `check` read until it is activated, and return its report.
     def stage(self, checked: tuple[dict[str, T], wire.Report]) -> wire.Report:
         self._staged, report = checked
         return report
@@ -142,13 +143,16 @@ class Part(Protocol[T]):
         """
         return {}
 
+    # Discard all state that was read for a restore but not activated.
     def drop(self) -> None:
         self._staged = {}
 
+    # Remove these rollouts from the state that was read for a restore.
     def discard(self, rollouts: tuple[str, ...]) -> None:
         for rollout_id in rollouts:
             self._staged.pop(rollout_id, None)
 
+    # Return the number of rollouts that are active on this server.
     def live_runs(self) -> int: ...
 
 
@@ -243,6 +247,7 @@ def read_part(
     ours, lines = _ours(stage, name), dict[str, SavedLines]()
 
     def read(file: str) -> Iterator[Any]:
+        """Yield this server's records from one file, and note where each line is."""
         for part in saved:
             lines[file] = found = SavedLines(part)
             for record, location in part.located(file):
@@ -274,6 +279,7 @@ def _ours(stage: wire.Stage, name: str) -> Callable[[Any], bool] | None:
         return None
 
     def ours(record: Any) -> bool:
+        """Return whether this server restores the record's rollout."""
         rollout_id = record.get("rollout_id") if isinstance(record, dict) else None
         if not isinstance(rollout_id, str):
             return True  # `check` reports the malformed record

@@ -55,6 +55,7 @@ class RecoveryCache(Generic[T]):
             raise
 
     async def _recall(self, message: Recall) -> wire.Report:
+        """Handle the trainer's notice of lost servers: cache snapshot state, then call `heed`."""
         self._check(message)
         try:
             await self._read(message)
@@ -66,11 +67,13 @@ class RecoveryCache(Generic[T]):
         return self._gate.status()
 
     def _check(self, message: Recall) -> None:
+        """Raise Refused if the message comes from a trainer that has been superseded."""
         fence = self._gate.fence
         if fence is not None and message.incarnation < fence.incarnation:
             raise Refused(wire.STALE_FENCE, f"recall: a newer fence is known: {fence}")
 
     async def _read(self, message: Recall) -> None:
+        """Read this server's rollouts from the snapshot that the message names, and cache them."""
         # A restore during the read replaces the dict, which discards what is read here.
         part, found = self._gate.part, self.by_rollout
         try:
@@ -89,15 +92,18 @@ class RecoveryCache(Generic[T]):
             self._put(found, read)
 
     def add(self, spares: dict[str, T]) -> None:
+        """Cache these states, keyed by rollout id, for KEEP_S seconds."""
         self._put(self.by_rollout, spares)
 
     def _put(self, found: dict[str, T], spares: dict[str, T]) -> None:
+        """Add `spares` to `found`, and schedule their removal after KEEP_S seconds."""
         found |= spares
         self._reads += 1
         self._read_in |= dict.fromkeys(spares, self._reads)
         asyncio.get_running_loop().call_later(KEEP_S, self._expire, self._reads, [*spares])
 
     def _expire(self, read: int, names: list[str]) -> None:
+        """Evict the rollouts cached by read number `read`, unless a later one renewed them."""
         for name in [name for name in names if self._read_in.get(name) == read]:
             del self._read_in[name]
             self.by_rollout.pop(name, None)

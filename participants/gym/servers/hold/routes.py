@@ -52,6 +52,8 @@ class Route:
 
 
 def inventory_route(rollouts_up_to: Callable[[int], Awaitable[Iterable[str]]]) -> Route:
+    """Return the route that lists a server's rollouts of an incarnation and earlier ones."""
+
     async def work(message: recovery.TakeInventory) -> recovery.Inventory:
         return recovery.Inventory(tuple(sorted(set(await rollouts_up_to(message.incarnation)))))
 
@@ -98,6 +100,7 @@ class ControlPlane:
         await self._guarded(scope, receive, send)
 
     async def _serve(self, scope: Any, receive: Any, send: Any) -> None:
+        """Answer a request to a control route, and pass any other to the wrapped app."""
         if scope["type"] != "http" or not _is_control(scope["path"]):
             await self._app(scope, receive, send)
             return
@@ -105,6 +108,7 @@ class ControlPlane:
         await response(scope, receive, send)
 
     async def _answer(self, request: Request) -> Response:
+        """Authenticate and parse a control request, and return its handler's response."""
         if not (self.has_token or self.private):
             raise Refused(wire.NO_ROUTE, NO_TOKEN)
         self._admission.check(request, NO_TOKEN)
@@ -118,10 +122,11 @@ class ControlPlane:
         what = f"the body of {path}"
         message = await message_from(request, route.message, what, route.limit_bytes, _check)
         report = await route.work(message)
-        return await offload_if_long(report, lambda: _said(report))
+        return await offload_if_long(report, lambda: _json_response(report))
 
 
-def _said(report: Any) -> Response:
+def _json_response(report: Any) -> Response:
+    """Return the report as a JSON response."""
     return Response(own_line(strict.write(report)), media_type="application/json")
 
 
@@ -130,6 +135,8 @@ def _is_control(path: str) -> bool:
 
 
 def _checkpoint_routes(gate: Gate) -> dict[str, Route]:
+    """Return the routes of the save and restore operations, by path."""
+
     async def status(_: wire.Control) -> wire.Report:
         return gate.status()
 
@@ -167,6 +174,7 @@ def _check(message: Any) -> None:
 
 
 def _check_control(message: wire.Control) -> None:
+    """Raise Refused if the message's protocol version, fence or time limits are invalid."""
     if message.schema_version != wire.SCHEMA_VERSION:
         raise Refused(
             wire.BAD_REQUEST,

@@ -26,22 +26,39 @@ log = logger("quiesce.gym.gate")
 
 
 class GateView(Protocol):
-    """A server's gate as one run sees it. `Hold` documents the members."""
+    """A server's gate as one run sees it. `Hold` implements it."""
 
     @property
-    def closed(self) -> bool: ...
+    def closed(self) -> bool:
+        """Whether a pause blocks new work."""
+
     @property
-    def still(self) -> bool: ...
+    def still(self) -> bool:
+        """Whether a pause has drained, so that no saved state may change."""
+
     @property
-    def holds_replies(self) -> bool: ...
+    def holds_replies(self) -> bool:
+        """Whether model replies are held back until the pause ends."""
+
     @property
-    def weights(self) -> WeightsState | None: ...
+    def weights(self) -> WeightsState | None:
+        """The newest known version of the weights and whether they are updating, or None."""
+
     @property
-    def stateless(self) -> frozenset[str]: ...
-    async def until(self, condition: Callable[[], bool]) -> None: ...
-    async def until_open(self) -> None: ...
-    def stir(self) -> None: ...
-    def touch(self, *, included: bool = True) -> None: ...
+    def stateless(self) -> frozenset[str]:
+        """The names of the services that keep no state between calls."""
+
+    async def until(self, condition: Callable[[], bool]) -> None:
+        """Wait until the condition holds, checking it whenever the gate changes."""
+
+    async def until_open(self) -> None:
+        """Wait until no pause blocks new work."""
+
+    def stir(self) -> None:
+        """Wake a save that waits for calls in flight, so that it checks them again."""
+
+    def touch(self, *, included: bool = True) -> None:
+        """Report a state change. In a drained pause, an `included` one spoils the save."""
 
 
 class Hold:
@@ -75,6 +92,7 @@ class Hold:
 
     @property
     def phase(self) -> str:
+        """The name of the current state of the pause's state machine."""
         return self._machine.state
 
     @property
@@ -181,6 +199,7 @@ class Hold:
                 raise Refused(code, f"{message.label}: this hold has ended ({self._ended_by})")
 
     def _adopt(self, fence: Fence) -> None:
+        """Switch to a newer fence, and end the pause of the older one if it still lasts."""
         if self.closed:
             log.warning("hold of %s ended by the newer %s", self.fence, fence)
             self._let_go(hold.NEWER)
@@ -188,12 +207,14 @@ class Hold:
         self.moved = False
 
     def _wrong_phase(self, name: str) -> Refused:
+        """Return the error for a message that the current phase does not allow."""
         why = ": was it started anew since the others stopped?" if self.phase == hold.OPEN else ""
         return Refused(wire.INVALID_PHASE, f"{name} is not possible while {self.phase}{why}")
 
     # -- closing and opening -------------------------------------------------------------------
 
     def _close(self, event: str, lease_s: float) -> None:
+        """Pause the server by this state machine event, for `lease_s` unless renewed."""
         self._machine.fire(event)
         self._over, self._waiting_since_s = threading.Event(), []
         self._renew(lease_s)
@@ -218,7 +239,7 @@ class Hold:
         return {wire.WAITED_US: round(waited_s * 1e6), wire.LIVE_RUNS: runs}
 
     def _renew(self, lease_s: float) -> None:
-        """Extend the lease, at whose end the hold expires (H3).
+        """Make the pause expire `lease_s` from now, unless it is renewed again (H3).
 
         Earlier timers are not cancelled. They find that the lease has not expired, and do nothing.
         """
@@ -250,22 +271,27 @@ class _EvaluationGate:
 
     @property
     def closed(self) -> bool:
+        """Whether new work is blocked by a pause other than the one this run began in."""
         return self._hold.closed and not self._hold.is_held_by(self._pause)
 
     @property
     def still(self) -> bool:
+        """Whether another pause than the run's own has drained, so nothing may change."""
         return self._hold.still and self.closed
 
     @property
     def holds_replies(self) -> bool:
+        """Whether another pause than the run's own holds back model replies."""
         return self._hold.holds_replies and self.closed
 
     @property
     def weights(self) -> WeightsState | None:
+        """The newest known version of the weights and whether they are updating, or None."""
         return self._hold.weights
 
     @property
     def stateless(self) -> frozenset[str]:
+        """The names of the services that keep no state between calls."""
         return self._hold.stateless
 
     async def until_open(self) -> None:
@@ -273,4 +299,5 @@ class _EvaluationGate:
 
 
 def now_s() -> float:
+    """Return the event loop's monotonic time in seconds."""
     return asyncio.get_running_loop().time()

@@ -93,6 +93,7 @@ class Writer:
         return await asyncio.shield(task)
 
     async def _ahead(self, message: wire.Precopy) -> wire.Report:
+        """Write the changed records of idle rollouts before a pause, and return the report."""
         async with self._one:
             self._stop_ahead = stop = threading.Event()
             with gc_control.undisturbed():
@@ -142,6 +143,8 @@ class Writer:
         stop_making: threading.Event,
         stop_writing: threading.Event,
     ) -> tuple[FileEntry, ...]:
+        """Write all files and return them, calling `on_report` once lines are serialized."""
+
         def report(saved: Export) -> None:
             on_report(self._told(saved, message))
 
@@ -237,6 +240,7 @@ class Writer:
         return few
 
     async def _log_of(self, name: str, keyed: Keyed) -> Log:
+        """Return the record log of this file, creating it or taking over a restored one."""
         if name not in self._logs:
             self._logs[name] = Log(name, self._small_bytes)
             self._news[name] = keyed.versions.changes()
@@ -275,6 +279,7 @@ class Writer:
     # -- in a thread ---------------------------------------------------------------------------
 
     def _restored_log(self, _: Path, restored: RestoredRecords) -> Log:
+        """Discard a file's current log, and return one that reuses the restored lines."""
         self._logs[restored.name].forget()
         log = Log(restored.name, self._small_bytes)
         log.continue_from(restored)
@@ -288,12 +293,13 @@ class Writer:
         few: dict[str, Lines],
         stop: threading.Event,
     ) -> tuple[FileEntry, ...]:
+        """Write the server's files into a snapshot folder. `few` has the small files' lines."""
         target = PartFolder(root, folder, self._place)
         if target.sealed:
             raise Refused(wire.CONFLICT, f"{folder}: {names.SEALED}")
         with target as part:
             for name, rows in export.records.items():
-                _check_on(stop)
+                _raise_if_stopped(stop)
                 if name in few:
                     part.create(f"{name}.jsonl").write(few[name].data)
                 elif isinstance(rows, Keyed):
@@ -301,12 +307,13 @@ class Writer:
                 else:
                     write = part.create(f"{name}.jsonl").write
                     for row in rows:
-                        _check_on(stop)
+                        _raise_if_stopped(stop)
                         write(_line(row, name))
         self._forget_small(root)
         return part.files
 
     def _forget_small(self, _: Path) -> None:
+        """Reset the logs that are small enough to be rewritten in full by each save."""
         for log in self._logs.values():
             log.forget_if_small()
 
@@ -349,6 +356,7 @@ class Segments:
         self._last = asyncio.create_task(on_disk(work, self._root, *arguments))
 
     async def _done(self) -> None:
+        """Wait for the write in progress, if any, and raise its error."""
         last, self._last = self._last, None
         if last is not None:
             await last
@@ -364,19 +372,23 @@ class Segments:
     # -- in a thread ---------------------------------------------------------------------------
 
     def _add(self, root: Path, log: Log, lines: Lines) -> None:
+        """Write the lines to this log's new segment file, creating it on first use."""
         if log not in self._writings:
             self._writings[log] = log.writing(_new_file(root))
         self._writings[log].add_all(lines)
 
     def _end(self, _: Path) -> None:
+        """Finish and fsync all segment files, in parallel."""
         run_parallel([writing.end for writing in self._writings.values()])
 
     def _drop(self, _: Path) -> None:
+        """Discard all unfinished segment files."""
         for writing in self._writings.values():
             writing.drop()
 
 
 def _new_file(root: Path) -> int:
+    """Create an unnamed file in the root, and return its descriptor."""
     directory_fd = durable.open_below(root, ())
     try:
         return durable.unnamed_file(directory_fd, root)
@@ -400,6 +412,7 @@ class _Making:
         return key in self.keyed.versions.entries and self.still(rollout_of(key))
 
     def line(self, key: str) -> tuple[Any, bytes] | None:
+        """Return a record's version and bytes, or None after noting why it cannot be saved."""
         try:
             version, data = self.keyed.line(key)
         except Refused as refusal:
@@ -434,17 +447,19 @@ class _Turns:
     async def give(self) -> None:
         """Yield to the event loop, and start a new slice. Raises `Refused` if told to stop."""
         await asyncio.sleep(0)
-        _check_on(self._stop)
+        _raise_if_stopped(self._stop)
         self._end_s = self._now_s() + SLICE_S
 
 
 def _line(record: Any, name: str) -> bytes:
+    """Return the record as a JSON line of file `name`, or raise Refused. Bytes pass through."""
     try:
         return record if isinstance(record, bytes) else line(record, f"{name}.jsonl")
     except BadValue as error:
         raise Refused(wire.BAD_STATE, str(error)) from error
 
 
-def _check_on(stop: threading.Event) -> None:
+def _raise_if_stopped(stop: threading.Event) -> None:
+    """Raise Refused if `stop` is set, which means that the write has to end."""
     if stop.is_set():
         raise Refused(wire.STALE_FENCE, "the hold ended while the part was written")

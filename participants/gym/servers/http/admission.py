@@ -50,6 +50,7 @@ class Admission:
 
 
 def _bears(request: Request, secret: bytes) -> bool:
+    """Return whether the request's only Authorization header equals `secret`."""
     given = _only(b"authorization", request)
     # Compare bytes, because `compare_digest` raises for strings that are not ASCII.
     return given is not None and hmac.compare_digest(given, secret)

@@ -103,6 +103,7 @@ async def message_from(
     body = await _json_body(request, limit_bytes)
 
     def read() -> T:
+        """Parse and validate the body."""
         message = message_of(kind, body, what)
         check(message)
         return message
@@ -194,6 +195,7 @@ async def buffered(app: App, scope: Any, body: bytes) -> tuple[Reply, bool]:
 
 
 def encoded(headers: Iterable[tuple[str, str]]) -> list[tuple[bytes, bytes]]:
+    """Return the headers as the byte pairs that ASGI uses."""
     return [(name.encode("latin-1"), value.encode("latin-1")) for name, value in headers]
 
 
@@ -231,4 +233,5 @@ async def no_request(
 
 
 async def not_found(request: Request) -> Response:
+    """Raise Refused(no_route), which becomes a 404 response."""
     raise Refused(wire.NO_ROUTE, f"there is no {request.method} {request.scope['path'][:200]} here")

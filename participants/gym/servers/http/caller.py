@@ -29,6 +29,7 @@ class Caller:
 
     @property
     def capture_key(self) -> str:
+        """The key prefix of the rows that hold the tokens of this run's model calls."""
         return wire.capture_key(self.rollout_id, self.run.attempt_index)
 
     def is_behind(self, run: wire.RunId, lineage: int) -> bool:

@@ -33,6 +33,7 @@ def configuration(app: Any, **more: Any) -> uvicorn.Config:
 
 
 def _refusal(status: int, code: str, detail: str) -> Response:
+    """Return a JSON error response that also closes the connection."""
     answer = json_answer({"error": {"code": code, "detail": detail}}, status)
     answer.headers["connection"] = "close"
     return answer
@@ -99,10 +100,11 @@ class _Limited(asyncio.Protocol):
         self._set_timer()  # for the first request
 
     def connection_lost(self, exc: Exception | None) -> None:
-        self._stop_waiting()
+        self._cancel_timer()
         super().connection_lost(exc)
 
     def data_received(self, data: bytes) -> None:
+        """Parse the data, and reject the request if its head has grown too large."""
         self._held_back += len(data)
         super().data_received(data)
         if self._held_back > limits.HEAD_BYTES and not self.transport.is_closing():
@@ -114,7 +116,7 @@ class _Limited(asyncio.Protocol):
         timeout_s = self._timeout_s()
         timed = self.cycle, self._part, timeout_s
         if timed != self._timed:
-            self._stop_waiting()
+            self._cancel_timer()
             self._timed = timed
             if timeout_s is not None:
                 self._timer = asyncio.get_running_loop().call_later(timeout_s, self._give_up)
@@ -131,19 +133,21 @@ class _Limited(asyncio.Protocol):
         # then.
         return limits.HEAD_TIMEOUT_S if self._part == "body" else limits.IDLE_TIMEOUT_S
 
-    def _stop_waiting(self) -> None:
+    def _cancel_timer(self) -> None:
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
 
     def _give_up(self) -> None:
+        """Close the connection after a timeout, with a 408 if a head was incomplete."""
         if self._part == "head":
             self._refuse(_TOO_SLOW)
         else:  # there was no request, or all have had their response
             self.transport.close()
 
     def _refuse(self, answer: Response) -> None:
-        self._stop_waiting()
+        """Send this error, unless another response is in progress, and close the connection."""
+        self._cancel_timer()
         if self.cycle is None or self.cycle.response_complete:  # never write into another response
             self.transport.write(_as_sent(answer))
         self.transport.close()
@@ -155,12 +159,14 @@ class H11Heads(_Limited, H11Protocol):
         self.conn = h11.Connection(h11.SERVER, limits.HEAD_BYTES)
 
     def handle_events(self) -> None:
+        """Parse the buffered data, and note which part of a request is still arriving."""
         super().handle_events()
         state = self.conn.their_state
         self._held_back = len(self.conn.trailing_data[0]) if state is h11.IDLE else 0
         self._part = "body" if state is h11.SEND_BODY else "head" if self._held_back else None
 
     def send_400_response(self, msg: str) -> None:
+        """Reject a malformed request, with a 431 if its head is too large."""
         if len(self.conn.trailing_data[0]) > limits.HEAD_BYTES:
             self._refuse(_TOO_LARGE)
         elif self.conn.our_state in (h11.IDLE, h11.SEND_RESPONSE):
@@ -198,6 +204,7 @@ else:
 
 
 def _as_sent(answer: Response) -> bytes:
+    """Serialize the response as HTTP/1.1 bytes."""
     line = f"HTTP/1.1 {answer.status_code} {HTTPStatus(answer.status_code).phrase}".encode()
     headers = (name + b": " + value for name, value in answer.raw_headers)
     return b"\r\n".join([line, *headers, b"", bytes(answer.body)])

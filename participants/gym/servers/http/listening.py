@@ -59,6 +59,7 @@ def tell_without_token(app: Any, host: str) -> None:
 
 
 def is_private(host: str) -> bool:
+    """Return whether the host is a Unix socket or loopback, which no other machine reaches."""
     return host.startswith(UNIX) or is_loopback(host)
 
 

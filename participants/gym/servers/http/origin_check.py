@@ -65,6 +65,7 @@ class SameOrigin:
             raise Refused(wire.FOREIGN, why)
 
     def _check_name(self, host: str) -> None:
+        """Raise Refused(foreign) unless the host is one of the configured names."""
         if not self._knows(host):
             why = f"{host[:200]!r} is no name of this machine: call it localhost, or {_BY}"
             raise Refused(wire.FOREIGN, why)
@@ -82,10 +83,12 @@ class SameOrigin:
             raise Refused(wire.FOREIGN, why)
 
     def _knows(self, authority: str) -> bool:
+        """Return whether the host, with or without its port, is a configured name."""
         return authority in self._names or host_of(authority) in self._names
 
 
 async def _turn_away(refusal: Refused, scope: Any, receive: Any, send: Any) -> None:
+    """Send the refusal as an HTTP error, or close a WebSocket that cannot take one."""
     if scope["type"] == "http" or "websocket.http.response" in scope.get("extensions", ()):
         await error_answer(refusal)(scope, receive, send)
     else:
@@ -93,6 +96,7 @@ async def _turn_away(refusal: Refused, scope: Any, receive: Any, send: Any) -> N
 
 
 def _text(header: bytes) -> str:
+    """Decode a header value, and convert it to lower case."""
     return header.decode("latin-1").lower()
 
 

@@ -50,6 +50,7 @@ class ReplyCache:
         return None
 
     def put(self, rollout_id: str, call: str, asked: str, reply: Reply) -> None:
+        """Cache a call's reply with its request fingerprint `asked`, evicting the oldest."""
         self._remove(rollout_id, call)
         body = self._packed(rollout_id, reply.body)
         self._replies[rollout_id, call] = asked, reply.status, reply.headers, body
@@ -59,6 +60,7 @@ class ReplyCache:
             self._remove(*next(iter(self._replies)))
 
     def drop(self, rollout_id: str) -> None:
+        """Remove all cached replies of the rollout."""
         for call in list(self._calls.get(rollout_id, ())):
             self._remove(rollout_id, call)
 
@@ -87,6 +89,7 @@ class ReplyCache:
         return tuple([self._appended(rollout_id, text) for text in texts]), tuple(arrays)
 
     def _appended(self, rollout_id: str, text: bytes) -> _Text:
+        """Append the text to the rollout's buffer, and return the buffer and its range."""
         if len(self._pages[rollout_id]) + len(text) > PAGE_BYTES:
             del self._pages[rollout_id]
         page = self._pages[rollout_id]
@@ -94,12 +97,14 @@ class ReplyCache:
         return page, len(page) - len(text), len(page)
 
     def _shared(self, blocks: list[bytes]) -> tuple[bytes, ...]:
+        """Store each distinct block once, count its uses, and return the stored copies."""
         self._bytes += sum(map(len, set(blocks).difference(self._blocks)))
         shared = tuple(map(self._blocks.setdefault, blocks, blocks))
         self._uses.update(shared)
         return shared
 
     def _release(self, blocks: Iterable[bytes]) -> None:
+        """Count one use less of each block, and free those that are no longer used."""
         for block in blocks:
             self._uses[block] -= 1
             if not self._uses[block]:
@@ -108,6 +113,7 @@ class ReplyCache:
 
 
 def _unpacked(body: _Body) -> bytes:
+    """Reassemble a reply's body from its stored texts and blocks of token ids."""
     texts, arrays = [bytes(page[start:end]) for page, start, end in body[0]], body[1]
     if not arrays:
         return texts[0]

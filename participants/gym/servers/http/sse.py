@@ -33,6 +33,7 @@ class EventSplitter:
         self._searched = 0  # no event ends in `_rest` before this offset
 
     def feed(self, piece: bytes) -> list[bytes]:
+        """Add a chunk of the stream, and return the events that it completes."""
         self._rest += piece
         events, begin = list[bytes](), 0
         boundary = _BOUNDARY if self._rest.find(b"\r", self._searched) >= 0 else _LF_BOUNDARY
@@ -60,6 +61,7 @@ def cut(body: bytes) -> Iterator[bytes]:
 
 
 def _field(line: bytes) -> tuple[bytes, bytes]:
+    """Split an event's line into its field name and value."""
     name, _, value = line.removeprefix(BOM_UTF8).partition(b":")
     return name, value.removeprefix(b" ")
 

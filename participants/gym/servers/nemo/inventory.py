@@ -54,6 +54,7 @@ class Inventory:
         return self._keyed
 
     def holding(self, session_id: str) -> dict[str, Keyed]:
+        """Return the server's dictionaries and sets that contain this session id, by name."""
         return {name: held for name, held in self.keyed().items() if _has(held, session_id)}
 
     def forget_unless_held(self, session_id: str) -> None:
@@ -80,6 +81,7 @@ class Inventory:
             log.warning("%s: `%s` %s", self._title, name, problem)
 
     def _look(self) -> None:
+        """Walk the server's state again if a call may have changed it, and classify it."""
         if not self._stale:
             return
         self._keyed, self._strays, self._counters, self._stale = {}, [], [], False
@@ -112,6 +114,7 @@ class Inventory:
 
 
 def _has(held: Keyed, session_id: str) -> bool:
+    """Return whether the collection contains the session id, or False if the test raises."""
     try:
         return session_id in held
     except Exception:  # noqa: BLE001  a library's mapping may reject string keys

@@ -31,6 +31,7 @@ def pickled(values: dict[str, Any], server: Any) -> str:
 
 
 def unpickled(text: str, server: Any) -> dict[str, Any]:
+    """Load the result of `pickled`, pointing its references to the server at `server`."""
     values: dict[str, Any] = _Unpickler(base64.b64decode(text), server).load()
     return values
 
@@ -42,6 +43,7 @@ class _Pickler(pickle.Pickler):
         self._left_out = set(map(id, left_out))
 
     def persistent_id(self, thing: Any) -> str | None:
+        """Return a placeholder for an object that must not be copied, or else None."""
         return "server" if id(thing) in self._left_out else None
 
 
@@ -51,10 +53,12 @@ class _Unpickler(Unpickler):
         self._server = server
 
     def persistent_load(self, _: Any) -> Any:
+        """Return the live server for the placeholder that was pickled in its place."""
         return self._server
 
 
 def _dumps(value: Any, left_out: list[Any]) -> bytes:
+    """Pickle the value, with a placeholder for each object in `left_out`."""
     out = io.BytesIO()
     _Pickler(out, left_out).dump(value)
     return out.getvalue()
@@ -75,6 +79,7 @@ def _path_to_fault(parts: dict[str, Any], passed: list[Any]) -> str:
 
 
 def _parts(value: Any) -> dict[str, Any]:
+    """Return a value's items or attributes, keyed by their accessor, such as `.name`."""
     if isinstance(value, dict | list | tuple):
         return {f"[{key!r}]": item for key, item in items(value)}
     if isinstance(value, MethodType):

@@ -59,6 +59,7 @@ class Places:
                 queue.extend((name + step, part, own, depth + 1) for step, part in parts)
 
     def _roots(self) -> Named:
+        """Yield the named values at which the walk starts: attributes, globals and routes."""
         for holder in (self._server, *self._classes):
             yield from attributes(holder)
         for module_name, module in self._modules.items():
@@ -68,6 +69,7 @@ class Places:
             yield getattr(route, "path", ""), getattr(route, "endpoint", None)
 
     def _parts(self, value: Any, session_ids: Container[str]) -> Named:
+        """Yield the accessor and value of each child worth walking, skipping sessions."""
         kind = type(value)  # `isinstance` would trigger lazy proxies
         if issubclass(kind, dict | list | tuple):
             if len(value) <= MAX_ITEMS:
@@ -116,6 +118,7 @@ def reads_sessions(server_class: type[Any]) -> bool:
 
 
 def _functions_in(holder: Any) -> Iterator[Any]:
+    """Yield the functions stored on a class or function. A module yields none."""
     if not isinstance(holder, ModuleType):
         for value in vars(holder).values():
             if type(value) in (FunctionType, staticmethod, classmethod):
@@ -123,17 +126,20 @@ def _functions_in(holder: Any) -> Iterator[Any]:
 
 
 def _mentions(code: CodeType, name: str) -> bool:
+    """Return whether the code, or code nested in it, uses this global or attribute name."""
     inner = (constant for constant in code.co_consts if isinstance(constant, CodeType))
     return name in code.co_names or any(_mentions(nested, name) for nested in inner)
 
 
 def _enclosed(function: FunctionType) -> Named:
+    """Yield the name and value of each variable in the function's closure."""
     for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
         with contextlib.suppress(ValueError):  # not assigned yet
             yield name, cell.cell_contents
 
 
 def _classes_of(server_class: type[Any]) -> list[type[Any]]:
+    """Return the class and its bases, except those of frameworks and the standard library."""
     return [base for base in server_class.__mro__ if not _is_framework(base.__module__)]
 
 
@@ -143,6 +149,7 @@ def _modules_of(classes: list[type[Any]]) -> dict[str, ModuleType]:
     packages = {name.partition(".")[0] for name in names}
 
     def is_own(name: str) -> bool:
+        """Return whether a loaded module belongs to the server's package or project."""
         if name not in sys.modules or _is_framework(name):
             return False
         file = vars(sys.modules[name]).get("__file__")
@@ -162,4 +169,5 @@ def _module_name(value: Any) -> str:
 
 
 def _is_framework(module: str) -> bool:
+    """Return whether the module is of the standard library, quiesce or a server framework."""
     return str(module).partition(".")[0] in _FRAMEWORKS

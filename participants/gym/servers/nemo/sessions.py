@@ -31,6 +31,7 @@ def report_sessions(app: Any) -> None:
     routes = app.router.middleware_stack
 
     async def reporting(scope: Any, receive: Any, send: Any) -> None:
+        """Route a request, and report its session before and after."""
         report = scope.get(_REPORT, lambda _: None)
         report(scope)
         try:
@@ -46,6 +47,7 @@ def expecting_no_state(app: App, inventory: Inventory) -> App:
     numbers = itertools.count(1)
 
     async def watched(scope: Any, receive: Any, send: Any) -> None:
+        """Serve a request, and now and then warn if rollouts' calls changed the state."""
         if _MARK not in dict(scope.get("headers", ())):
             await app(scope, receive, send)
             return
@@ -76,10 +78,12 @@ class StockSessions:
         self._ids: dict[str, list[str]] = {}
 
     async def __call__(self, scope: Any, receive: Any, send: Any) -> None:
+        """Serve a request, and record which session ids its rollout used."""
         inventory = None if scope["type"] == "lifespan" else self._inventory
         had: dict[str, None] = {}
 
         def report(inner: Any) -> None:
+            """Note the session id in this ASGI scope, if it has one."""
             if session_id := inner.get("session", {}).get(SESSION_ID):
                 had[session_id] = None
                 if inventory:
@@ -100,6 +104,7 @@ class StockSessions:
                     inventory.forget_unless_held(session_id)
 
     def export_session(self, rollout_id: str) -> Any:
+        """Return the state of each session that the rollout has used, by session id."""
         ids = self._ids.get(rollout_id, ())
         return {session_id: self._codec.export_session(session_id) for session_id in ids}
 
@@ -131,6 +136,7 @@ class Dictionaries:
         self.inventory = Inventory(server, app)
 
     def export_session(self, session_id: str) -> str:
+        """Pickle the session's entry in each collection. Raises ValueError if it cannot."""
         if self._names is None:
             self._refuse_strays()
         else:
@@ -163,6 +169,7 @@ class Dictionaries:
         self.inventory.session_ids.discard(session_id)
 
     def _refuse_strays(self) -> None:
+        """Raise ValueError if collections changed outside sessions. Warn if numbers did."""
         if strays := self.inventory.strays():
             raise ValueError(
                 f"cannot tell which session owns what changed in `{'`, `'.join(strays)}`. Keep it "
@@ -176,11 +183,13 @@ class Dictionaries:
         )
 
     def _holding(self, session_id: str) -> dict[str, Keyed]:
+        """Return the saved collections that contain this session id, by name."""
         if self._names is None:
             return self.inventory.holding(session_id)
         return {name: held for name in self._names if session_id in (held := self._named(name))}
 
     def _named(self, name: str) -> Keyed:
+        """Return the server's dictionary or set of this name, or raise ValueError."""
         found = self.inventory.keyed().get(name)
         held: Keyed | None = getattr(self._server, name, found)
         if held is None:

@@ -47,6 +47,7 @@ def _needs_a_class(function: Callable[P, S]) -> Callable[P, S]:
 
     @functools.wraps(function)
     def checked(*args: P.args, **kwargs: P.kwargs) -> S:
+        """Call the function, or raise TypeError if its first argument is not a class."""
         if args and not isinstance(args[0], type):
             raise TypeError(
                 f"quiesce.gym.checkpointed takes a NeMo Gym server class, not {args[0]!r:.80}. "
@@ -94,7 +95,10 @@ def checkpointed(
     made = functools.partial(_front, saves=saves, codec=codec, sink=sink, records=record_requests)
 
     def setup_webserver(self: Any) -> Any:
+        """Build the stock FastAPI app, and wrap it in a quiesce server."""
+
         def front(inner: App) -> App:
+            """Wrap the stock app in a quiesce server and a same-origin check."""
             loopback = is_loopback(str(self.config.host))
             return SameOrigin(made(self, inner, app), names, loopback=loopback)
 
@@ -113,6 +117,7 @@ def checkpointed(
         real = uvicorn.run
 
         def run(*args: Any, http: Any = None, **options: Any) -> Any:
+            """Call `uvicorn.run` with quiesce's event loop and HTTP protocol."""
             return real(*args, **options | {"loop": PARKING_LOOP, "http": _with_limits(http)})
 
         uvicorn.run = run
@@ -130,6 +135,7 @@ def checkpointed(
 
 
 def _checked(sessions: Iterable[str]) -> str | tuple[str, ...]:
+    """Return `sessions` as a known mode or a tuple of names, or raise ValueError."""
     if not isinstance(sessions, str):
         return tuple(sessions)
     if sessions not in (*get_args(Sessions), "stateless"):  # ResourceServer's name for ()
@@ -160,11 +166,13 @@ def surround(app: Any, front: Callable[[App], App]) -> None:
     whole: list[App] = []
 
     async def stock(scope: Any, receive: Any, send: Any) -> None:
+        """Call the app's own middleware stack, which is built later."""
         await whole[0](scope, receive, send)
 
     around = front(stock)
 
     def built() -> App:
+        """Build the app's own middleware stack, and return the wrapper around it."""
         whole[:] = [build()]
         return around
 
@@ -206,11 +214,13 @@ def _front(
 
 
 def _agent(server: Any, app: App, settings: Settings, *, records: bool) -> App:
+    """Return an ASGI app that runs a stock agent's /run as the loop of an `AgentServer`."""
     from nemo_gym.server_utils import get_global_aiohttp_client
 
     name = server.config.name
 
     async def loop(task: dict[str, Any], http: httpx.AsyncClient) -> Any:
+        """Post the task to the stock agent's /run, and return its result."""
         # The first use creates the client, which must not happen as part of a run.
         outside().run(get_global_aiohttp_client)
         reply = await http.post(f"http://{name}/run", json=task)
@@ -226,6 +236,7 @@ def _agent(server: Any, app: App, settings: Settings, *, records: bool) -> App:
 
 
 def _model(server: Any, app: App, settings: Settings, sink: CaptureSink | None) -> App:
+    """Return an ASGI app that puts a `PolicyServer` in front of a stock model server."""
     if sink is None:
         if settings.capture is None:
             raise ValueError(
@@ -277,6 +288,7 @@ def _with_lifespan_of(stock: App, ours: App, close: Callable[[], Awaitable[None]
     """Return an app that sends requests to `ours`, and lifespan events to the stock app."""
 
     async def both(scope: Any, receive: Any, send: Any) -> None:
+        """Send a request to `ours`, or run the stock lifespan and then call `close`."""
         if scope["type"] != "lifespan":
             await ours(scope, receive, send)
             return

@@ -35,6 +35,7 @@ def generates(scope: Mapping[str, Any]) -> bool:
 
 @lru_cache(256)
 def _may_generate(path: str) -> bool:
+    """Return False if the path names a route that generates no tokens, such as /tokenize."""
     return not _GENERATES_NOTHING.search(re.split("[/:]", path.rstrip("/"))[-1].lower())
 
 
@@ -80,6 +81,7 @@ class ModelRequest:
         return reply if less is None else less
 
     def _stripped(self, reply: bytes, data: Any, first: Any) -> bytes:
+        """Re-encode `reply` without the `extra` fields. Unlike `stripped`, this may raise."""
         less = _copied(data, self.format.brought)
         self.format.strip(less, self.extra, first or less)
         if less is data or less == data:
@@ -161,4 +163,5 @@ def _asks_in(request: Mapping[str, Any]) -> Iterator[str]:
 
 
 def _is_set(value: Any) -> bool:
+    """Return whether a request field's value is anything but None or False."""
     return value is not None and value is not False

@@ -67,9 +67,11 @@ class Capture:
     async def row(
         self, request: LoopRequest, answer: ModelReply, versions: CallVersions
     ) -> PackedRow:
+        """Build the row of token ids, logprobs and weight versions for one model call."""
         versions = versions.reported_as(dict(answer.reply.headers).get(POLICY_VERSION, ""))
 
         def read() -> PackedRow:
+            """Extract the row from the reply, with any `keep_fields`."""
             row = row_of(request, answer.data, versions, has_gaps=_has_gaps(answer))
             if not self._paths:
                 return row
@@ -131,6 +133,7 @@ class Capture:
         return await put_capture(self._sink, key, row, base)
 
     async def _put(self, key: str, row: PackedRow, base: SharedPrefix | None) -> None:
+        """Write a row, pausing between retries. Raises Refused(io_error) if all fail."""
         for pause_s in ROW_PAUSES_S:
             try:
                 await self._put_through_silence(key, row, base)
@@ -151,6 +154,7 @@ class Capture:
 
 
 def _has_gaps(answer: ModelReply) -> bool:
+    """Return whether the reply may omit some of the tokens that were generated."""
     return bool(beside(lambda: gaps.has_gaps(answer.data, dict(answer.reply.headers))))
 
 

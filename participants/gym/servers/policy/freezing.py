@@ -74,6 +74,7 @@ class Freezer:
             self._then(self._resume_if_marked)
 
     def close(self) -> None:
+        """Cancel the background tasks, without resuming the model servers."""
         if self._last is not None:
             self._last.cancel()
         if self._freeze is not None:
@@ -100,6 +101,7 @@ class Freezer:
             await self._count_evaluation(freeze, -1)
 
     async def _count_evaluation(self, freeze: _Freeze, change: int) -> None:
+        """Add `change` to the calls that need the model, and pause or resume it to match."""
         freeze.evaluations += change
         if self._stands(freeze.fence):
             await asyncio.shield(self._then(partial(self._adjust, freeze)))
@@ -131,6 +133,7 @@ class Freezer:
         return report
 
     def _late(self, done: str) -> Refused:
+        """Return the error for model servers that have not "paused" or "continued" in time."""
         return Refused(wire.UNREACHABLE, f"{self._names} has not {done} yet")
 
     # -- the model servers ---------------------------------------------------------------------
@@ -143,6 +146,7 @@ class Freezer:
         """Queue an operation to run after the previous one."""
 
         async def after(before: asyncio.Task[None] | None) -> None:
+            """Wait for the previous operation, even if it fails, and then run this one."""
             with contextlib.suppress(Exception):  # the caller of that operation gets its error
                 await (before or asyncio.sleep(0))
             await work()
@@ -166,12 +170,14 @@ class Freezer:
             await self._resume_all()
 
     async def _resume_if_marked(self) -> None:
+        """Resume the model servers if a marker file says an earlier process paused them."""
         with contextlib.suppress(OSError):
             if await to_daemon(durable.exists, self._marker):
                 log.warning("Resuming %s, which an earlier process left paused.", self._names)
                 await self._resume_all()
 
     async def _resume_all(self) -> None:
+        """Resume every model server, and remove the file that marks them as paused."""
         await asyncio.gather(*map(self._resume_one, self._servers))
         self.frozen = False
         await self._mark(partial(durable.remove_file, self._marker))
@@ -195,6 +201,7 @@ class Freezer:
                 return
 
     async def _mark(self, change: Callable[[], None]) -> None:
+        """Run `change`, which writes or removes the marker file, and only log a failure."""
         try:
             await to_daemon(change)
         except (FileExistsError, FileNotFoundError):

@@ -111,9 +111,11 @@ class Ledger:
         return call.image_ids if call is not None and call.row == row else frozenset()
 
     def rows(self) -> tuple[str, ...]:
+        """Return the key of each call's token row, in call order."""
         return tuple(self.calls[number].row for number in sorted(self.calls))
 
     def close(self) -> None:
+        """Cancel all calls in flight."""
         for call in self.calls.values():
             if call.task is not None:
                 call.task.cancel()
@@ -185,12 +187,13 @@ class LedgerPart(ExportCache):
         return True
 
     def _forget(self, name: str) -> None:
+        """Remove the rollout from what is saved."""
         self._seen.pop(name, None)
         for book in (self._rows, self._lines, self._index_lines):
             book.drop(name)
 
     def share(self, file: str, restored: Mapping[str, Ledger]) -> dict[str, Any]:
-        """Implement `Part.share`. Each ledger needs one more line, with its new run's number."""
+        """Let the next snapshot reuse a restored file's lines, and return their versions."""
         records = self._lines if file == "ledger" else self._index_lines
         versions: dict[str, Any] = {}
         for name, ledger in restored.items():
@@ -198,10 +201,12 @@ class LedgerPart(ExportCache):
         return versions
 
     def _calls_of(self, name: str) -> tuple[Any, GrowingList[_Numbered]]:
+        """Return the version and the numbered model calls to save for a rollout."""
         version, _, calls = self._seen[name]
         return version, GrowingList(calls)
 
     def _rows_of(self, name: str) -> tuple[Any, GrowingList[str]]:
+        """Return the version and the token row keys to save for a rollout."""
         return self._seen[name][0], GrowingList(self._rows.entries[name])
 
     def _line(self, name: str, calls: GrowingList[_Numbered], number: int) -> bytes:
@@ -221,6 +226,7 @@ class LedgerPart(ExportCache):
         )
 
     def export(self) -> Export:
+        """Return each rollout's model calls and token row keys for a snapshot."""
         records = {
             "ledger": Keyed(self._lines.versions, self._lines.line),
             "rows": Keyed(self._index_lines.versions, self._index_lines.line),
@@ -258,12 +264,16 @@ def checked(read: Read) -> tuple[dict[str, Ledger], wire.Report]:
 
 
 def report_of(rows: Mapping[str, tuple[str, ...]]) -> wire.Report:
+    """Return a report with these row keys by rollout, and counts of rollouts and calls."""
     counts = {"rollouts": len(rows), "calls": sum(map(len, rows.values()))}
     return wire.Report(phase="", counts=counts, rows=dict(rows))
 
 
 def _ledgers(records: Iterable[Any]) -> Iterator[tuple[str, Ledger]]:
+    """Parse the records of ledger.jsonl, and yield each rollout's id and ledger."""
+
     def lines() -> Iterator[tuple[str, int, _SavedLedger, GrowingList[_Numbered]]]:
+        """Yield each line's rollout id, part number, parsed record and calls."""
         for number, record in enumerate(records, start=1):
             line, part, (kept,) = part_in(record, 1)
             saved = strict.read(_SavedLedger, line, f"ledger.jsonl:{number}")
@@ -276,7 +286,10 @@ def _ledgers(records: Iterable[Any]) -> Iterator[tuple[str, Ledger]]:
 
 
 def _rows(records: Iterable[Any]) -> Iterator[tuple[str, SavedParts[GrowingList[str]]]]:
+    """Parse the records of rows.jsonl, and yield each rollout's id and token row keys."""
+
     def lines() -> Iterator[tuple[str, int, str, GrowingList[str]]]:
+        """Yield each line's rollout id and part number, the id again, and its row keys."""
         for number, record in enumerate(records, start=1):
             line, part, (kept,) = part_in(record, 1)
             saved = strict.read(_SavedRows, line, f"rows.jsonl:{number}")

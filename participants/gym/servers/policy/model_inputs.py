@@ -32,6 +32,7 @@ def images_in(request: Mapping[str, Any], prompt_field: str) -> list[Any]:
 
 
 def _parts_in(values: list[Any]) -> list[Any]:
+    """Return the image, video and audio parts in these values, including nested ones."""
     parts = []
     for value in values:
         if isinstance(value, list):
@@ -47,6 +48,7 @@ def _parts_in(values: list[Any]) -> list[Any]:
 
 
 def image_id(image: Any) -> str:
+    """Return a digest of an image's JSON, which identifies it across calls."""
     return hashlib.sha256(json.dumps(image, sort_keys=True).encode()).hexdigest()[:32]
 
 
@@ -82,6 +84,7 @@ def named_fields(
 
 
 def _value_at(value: Any, keys: Sequence[str]) -> Any:
+    """Follow these keys and list indices into a JSON value. Return None if one is missing."""
     for key in keys:
         if isinstance(value, list | array) and key.isdecimal():
             value = value[int(key)] if int(key) < len(value) else None

@@ -54,6 +54,7 @@ class PauseRoutes:
     reset_cache: tuple[str, ...] = field(default=(), kw_only=True, converter=_as_tuple)
 
     def __attrs_post_init__(self) -> None:
+        """Raise ValueError unless every route is an ASCII path."""
         for path in (self.pause, self.resume, self.is_paused or "/", *self.reset_cache):
             if not (isinstance(path, str) and path.startswith("/") and path.isascii()):
                 raise ValueError(f"PauseRoutes takes paths such as '/pause', not {path!r:.80}")
@@ -78,6 +79,7 @@ KNOWN: Mapping[str, PauseRoutes] = {
 
 
 def routes_of(given: Known | PauseRoutes | None) -> PauseRoutes | None:
+    """Resolve "vllm" or "sglang" to its routes, and return a `PauseRoutes` or None as it is."""
     if given is None or isinstance(given, PauseRoutes):
         return given
     check_choice("pause_routes", given, Known)
@@ -176,6 +178,7 @@ class ModelServer:
                 raise self._not_reset("it reported a failure", "its log says why")
 
     def _not_reset(self, cause: str, way_out: str) -> Refused:
+        """Return the error for a failed cache reset, with its cause and a remedy."""
         return Refused(CACHE_NOT_RESET, f"{self.name} kept its prefix cache ({cause}): {way_out}")
 
     async def _is_router(self) -> bool:
@@ -184,6 +187,7 @@ class ModelServer:
         return len(mappings(listed.get("workers"))) > 1
 
     async def _pause_states(self, samples: int) -> set[bool]:
+        """Ask up to `samples` times whether it is paused, and return the distinct answers."""
         states = set[bool]()
         path = self._routes.is_paused if self._routes else None
         for _ in range(samples):
@@ -207,6 +211,7 @@ class ModelServer:
         body: Mapping[str, Any] = {},
         timeout_s: float = ANSWER_TIMEOUT_S,
     ) -> Mapping[str, Any]:
+        """Send an administrative request, and return its JSON object. Raises CallFailed."""
         # These routes are not below /v1, which OpenAI base URLs usually end with.
         base = self._url.raw_path.rstrip(b"/").removesuffix(b"/v1")
         url, what = self._url.copy_with(raw_path=base + path.encode()), f"{method} {path}"

@@ -67,6 +67,7 @@ class Shortened(NamedTuple):
         return json_of(self.original)
 
     def _fill_in(self, value: Any) -> int:
+        """Replace the placeholders in `value` with their arrays, and return how many."""
         filled, pending = 0, [value]
         while pending:
             if isinstance(holder := pending.pop(), list):
@@ -128,6 +129,7 @@ class PromptParser:
         texts = list[str]()
 
         def written(ids: Any) -> Any:
+            """Return a placeholder for a cached array of ids, or else the ids as a list."""
             text = next((known.text for known in self._known if known.ids is ids), None)
             if text is None:
                 return ids.tolist()

@@ -18,6 +18,7 @@ class Prompts:
         self._prompt = self._generated = array(TOKEN_TYPE)
 
     def remember(self, key: str, row: PackedRow) -> None:
+        """Keep this row's token ids, to compare the rollout's next prompt with them."""
         self._key, self._prompt, self._generated = key, row[PROMPT], row[GENERATED]
 
     def shared_with(self, key: str, row: PackedRow) -> SharedPrefix | None:

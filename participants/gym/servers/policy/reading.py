@@ -91,6 +91,7 @@ class ModelReply:
 
 
 def _failed(what: str) -> Refused:
+    """Return the error for a failed generation. `what` says what the model server did."""
     return Refused(wire.GENERATION_FAILED, f"the model server {what}")
 
 
@@ -126,6 +127,7 @@ async def read(
 
 
 def is_aborted(known: ReplyFormat, body: bytes) -> bool:
+    """Return whether a reply body in the format `known` reports an aborted generation."""
     return ABORT in known.finish_reasons(json_of(decodable(body)))
 
 
@@ -144,10 +146,12 @@ async def unless_aborted(known: ReplyFormat, pieces: AsyncIterator[bytes]) -> As
 
 
 def _was_aborted(known: ReplyFormat, events: Sequence[Any]) -> bool:
+    """Return whether these events in the format `known` report an aborted generation."""
     return ABORT in known.finish_reasons(beside(partial(known.fold, events)))
 
 
 def _whole(reply: Reply, text: Shortened, asked: ModelRequest) -> ModelReply:
+    """Parse a non-streamed reply, and strip the token fields that the loop did not request."""
     data = text.parse()
     error = _words_of(data) if asked.format.has_failed(data) else None
     reply = evolve(reply, body=asked.stripped(reply.body, data))
@@ -194,6 +198,7 @@ class _Events:
 
     @property
     def is_long(self) -> bool:
+        """Whether the stream is large enough to be processed in a thread."""
         return self._parsed_bytes > LONG_BYTES
 
     def of_whole(self, reply: Reply) -> ModelReply:
@@ -203,6 +208,7 @@ class _Events:
         return self.answer(reply)
 
     def take(self, event: bytes) -> None:
+        """Record one event, and forward it without capture data unless the stream has ended."""
         text = sse.text_of(event)
         data = sse.data_in(decodable(text), self._parse)
         if isinstance(data, str) and b"\n" in text:  # events without empty lines between them
@@ -224,11 +230,13 @@ class _Events:
             self._hand_on(self._for_the_loop[-1])
 
     def _parse(self, text: bytes) -> Any:
+        """Parse an event's JSON, reusing the prompt ids that were parsed before."""
         shortened = self._asked.parser.shorten(text, IN_REPLY)
         self._parsed_bytes += len(shortened.text)
         return shortened.parse()
 
     def answer(self, head: Reply) -> ModelReply:
+        """Merge the events so far into one reply, with the status and headers of `head`."""
         known = self._asked.format
         folded = beside(partial(known.fold, self.said))
         finished = self.ended or known is UNKNOWN or all(known.finish_reasons(folded) or [""])

@@ -64,7 +64,7 @@ class ReplyStream:
     async def opened(self) -> None:
         """Wait until the head arrives, or the stream ends without one."""
         while self.head is None and not self.over:
-            await self._next()
+            await self._wait_for_change()
 
     async def read(self) -> AsyncIterator[bytes]:
         """Yield the buffered bytes and then new ones, until the stream ends or breaks."""
@@ -76,13 +76,14 @@ class ReplyStream:
             elif self.over:
                 return
             else:
-                await self._next()
+                await self._wait_for_change()
 
-    async def _next(self) -> None:
+    async def _wait_for_change(self) -> None:
         self._grown = self._grown or asyncio.Event()
         await self._grown.wait()
 
     def _turn(self) -> None:
+        """Wake the readers that wait for more of the stream."""
         if self._grown is not None:
             self._grown.set()
             self._grown = None

@@ -70,6 +70,7 @@ def encode(key: str, row: PackedRow, base: SharedPrefix | None) -> bytes:
 
 
 def _arrays_in(row: PackedRow) -> Iterator[tuple[str, Any]]:
+    """Yield the name and array of each column that can be sent as raw bytes."""
     for name, value in row.items():
         if isinstance(value, TokenSpans):
             yield name, value.toarray()

@@ -152,6 +152,7 @@ class PolicyServer(Part[Ledger]):
     def policy_version(self, version: int) -> None:
         self._updates.version = version
 
+    # Describe this server to the trainer: its kind, name and how it is saved.
     def capabilities(self) -> wire.Capabilities:
         return self.gate.capabilities("export", "per_session")
 
@@ -161,6 +162,7 @@ class PolicyServer(Part[Ledger]):
         await self._upstream.client.aclose()
 
     async def _serve(self, scope: Any, receive: Any, send: Any) -> None:
+        """Handle an ASGI request: a rollout's model call, its cancellation, or any other."""
         if scope["type"] != "http":
             await no_request(scope, receive, send, self.aclose)
             return
@@ -178,6 +180,7 @@ class PolicyServer(Part[Ledger]):
         await response(scope, receive, send)
 
     async def _forwarded(self, request: Request) -> Response:
+        """Forward a request to the model server without recording it or capturing tokens."""
         return await self._upstream.pass_on(request, await body_of(request, limits.CALL_BYTES))
 
     # -- calls from agent servers --------------------------------------------------------------
@@ -198,7 +201,7 @@ class PolicyServer(Part[Ledger]):
             # A recovered run gets the cached reply (L4).
             if kept := self._kept.get(caller.rollout_id, call.row, digest):
                 self._check_repeat(gate, call, number, digest)
-                return _answer(kept)
+                return _to_response(kept)
             call = None  # the history has diverged, or the reply is no longer cached
         if call is not None:
             self._check_repeat(gate, call, number, digest)
@@ -220,10 +223,11 @@ class PolicyServer(Part[Ledger]):
         with self._recovery_cache.serving_call():
             await call.stream.opened()
             if (head := call.stream.head) is None:  # not streamed
-                return _answer(await _of(call.task))
+                return _to_response(await _of(call.task))
         return _StreamedResponse(call.stream, _with_row(head, call), _pieces(call.stream, gate))
 
     def _ended(self, call: Call, task: asyncio.Task[Reply]) -> None:
+        """Stop counting a call as in flight, and wake a save that may be waiting for it."""
         del self._under_way[call]
         self.gate.stir()
         if not task.cancelled():
@@ -259,6 +263,7 @@ class PolicyServer(Part[Ledger]):
     def _begin(
         self, caller: Caller, ledger: Ledger, number: int, digest: str, after: int | None
     ) -> Call:
+        """Add a new call to the ledger. Raises Refused if its predecessor `after` is unknown."""
         self._freezer.recover()
         older = self._ledgers.entries.get(caller.rollout_id)
         if older is not None and older is not ledger:
@@ -275,6 +280,7 @@ class PolicyServer(Part[Ledger]):
         return call
 
     def _parked(self) -> Refused:
+        """Return the error that tells a caller to send its call again after the pause."""
         return Refused(wire.PARKED, f"policy server {self.name!r} is {self.gate.phase}")
 
     async def _ask(
@@ -296,19 +302,21 @@ class PolicyServer(Part[Ledger]):
             self.gate.stir()
 
     async def _reply_to(self, call: Call, work: Awaitable[Reply]) -> Reply:
+        """Await a call's reply, and turn any exception into an error reply."""
         try:
             return await work
         except Refused as refusal:
             if refusal.code in (wire.GENERATION_ABORTED, wire.GENERATION_FAILED):
                 self._count_failure(call, refusal)
-            return _reply_of(refusal)
+            return _error_reply(refusal)
         except Exception as error:  # noqa: BLE001  sink and transport may be user code
             # A dropped connection would make the agent server retry 60 times, so send an error.
             log_raised(log, f"the model call {call.row}", error)
             why = f"{call.row} raised {type(error).__name__}: see the log of {self.name}"
-            return _reply_of(Refused(wire.IO_ERROR, why))
+            return _error_reply(Refused(wire.IO_ERROR, why))
 
     def _count_failure(self, call: Call, refusal: Refused) -> None:
+        """Count a failed or aborted generation, and log the first of each kind."""
         if not self._capture.counts[refusal.code]:
             log.warning(
                 "%s: %s (%s). Such calls are sent again, and counted as %s.",
@@ -356,6 +364,7 @@ class PolicyServer(Part[Ledger]):
     async def _generate(
         self, caller: Caller, call: Call, request: Request, asked: LoopRequest, version: int
     ) -> ModelReply:
+        """Get the model server's reply. Raises Refused rather than send after a weight update."""
         gate, stream = self.gate.seen_by(caller.during_pause), call.stream
         if self._capture.required and not stream.correctable:
             # Do not stream to the caller, because the reply may still be refused.
@@ -388,10 +397,12 @@ class PolicyServer(Part[Ledger]):
     def _follow_weights(
         self, before: weights.WeightsState | None, now: weights.WeightsState
     ) -> None:
+        """Adopt the trainer's weight version, and resume model servers that were left paused."""
         self._updates.follow(before, now)
         self._freezer.recover()
 
     async def _before_update(self, message: weights.BeforeUpdate) -> wire.Report:
+        """Prepare for a weight update: wait for tools' model calls if asked, and list models."""
         if message.wait_for_tools:
             try:
                 async with asyncio.timeout(message.timeout_s / 2):
@@ -402,6 +413,7 @@ class PolicyServer(Part[Ledger]):
         return self.gate.status()
 
     async def _status(self, _: wire.Control) -> wire.Report:
+        """Report the gate's state, with the counts of captured rows and failed generations."""
         return evolve(self.gate.status(), counts=dict(self._capture.counts))
 
     async def _new_weights(self, message: weights.NewWeights) -> wire.Report:
@@ -413,6 +425,7 @@ class PolicyServer(Part[Ledger]):
         return self.gate.status()
 
     async def _retire(self, message: wire.Retire) -> wire.Report:
+        """Drop the recorded calls of the message's rollouts, once no pause is in force."""
         await self.gate.until_open()
         for rollout_id in message.rollouts:
             ledger = self._ledgers.entries.get(rollout_id)
@@ -421,10 +434,12 @@ class PolicyServer(Part[Ledger]):
         return self.gate.status()
 
     async def _inventory(self, incarnation: int) -> list[str]:
+        """Return the ids of the known rollouts of this or an earlier trainer incarnation."""
         ledgers = self._ledgers.entries.items()
         return [name for name, ledger in ledgers if ledger.run.incarnation <= incarnation]
 
     async def _check_links(self, message: recovery.CheckLinks) -> recovery.Links:
+        """Report the data plane as unreachable if it accepts no waiting row in time."""
         is_stuck = await self._capture.is_stuck(message.timeout_s)
         return recovery.Links((recovery.DATA_PLANE,) if is_stuck else ())
 
@@ -434,27 +449,33 @@ class PolicyServer(Part[Ledger]):
             self._forget(rollout_id)
 
     def _forget(self, rollout_id: str) -> None:
+        """Cancel the rollout's calls, and drop its ledger and cached replies."""
         self._ledgers.entries[rollout_id].close()
         self._ledgers.drop(rollout_id)
         self._kept.drop(rollout_id)
 
     # -- Part ----------------------------------------------------------------------------------
 
+    # Called when a pause starts. A policy server has nothing to prepare.
     def begin(self) -> None:
         pass
 
+    # Called when no more calls may begin.
     def freeze(self) -> None:
         pass  # closing the gate is enough, because calls in flight end by themselves
 
+    # Return the row keys of the model calls that a save still has to wait for.
     def blockers(self) -> list[str]:
         waits = ("row",) if self.gate.drain_mode == "none" else ("upstream", "row")
         return [call.row for call in self._under_way if call.moving in waits]
 
+    # Say whether this call is waiting for the model server or for the data plane.
     def waits_for(self, blocker: str) -> str:
         if any(call.row == blocker and call.moving == "row" for call in self._under_way):
             return f"the data plane has not taken the tokens of {blocker}"
         return f"{self._upstream.name} has not answered {blocker}"
 
+    # Stop making the save wait for generations, and hold back their replies instead.
     def give_up(self) -> None:
         self.gate.hold_replies()  # their rollouts are saved at the previous turn boundary
 
@@ -472,21 +493,26 @@ class PolicyServer(Part[Ledger]):
         self._heard.apply({"continuations": by_rollout}, message.delta)
 
     def _export(self) -> Export:
+        """Return the recorded calls to save, with the capture counters in the report."""
         self._part.look()
         export = self._part.export()
         counts = export.report.counts | self._capture.counts
         return evolve(export, report=evolve(export.report, counts=counts))
 
+    # Refresh what is saved of each rollout before a pause, yielding after each one.
     def before_ahead(self, message: wire.Precopy) -> Iterator[None]:
         self._hear(message)
         yield from self._part.look_at_all()
 
+    # Return the state to write before the pause, so that the pause is shorter.
     def ahead(self, _: wire.Precopy) -> Export:
         return self._export()
 
+    # Read and validate this server's snapshot files, and return ledgers and a report.
     def check(self, read: Read) -> tuple[dict[str, Ledger], wire.Report]:
         return ledgers.checked(read)
 
+    # Cancel all calls, and replace the live ledgers with the restored ones.
     def activate(self, incarnation: int) -> None:
         for ledger in self._ledgers.entries.values():
             ledger.close()
@@ -496,9 +522,11 @@ class PolicyServer(Part[Ledger]):
         self._ledgers.become(self._staged)
         self._staged = {}
 
+    # Let the next snapshot reuse a restored file's lines, and return their versions.
     def share(self, file: str, restored: Mapping[str, Ledger]) -> Mapping[str, Any]:
         return self._part.share(file, restored)
 
+    # Return the number of rollouts whose model calls this server tracks.
     def live_runs(self) -> int:
         return len(self._ledgers.entries)
 
@@ -542,16 +570,17 @@ async def _of(task: asyncio.Task[Reply]) -> Reply:
     return task.result()
 
 
-def _reply_of(refusal: Refused) -> Reply:
+def _error_reply(refusal: Refused) -> Reply:
     said = error_answer(refusal)
     return Reply(said.status_code, headers_of(said.raw_headers), bytes(said.body))
 
 
 def _with_row(reply: Reply, call: Call) -> Reply:
+    """Return the reply with a header that names the row holding the call's tokens."""
     return Reply(reply.status, (*reply.headers, (wire.ROW, call.row)), reply.body)
 
 
-def _answer(reply: Reply) -> Response:
+def _to_response(reply: Reply) -> Response:
     response = Response(reply.body, reply.status)
     response.raw_headers += encoded(reply.headers)
     return response

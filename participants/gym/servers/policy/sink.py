@@ -117,6 +117,7 @@ class HttpSink:
             self._completes_prompts = bool(mapping(json_of(reply.content)).get(COMPLETES_PROMPTS))
 
     async def _post(self, key: str, body: bytes, content_type: str) -> httpx.Response:
+        """Post an encoded row to the trainer. Raises TimeoutError or ConnectionError."""
         headers = {"content-type": content_type}
         try:
             async with asyncio.timeout(self._timeout_s):
@@ -132,6 +133,7 @@ class HttpSink:
 
 
 def _check(key: str, reply: httpx.Response) -> None:
+    """Raise OSError unless the trainer accepted the row with this key."""
     if reply.status_code != httpx.codes.OK:
         raise OSError(f"capture row {key} was refused: {reply.status_code} {reply.text}")
 
@@ -141,6 +143,7 @@ def receiver(plane: CaptureSink, token: str) -> Starlette:
     admission = Admission(token)
 
     async def put(request: Request) -> Response:
+        """Authenticate a request, and store the row in its body."""
         admission.check(request, without="")
         limit_bytes = limits.ROW_BYTES
         try:
@@ -155,6 +158,7 @@ def receiver(plane: CaptureSink, token: str) -> Starlette:
         return json_answer({})
 
     async def answer(request: Request) -> Response:
+        """Store the request's row, and turn refusals and I/O errors into responses."""
         return await answered(put(request))
 
     return Starlette(routes=[Route(PATH, answer, methods=["POST"])])

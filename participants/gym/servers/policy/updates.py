@@ -87,6 +87,7 @@ class Updates:
     # -- the trainer's pause -------------------------------------------------------------------
 
     async def before_update(self) -> None:
+        """Remember which models are served, to detect any that the weight update adds."""
         self._models_before = await self._model_names()
 
     async def after_update(self, message: wire.Control) -> wire.Report:
@@ -100,6 +101,7 @@ class Updates:
         return self._gate.status()
 
     async def _after_update(self) -> None:
+        """Mark earlier models as outdated if one was added, and reset caches if configured."""
         if self._models_before and (added := await self._model_names() - self._models_before):
             if not self._superseded:
                 log.warning(
@@ -112,6 +114,7 @@ class Updates:
             await to_their_ends({str(n): s.reset_cache() for n, s in enumerate(self._servers)})
 
     async def _model_names(self) -> frozenset[str]:
+        """Return the first server's model ids, or none if requests get a versioned model."""
         if "model" in self._fields:
             return frozenset()
         return frozenset(str(model.get("id")) for model in await self._servers[0].models())

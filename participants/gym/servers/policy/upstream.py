@@ -129,6 +129,7 @@ class Upstream:
 
     @contextmanager
     def _counted(self) -> Iterator[None]:
+        """Count the enclosed work as a call in flight that belongs to no rollout."""
         self._outside_calls += 1
         try:
             yield
@@ -139,11 +140,13 @@ class Upstream:
     async def _counted_events(
         self, response: httpx.Response, known: ReplyFormat
     ) -> AsyncIterator[bytes]:
+        """Yield a stream's events, counting it as a call in flight without a rollout."""
         with self._counted():
             async for event in unless_aborted(known, response.aiter_bytes()):
                 yield event
 
     async def _open(self, request: Request, body: bytes) -> httpx.Response:
+        """Send a request, retrying if that is safe, and return the unread response."""
         send = partial(self._send, request, body)
         # Other requests may have effects, such as loading weights. They are sent only once, on a
         # new connection.
@@ -154,7 +157,10 @@ class Upstream:
             raise _unreachable(error) from error
 
     def _streamed(self, response: httpx.Response, pieces: AsyncIterator[bytes]) -> Response:
+        """Return a response that streams `pieces` with the status and headers of `response`."""
+
         async def then_closed() -> AsyncIterator[bytes]:
+            """Yield the pieces, and then close the model server's response."""
             async with aclosing(response):
                 async for piece in pieces:
                     yield piece
@@ -239,12 +245,13 @@ class Upstream:
         before_send: Callable[[], None],
         new_connection: bool,
     ) -> ModelReply:
+        """Call `before_send`, send the model request once, and read its whole reply."""
         before_send()
         async with aclosing(await self._send(request, asked.body, new_connection)) as response:
             return await read(response, self._head_of(response), asked, stream)
 
     async def _send(self, request: Request, body: bytes, new_connection: bool) -> httpx.Response:
-        """Use the transport directly, as the client's cookies and redirects double the cost."""
+        """Send a request to the model server once, and return the unread response."""
         url = self._url_of(request)
         headers = [pair for pair in request.headers.raw if pair[0].decode("latin-1") not in _OURS]
         given = dict(headers)
@@ -258,6 +265,7 @@ class Upstream:
         return response
 
     def _url_of(self, request: Request) -> httpx.URL:
+        """Return the model server's URL for an incoming request."""
         scope = request.scope
         return self._url_below(scope["path"], scope.get("raw_path") or b"", scope["query_string"])
 
@@ -282,6 +290,7 @@ class Upstream:
         return Reply(response.status_code, tuple(headers), b"")
 
     def _through_here(self, location: str) -> str:
+        """Turn a redirect to the model server into a path on this server. Others stay."""
         base = self.client.base_url
         path = base.raw_path.decode().rstrip("/") + "/"
         for prefix in (f"{base.scheme}://{base.netloc.decode()}{path}", path):
@@ -291,6 +300,7 @@ class Upstream:
 
 
 async def _content_of(response: httpx.Response) -> bytes:
+    """Read the body and close the response. Raises Refused if the connection fails."""
     try:
         async with aclosing(response):
             return await response.aread()
@@ -299,5 +309,6 @@ async def _content_of(response: httpx.Response) -> bytes:
 
 
 def _unreachable(error: httpx.RequestError) -> Refused:
+    """Return the refusal that reports this failed request to the model server."""
     cause = f"{type(error).__name__}: {error}"
     return Refused(wire.UNREACHABLE, f"no whole answer from the model server: {cause}")

@@ -79,6 +79,7 @@ class ProgramAttempt:
         return None if self._point is None else self._point.state
 
     def started(self, program: Program) -> None:
+        """Note that the program is running, and start its clock unless it is being resumed."""
         self.saver.replayable &= program.records_commands
         self.run.stopwatch.set(STARTING, stopped=not self.live.is_set())
 
@@ -88,6 +89,7 @@ class ProgramAttempt:
             self.mismatch.set_result(why)
 
     def tasks(self) -> list[asyncio.Task[None]]:
+        """Return the background tasks that restore or copy the program's files."""
         return [task for task in (self._arriving, self.run.copying) if task is not None]
 
     async def call(
@@ -132,6 +134,7 @@ class ProgramAttempt:
     def to_policy(
         self, method: str, target: bytes, headers: Mapping[str, str], body: bytes
     ) -> httpx.Request:
+        """Build a request to this rollout's policy server. `target` is the path and query."""
         router = self._setting.router
         url = router.url_for(router.policy, self.run.rollout_id, target)
         return httpx.Request(method, url, headers=headers, content=body)
@@ -231,6 +234,7 @@ class ProgramAttempt:
     async def _generate(
         self, request: Request, target: bytes, headers: Mapping[str, str], body: bytes
     ) -> Outcome:
+        """Check the limits, journal a new call with its history corrected, and send it."""
         await self.budget.admit()
         outcome = None
         try:

@@ -29,6 +29,7 @@ _UNIT_S = {"": 1, "s": 1, "m": 60, "h": 3600, "d": 86400}
 
 
 def _positive(_: object, key: Attribute[Any], value: Any) -> None:
+    """Raise ValueError unless a limit is None or a positive number of the right type."""
     kinds = (int, float) if key.name == "max_active_s" else (int,)
     if value is not None and not (type(value) in kinds and value > 0):
         expected = "number of seconds" if float in kinds else "whole number"
@@ -54,6 +55,7 @@ class OwnLimits:
 
     @classmethod
     def of(cls, line: CommandLine, task: Mapping[str, Any]) -> OwnLimits:
+        """Find a turn limit and a timeout in the command line. Absent ones are infinite."""
         variables = (f"{name}={value}" for name, value in line.env.items())
         text = " ".join([*line.command, *variables, *line.files.values()])
         turns = math.inf
@@ -121,11 +123,13 @@ class Budget:
         self._open_calls += 1
 
     def release(self, outcome: object) -> None:
+        """End a call that `admit` let through, and count the tokens in its outcome."""
         self._count(outcome)
         self._open_calls -= 1
         self._call_ended.set()
 
     def _count(self, outcome: object) -> None:
+        """Add a good reply's generated tokens to the total, estimating them if unreported."""
         if self._limits.max_tokens is not None and isinstance(outcome, Reply) and outcome.good:
             tokens = replies.generated_tokens(outcome)
             if tokens is None:
@@ -138,6 +142,7 @@ class Budget:
             self._tokens += tokens
 
     def _reach(self, limit: Limit) -> None:
+        """Record that this limit ends the rollout, unless another already has."""
         if self.reached is None:
             self.reached, self._busy_at_s = limit, self._run.stopwatch.active_s
 

@@ -39,6 +39,7 @@ def filled(text: str, values: Mapping[str, Any], quote: Callable[[str], str] = s
     """Replace each `{name}` with its value. Raises ValueError for an unknown name."""
 
     def value_of(found: re.Match[str]) -> str:
+        """Return the text for one placeholder, or unescape a `{{name}}`."""
         if found[1]:
             return found[1]
         if found[2] not in values:

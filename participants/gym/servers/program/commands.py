@@ -72,6 +72,7 @@ class Commands:
         return "setup" if self.in_setup else "record"
 
     def _unrecorded(self, why: str) -> Verdict:
+        """Mark the run as not replayable, warn once with `why`, and return "unrecorded"."""
         self._saver.replayable = False
         self._run.warn("shell", f"{why}, so it cannot be replayed and needs a handoff")
         return "unrecorded"
@@ -98,10 +99,12 @@ class Commands:
 
     @property
     def has_room(self) -> bool:
+        """Whether further commands are accepted, which ends at twice the recording limit."""
         return self._room_bytes > -RUN_BYTES
 
 
 def _check_no_process_was_left(entries: Iterable[Entry]) -> None:
+    """Raise ReplayMismatch if a saved command left background processes running."""
     for entry in entries:
         printed = entry.outcome if entry.server == SHELL else None
         if isinstance(printed, Reply) and (left := _LEFT.search(printed.body[-4096:])):
@@ -110,6 +113,7 @@ def _check_no_process_was_left(entries: Iterable[Entry]) -> None:
 
 
 def digest_of(arguments: bytes) -> str:
+    """Return the SHA-256 of a shell's arguments, which identifies the command in a replay."""
     return hashlib.sha256(arguments).hexdigest()
 
 

@@ -93,6 +93,7 @@ class SandboxGateway:
         await keep_alive.finish(response, scope, receive)
 
     async def _answer(self, incoming: Incoming, keep_alive: KeepAlive) -> Response:
+        """Find the program by the key in the URL, and serve its request in a cancellable task."""
         key, _, path = incoming.scope["path"].removeprefix("/").partition("/")
         guest = self._guests.get(key)
         if guest is None:
@@ -110,6 +111,7 @@ class SandboxGateway:
     async def _serve(
         self, life: ProgramAttempt, path: str, incoming: Incoming, keep_alive: KeepAlive
     ) -> Response:
+        """Serve a shell report or a model call. A replay mismatch never gets a response."""
         try:
             if incoming.method == "POST" and path.startswith("/commands"):
                 return await _command(life, path, incoming)
@@ -127,6 +129,7 @@ class SandboxGateway:
     async def _model(
         self, life: ProgramAttempt, path: str, incoming: Incoming, keep_alive: KeepAlive
     ) -> Response:
+        """Serve a program's request to the model API, and refuse routes that are not allowed."""
         method, query = incoming.method, incoming.scope["query_string"]
         generates = method == "POST" and format_of(path) is not UNKNOWN
         known = generates or _HARMLESS.fullmatch(f"{method} {path}")
@@ -196,6 +199,7 @@ async def _frames(incoming: Incoming) -> AsyncIterator[bytes]:
 
 
 def _request(path: str, body: bytes) -> Request:
+    """Parse a model call's body. Raises Refused unless it is a JSON object."""
     data = json_of(body)
     if not isinstance(data, dict):
         raise Refused(wire.BAD_REQUEST, "the body of a model call must be a JSON object")
@@ -215,6 +219,7 @@ async def _while_heard(incoming: Incoming, work: Awaitable[Any]) -> Any:
 
 
 def _response(reply: Reply) -> Response:
+    """Return the reply as an ASGI response, without the header that names its token row."""
     response = Response(reply.body, reply.status)
     response.raw_headers += encoded(pair for pair in reply.headers if pair[0] != wire.ROW)
     return response

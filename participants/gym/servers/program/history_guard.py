@@ -148,6 +148,7 @@ class HistoryGuard:
         return number > 0
 
     def _check_length(self, request: Request, spliced: Request) -> None:
+        """Raise ReplayMismatch if the corrected history has outgrown a handoff's limit."""
         length, limit = len(spliced.items), min(self._max_items, self._detour_items)
         if length > len(request.items) and length > limit:
             raise ReplayMismatch(
@@ -156,6 +157,7 @@ class HistoryGuard:
             )
 
     def _quotes_noise(self, spliced: Request, count: int) -> bool:
+        """Return whether the head or the items after `count` use a word the replay changed."""
         text = "\n".join(texts_in([spliced.head, spliced.items[count:]]))
         words = set(_WORD.findall(text))
         return any(
@@ -174,5 +176,6 @@ def _differing_words(now: Any, then: Any) -> set[str] | None:
 
 
 def _words(head: Any, items: Any) -> Iterator[str]:
+    """Yield the words and separators in a request's system fields and messages."""
     for text in texts_in([head, *map(settled, items)]):
         yield from _WORD.findall(text)

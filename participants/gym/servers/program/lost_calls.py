@@ -74,6 +74,7 @@ class LostCalls:
         self.failed(request, f"status {error.status} came after the response had begun")
 
     def deferred(self, request: Request) -> Reply | None:
+        """Remove and return the error that was stored for this request's retry, if any."""
         return self._deferred.pop(request.end, None)
 
     @property

@@ -55,6 +55,7 @@ class MainConversation:
                 self.tip, self.summarized_at = number, min(self.summarized_at or length, length)
 
     def _reply(self, number: int) -> Reply | None:
+        """Return the successful reply of journal entry `number`, or None if it has none."""
         outcome = self._talk.entry(number).outcome if number else None
         return outcome if isinstance(outcome, Reply) and outcome.good else None
 

@@ -28,10 +28,12 @@ class CommandPatterns:
         )
 
     def is_helper(self, arguments: bytes) -> bool:
+        """Return whether the shell command matches one of the `helper_commands` patterns."""
         command = arguments.rpartition(b"\0")[2]
         return any(pattern.search(command) for pattern in self.helper_commands)
 
     def without_random_names(self, arguments: bytes) -> bytes:
+        """Replace the command's parts that match `random_names` with `*`."""
         flags, separator, command = arguments.rpartition(b"\0")
         for pattern in self.random_names:
             command = pattern.sub(b"*", command)
@@ -39,6 +41,7 @@ class CommandPatterns:
 
 
 def _compiled(argument: str, given: str | Sequence[str]) -> list[re.Pattern[bytes]]:
+    """Compile the patterns of the option `argument`. Raises ValueError for a bad one."""
     patterns = []
     for text in [given] if isinstance(given, str) else given:
         try:

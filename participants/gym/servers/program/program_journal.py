@@ -80,6 +80,7 @@ class ProgramJournal(Journal):
         return entry
 
     def _note(self, number: int, asked: RequestDelta) -> None:
+        """Index an entry's request by its prefixes, so that later requests can build on it."""
         before = self._prefix(asked.after, asked.kept)
         self._asked[number], self._prefixes[number] = asked, prefixes_of(asked.items, before)
         self._first |= dict.fromkeys(self._prefixes[number], number)
@@ -96,7 +97,7 @@ class ProgramJournal(Journal):
         return self._prefixes[number][at - 1]
 
     def end(self, number: int) -> str:
-        """Return `Request.end` of this entry's request."""
+        """Return the digest of all messages in this entry's request."""
         asked, new = self._asked[number], self._prefixes[number]
         return new[-1] if new else self._prefix(asked.after, asked.kept)
 
@@ -120,24 +121,30 @@ class ProgramJournal(Journal):
         return next((at for at in same if (self.head(at), self.tools(at)) == rest), 0)
 
     def calls_after(self, number: int) -> list[int]:
+        """Return the entry numbers of the model calls that follow this entry."""
         return [at for at in range(number + 1, self.issued + 1) if at in self._asked]
 
     def tools(self, number: int) -> list[str]:
+        """Return the names of the tools in this entry's request."""
         return self._asked[number].tools
 
     def is_nested(self, number: int) -> bool:
+        """Return whether a shell command was running, and so may have made this call."""
         return self._asked[number].nested
 
     def head(self, number: int) -> dict[str, Any]:
+        """Return the non-message fields that the model saw, such as the system prompt."""
         return next((a.head for a in self._ancestry(number) if a.head is not None), {})
 
     def items(self, number: int) -> list[Any]:
+        """Return all messages of this entry's request, rebuilt from the stored deltas."""
         items: list[Any] = []
         for asked in reversed(list(self._ancestry(number))):
             items[asked.kept :] = asked.items
         return items
 
     def _ancestry(self, number: int) -> Iterable[RequestDelta]:
+        """Yield this entry's request delta, and then each earlier one that it builds on."""
         while number:
             yield (asked := self._asked[number])
             number = asked.after

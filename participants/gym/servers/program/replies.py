@@ -22,10 +22,12 @@ _TEXT = re.compile(
 
 
 def calls_tools(reply: Reply) -> bool:
+    """Return whether the reply succeeded and contains a tool call."""
     return reply.good and _CALLS_TOOLS.search(reply.body) is not None
 
 
 def ids_in(reply: Reply) -> set[str]:
+    """Return the values of all `id` and `call_id` fields in the reply."""
     return {found.decode(errors="replace") for found in _ID.findall(reply.body)}
 
 

@@ -34,6 +34,7 @@ class Request:
 
     @classmethod
     def of(cls, path: str, body: Mapping[str, Any]) -> Request:
+        """Build a request from its parsed body. A plain prompt becomes one user message."""
         field = format_of(path, body).prompt
         items = body.get(field)
         if not isinstance(items, list) or not items:
@@ -57,6 +58,7 @@ class Request:
 
     @property
     def tools(self) -> list[str]:
+        """The sorted names of the tools that the request offers."""
         tools = mappings(self.body.get("tools"))
         named = (mapping(tool.get("function")) or tool for tool in tools)
         return sorted(str(tool.get("name") or tool.get("type")) for tool in named)
@@ -87,12 +89,14 @@ class Request:
         return all(_is_of_the_model(mapping(item)) for item in self.items[count : count + 1])
 
     def with_history(self, head: Mapping[str, Any], items: Sequence[Any]) -> Request:
+        """Return a copy with these system fields (`head`) and messages (`items`)."""
         rest = {name: value for name, value in self.body.items() if name not in HEAD}
         field = format_of(self.path, self.body).prompt
         return Request.of(self.path, {**rest, **head, field: list(items)})
 
 
 def digest(value: Any) -> str:
+    """Return a short hash of a JSON value, which ignores the order of keys."""
     return hashlib.sha256(json.dumps(value, sort_keys=True).encode()).hexdigest()[:32]
 
 
@@ -161,10 +165,12 @@ def _instructions(answers: Sequence[Mapping[str, Any]]) -> list[str]:
 
 
 def _is_a_result(part: Mapping[str, Any]) -> bool:
+    """Return whether a message or content block is a tool's result."""
     return part.get("role") == "tool" or str(part.get("type")).endswith(("_result", "_output"))
 
 
 def _is_of_the_model(item: Mapping[str, Any]) -> bool:
+    """Return whether the model wrote this item: a message, a tool call or reasoning."""
     return item.get("role") == "assistant" or item.get("type") in _OF_THE_MODEL
 
 

@@ -46,17 +46,21 @@ class ProgramRun(Run):
         self._stand(record, saved.point if isinstance(saved, SavedProgram) else None)
 
     def standing(self) -> SavedRun:
+        """Return what a snapshot saves, which is the run as of its last save point."""
         return self.saved
 
     def move(self, number: int, place: str) -> None:
+        """Record where call `number` is waiting. Active time stops while any awaits a retry."""
         super().move(number, place)
         self.stopwatch.set(RETRYING, stopped=RETRY in self.under_way.values())
 
     def leave(self, number: int) -> None:
+        """Record that call `number` has ended, and resume active time if none awaits a retry."""
         super().leave(number)
         self.stopwatch.set(RETRYING, stopped=RETRY in self.under_way.values())
 
     async def until_copied(self) -> None:
+        """Wait until no copy of the sandbox's files is in progress."""
         while self.copying is not None and not self.copying.done():
             await asyncio.wait([self.copying])
 

@@ -58,6 +58,7 @@ class SavePoint:
     fallback: SavePoint | None = None
 
     def with_fallbacks(self) -> list[SavePoint]:
+        """Return this save point and its earlier fallbacks, newest first."""
         return [self, *(self.fallback.with_fallbacks() if self.fallback else ())]
 
     def needed(self) -> frozenset[str]:
@@ -127,11 +128,13 @@ class ProgramPart(of_runs.AgentPart):
         self._contents = TrackedDict[None]()  # by `<rollout>/<digest>`; contents never change
 
     def _stand(self, run: Run | SavedRun) -> None:
+        """Cache an unfinished rollout's journal and save point for the next snapshot."""
         super()._stand(run)
         assert isinstance(run, SavedProgram)
         self._move(run.rollout_id, run.point)
 
     def _forget(self, name: str) -> None:
+        """Remove the rollout, its save point and its files from what is saved."""
         super()._forget(name)
         self._move(name, None)
 
@@ -151,6 +154,7 @@ class ProgramPart(of_runs.AgentPart):
             self.points.put(name, point)
 
     def share(self, file: str, restored: Mapping[str, RolloutState]) -> dict[str, Any]:
+        """Let the next snapshot reuse a restored file's lines, and return their versions."""
         if file != CONTENTS:
             return super().share(file, restored)
         return {
@@ -161,6 +165,7 @@ class ProgramPart(of_runs.AgentPart):
         }
 
     def _point_line(self, name: str) -> tuple[SavePoint, bytes]:
+        """Return a rollout's save point, and its line for save_points.jsonl."""
         point = self.points.entries[name]
         newest, fallbacks = point.state.contents, []
         for earlier in point.with_fallbacks()[1:]:
@@ -173,11 +178,13 @@ class ProgramPart(of_runs.AgentPart):
         return point, own_line(asdict(line))
 
     def _content_line(self, key: str) -> tuple[None, bytes]:
+        """Return no version, and the contents.jsonl line for the key `<rollout>/<digest>`."""
         name, _, digest = key.partition("/")
         data = base64.b64encode(self.points.entries[name].contents.get(digest))
         return None, own_line(_Content(name, digest, data.decode()))
 
     def export(self) -> Export:
+        """Return the journals, results, save points and sandbox files for a snapshot."""
         export = super().export()
         records: dict[str, Iterable[Any] | Keyed] = {
             SAVE_POINTS: Keyed(self.points, self._point_line),
@@ -193,6 +200,7 @@ class ProgramPart(of_runs.AgentPart):
 
 
 def _place(point: SavePoint) -> _Place:
+    """Convert a save point to the fields that save_points.jsonl stores."""
     steps = None
     if (kept := point.steps) is not None:
         steps = _Steps(kept.home.value, tuple(kept.states.items()), kept.replaced_bytes)
@@ -222,6 +230,7 @@ def checked(
 
 
 def _check(saved: SavedRun, point: SavePoint | None) -> None:
+    """Raise ValueError unless the saved journal is valid and fits the save point."""
     record = saved.record()
     ProgramJournal(record)
     calls = {entry.number for entry in record.entries if entry.call is not None}
@@ -236,6 +245,7 @@ def _check(saved: SavedRun, point: SavePoint | None) -> None:
 def _points(
     read: Read, new_contents: Callable[[], Contents] | None
 ) -> Iterator[tuple[str, SavePoint]]:
+    """Read and verify the saved points and files, and yield each rollout's id and save point."""
     contents = defaultdict[str, Contents](new_contents or Contents)
     digests = defaultdict[str, set[str]](set)
     for number, record in enumerate(read(CONTENTS), start=1):

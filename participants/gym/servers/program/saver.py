@@ -64,6 +64,7 @@ class Saver:
         self._main_line, self._failure = MainConversation(run.journal), ""
 
     def _all_wait(self) -> bool:
+        """Return whether the whole program is waiting for the model, and so may be saved."""
         # The journal records neither condition, so a restored program would escape it.
         if self.lost_calls or self.budget.reached:
             return False
@@ -75,6 +76,7 @@ class Saver:
             self._run.copying = asyncio.create_task(self._save())
 
     async def _save(self) -> None:
+        """Copy the sandbox into a save point, again if the journal changed. Log failures."""
         run, gate, counts = self._run, self.gate, self._setting.counts
         version = None
         while version != run.journal.version and self._all_wait():
@@ -101,12 +103,14 @@ class Saver:
                 return
 
     async def _point(self) -> SavePoint:
+        """Copy the sandbox's files, and return a save point that lists no way to resume yet."""
         open_calls, entries = tuple(sorted(self.calls)), self._run.journal.issued
         active_s, state = self._run.stopwatch.active_s, await self._state()
         earlier = await self._steps(open_calls[-1])
         return SavePoint(state, self.contents, open_calls, (), entries, active_s, earlier)
 
     async def _state(self) -> State:
+        """Save the sandbox within a time limit, and register and return its state."""
         async with asyncio.timeout(SAVE_TIMEOUT_S):
             state = await self._setting.sandbox.save(self._name, self.contents)
         value, contents = as_json(state.value, "state"), frozenset(state.contents)

@@ -177,6 +177,7 @@ class ProgramServer(RunServer[ProgramRun]):
         self._warn_of_arguments()
 
     def _warn_of_arguments(self) -> None:
+        """Warn about arguments that have no effect, and about limits that a restore resets."""
         setting, own = self._setting, OwnLimits.of(self._command_line, {})
         if unused := sorted(self._neighbours.services.keys() - {self._neighbours.policy}):
             self._warn(f"servers {unused} are ignored: a program reaches only the policy server")
@@ -213,12 +214,14 @@ class ProgramServer(RunServer[ProgramRun]):
         await super().aclose()
 
     async def _status(self, _: wire.Control) -> wire.Report:
+        """Report the gate's state, the counters and the turns that a restore would repeat."""
         unsaved = sum(run.unsaved_turns for run in self._running())
         return evolve(self.gate.status(), counts={**self.counts, "unsaved_turns": unsaved})
 
     # -- one run -------------------------------------------------------------------------------
 
     def _new_run(self, request: wire.RunRequest, saved: SavedRun | None) -> ProgramRun:
+        """Create a run that continues `saved`, or begins afresh if that is None."""
         if request.go_back:
             self._warn(
                 'if_diverged="go_back" does nothing for programs. One that diverges tries the next '
@@ -227,6 +230,7 @@ class ProgramServer(RunServer[ProgramRun]):
         return ProgramRun(request, saved, self._known.stir)
 
     async def _play(self, run: ProgramRun) -> tuple[Any, str | None]:
+        """Start or resume the program, and return its result and its error message."""
         assert run.work is not None
         self._track(run.work)
         try:
@@ -272,6 +276,7 @@ class ProgramServer(RunServer[ProgramRun]):
         return None
 
     async def _fall_back(self, run: ProgramRun, point: saved.SavePoint, why: str) -> None:
+        """Move the run back to an earlier save point, and log `why`."""
         # No save point may change while the server is held (H9).
         await self.gate.until(lambda: not self.gate.still)
         turns = len(run.saved.journal.committed())
@@ -314,6 +319,7 @@ class ProgramServer(RunServer[ProgramRun]):
     async def _start_program(
         self, life: ProgramAttempt, launch: Launch, contents: Contents
     ) -> Program:
+        """Start the program's sandbox. A failure with saved files raises ReplayMismatch."""
         state = life.first_state
         try:
             program = await self._sandbox.start(launch, state, contents)
@@ -339,11 +345,13 @@ class ProgramServer(RunServer[ProgramRun]):
         await asyncio.shield(self._track(asyncio.create_task(stop())))
 
     def _track(self, task: asyncio.Task[Any]) -> asyncio.Task[Any]:
+        """Make `aclose` wait for this task, and return the task."""
         self._busy.add(task)
         task.add_done_callback(self._busy.discard)
         return task
 
     async def _result(self, finished: Finished) -> Any:
+        """Call the reward function, if there is one, and return the rollout's result."""
         limit = {} if finished.limit is None else {"limit": finished.limit}
         if self._reward is None:
             return {"code": finished.code, "output": finished.output[-SHOWN:], **limit}
@@ -359,6 +367,7 @@ class ProgramServer(RunServer[ProgramRun]):
 
     # -- Part ----------------------------------------------------------------------------------
 
+    # At the start of a pause, stop counting active time and collect old sandbox states.
     def begin(self) -> None:
         self._forgetting.sweep_soon()
         self._hold_stopwatches(held=True)
@@ -366,10 +375,12 @@ class ProgramServer(RunServer[ProgramRun]):
             self._holding = asyncio.create_task(self._release_stopwatches())
 
     async def _release_stopwatches(self) -> None:
+        """Wait until the pause ends, and count the programs' active time again."""
         await self.gate.until_open()
         self._hold_stopwatches(held=False)
 
     def _hold_stopwatches(self, *, held: bool) -> None:
+        """Stop or restart counting each running program's active time for a pause."""
         for run in self._running():
             run.stopwatch.set(HELD, stopped=held)
 
@@ -386,19 +397,24 @@ class ProgramServer(RunServer[ProgramRun]):
             if any(place != GATE for place in run.under_way.values())
         )
 
+    # Say that this rollout is waiting for the policy server.
     def waits_for(self, blocker: str) -> str:
         return f"{self._neighbours.policy} has not answered {blocker}"
 
+    # Stop making the save wait for model calls, and hold back their replies instead.
     def give_up(self) -> None:
         self.gate.hold_replies()
 
+    # Return each program's last save point and the finished results, for a snapshot.
     def export(self, _: wire.Commit) -> Export:
         self._part.look()
         return self._part.export()
 
+    # Read and validate this server's snapshot files, and return rollouts and a report.
     def check(self, read: Read) -> tuple[dict[str, SavedRun | RetainedResult], wire.Report]:
         return saved.checked(read, self._new_contents)
 
+    # Replace the live rollouts with the restored ones, and track their sandbox states.
     def activate(self, incarnation: int) -> None:
         super().activate(incarnation)
         for state in self._states():
@@ -406,6 +422,7 @@ class ProgramServer(RunServer[ProgramRun]):
                 self._forgetting.note(state, made_here=False)
 
     def _running(self) -> list[ProgramRun]:
+        """Return the runs that have not ended yet."""
         return [run for run in self._runs() if isinstance(run, ProgramRun) and not run.over]
 
     def _states(self) -> Iterator[State]:
@@ -465,6 +482,7 @@ def _check_end(life: ProgramAttempt, ended: Exit) -> None:
 
 
 def _check(sandbox: Sandbox, reward: object, door_host: str) -> None:
+    """Raise ValueError if one of these `ProgramServer` arguments is invalid."""
     methods = ("start", "save", "put", "stop", "forget")
     if missing := [name for name in methods if not hasattr(sandbox, name)]:
         raise ValueError(f"sandbox has no {', '.join(missing)}: see quiesce.sandbox.Sandbox")

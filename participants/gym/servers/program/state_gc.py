@@ -53,10 +53,12 @@ class StateCollector:
             self._made_here.update([name] if made_here else [])
 
     def _folder(self) -> Path:
+        """Return this process's folder for notes, claiming one on first use."""
         self._claim = self._claim or self._scratch.claim(uuid4().hex)
         return self._claim.path
 
     def sweep_soon(self) -> None:
+        """Start deleting unused sandbox states in the background, unless that is running."""
         if self._task is None or self._task.done():
             self._task = asyncio.create_task(self._sweep())
 
@@ -68,6 +70,7 @@ class StateCollector:
             self._claim.release()
 
     async def _sweep(self) -> None:
+        """Have the sandbox delete the states that no snapshot or run needs. Log failures."""
         try:
             if not self._scratch.path.exists():
                 return
@@ -112,6 +115,7 @@ class StateCollector:
         return (named, all_read) if self._folders() == listed else self._named()
 
     def _folders(self) -> list[Path]:
+        """Return the snapshot folders in the root, including unpublished ones."""
         return sorted(path for path in self._root.iterdir() if names.is_folder(path.name))
 
 

@@ -29,5 +29,6 @@ class Stopwatch:
         self._active_s = active_s
 
     def set(self, reason: str, *, stopped: bool) -> None:
+        """Add or remove one reason to be stopped. The clock runs while there is none."""
         self._active_s, self._stopped_s, self._since_s = self.active_s, self.stopped_s, now_s()
         (self._reasons.add if stopped else self._reasons.discard)(reason)

@@ -57,5 +57,6 @@ class TurnFiles:
         )
 
     def state(self, number: int, contents: Contents) -> State:
+        """Return the sandbox's files as they were at journal entry `number`."""
         value = json.loads(contents.get(self.states[number]))
         return State(value, self.contents, external=False)

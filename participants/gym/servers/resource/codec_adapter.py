@@ -22,6 +22,7 @@ class CodecAdapter:
     isolation: wire.Isolation
 
     def drop(self, rollout_id: str) -> None:
+        """Delete the rollout's session through the codec, if there is one."""
         if self.codec is not None:
             self.codec.drop_session(rollout_id)
 

@@ -34,6 +34,7 @@ def refusing_questions(app: App) -> App:
     """
 
     async def asked(scope: Any, receive: Any, send: Any) -> None:
+        """Serve a request, answering any MCP request to the client with an error."""
         if scope["method"] != "POST" or SESSION_ID not in dict(scope["headers"]):
             await app(scope, receive, send)
             return
@@ -55,12 +56,14 @@ async def _listen(app: App, scope: Any, there: asyncio.Event, over: asyncio.Even
     begins = iter([{"type": "http.request", "body": b"", "more_body": False}])
 
     async def receive() -> Any:
+        """Return an empty request body, and then a disconnect once `over` is set."""
         message = next(begins, None)
         if message is None:
             await over.wait()
         return message or {"type": "http.disconnect"}
 
     async def send(_: Any) -> None:
+        """Discard the message, and signal that the stream is open."""
         there.set()
 
     listens = {**scope, "method": "GET", "headers": _headers(scope, b"text/event-stream")}

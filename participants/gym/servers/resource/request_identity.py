@@ -47,6 +47,7 @@ class RequestIdentity:
 
     @classmethod
     def of(cls, request: ToolRequest) -> RequestIdentity:
+        """Hash the request, and read its id and expected session state from its headers."""
         headers, scope, body = request.headers, request.scope, request.body
         where = f"{scope['method']} {scope['path']}?".encode() + scope["query_string"]
         return cls(
@@ -79,11 +80,13 @@ def named_apart(
 
 
 def at_revision(reply: Reply, revision: int) -> Reply:
+    """Return the reply with this session revision in a header, and without Content-Length."""
     headers = [pair for pair in reply.headers if pair[0] not in ("content-length", wire.REVISION)]
     return Reply(reply.status, (*headers, (wire.REVISION, str(revision))), reply.body)
 
 
 def answer_of(reply: Reply) -> Response:
+    """Convert a stored reply to an ASGI response with the same status, headers and body."""
     response = Response(reply.body, reply.status)
     response.raw_headers += encoded(reply.headers)
     return response

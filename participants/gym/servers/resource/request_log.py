@@ -93,10 +93,12 @@ class LoggedRequests(History[LoggedRequest]):
 
     @classmethod
     def of(cls, log: SavedLog, kept: tuple[int, int] = (0, 0)) -> LoggedRequests:
+        """Convert a log from its saved form. `kept` counts the items in earlier parts."""
         reads = {"": log.reads} if log.reads.looks else {}  # otherwise the reads are unchanged
         return cls(log.beginning, log.asked, reads=reads, kept=kept)
 
     def saved(self) -> SavedLog:
+        """Convert the requests to the form that a snapshot stores."""
         return SavedLog(self.beginning, self.entries, self.reads.get("", Reads()))
 
     def record(self) -> dict[str, Any]:
@@ -136,6 +138,7 @@ class RequestLog:
 
     @property
     def seed(self) -> str:
+        """The seed of the random numbers that the app draws for this session."""
         return self._beginning.seed
 
     @property
@@ -144,6 +147,7 @@ class RequestLog:
         return self._saved is not None
 
     def record(self) -> LoggedRequests:
+        """Return an immutable copy of the log, including requests not yet replayed."""
         if self._saved is not None:
             return LoggedRequests.of(self._saved)
         reads = {} if self._sources is None else {"": self._sources.reads()}
@@ -156,7 +160,7 @@ class RequestLog:
     async def ask(
         self, app: App, scope: MutableMapping[str, Any], body: bytes
     ) -> tuple[Reply, bool]:
-        """Call the app as `buffered` does, and log the request."""
+        """Call the app and log the request. Return the reply and whether it succeeded."""
         if self._sources is None:
             self._sources = self._made(Reads())
         stood_at_us, calendar_us = self._sources.stands_at
@@ -170,7 +174,7 @@ class RequestLog:
         return reply, whole
 
     async def make_again(self, app: App, scope: Mapping[str, Any]) -> None:
-        """Replay the saved requests to the app, if any are pending. Raises AnsweredOtherwise.
+        """Replay the saved requests to the app, if any are pending. Raises SessionDiverged.
 
         `scope` is that of the live call, which supplies the credentials.
         """
@@ -191,6 +195,7 @@ class RequestLog:
         self._ahead_us, self._saved = None, None
 
     def _made(self, reads: Reads) -> ClockAndRandom:
+        """Create the session's clock and random source, which first repeat `reads`."""
         clocks.install()
         return ClockAndRandom(self._beginning, "session", self._now, reads)
 
@@ -200,6 +205,7 @@ class RequestLog:
         return self._came.at_us + since_us, self._came.wall_us + since_us
 
     async def _handle(self, app: App, scope: Any, asked: LoggedRequest) -> tuple[Reply, bool]:
+        """Call the app on the session's clock. Return the reply and whether it succeeded."""
         assert self._sources is not None
         self._sources.set(asked.at_us, asked.wall_us)
         self._came = asked
@@ -234,6 +240,7 @@ def _wall_us() -> int:
 
 
 def _asked(scope: Mapping[str, Any], body: bytes, at_us: int, wall_us: int) -> LoggedRequest:
+    """Build the log entry for a request, without its credentials."""
     headers = [(k.decode("latin-1"), v.decode("latin-1")) for k, v in scope["headers"]]
     return LoggedRequest(
         scope["method"],
@@ -282,6 +289,7 @@ def _is_as_before(reply: Reply, present: Mapping[str, Any], asked: LoggedRequest
 
 
 def _why(present: Mapping[str, Any], asked: LoggedRequest) -> str:
+    """Return the likely cause and remedy for a request whose replay got another response."""
     had = {name for name, value in asked.headers if is_credential(name) and not value}
     if lost := had - {name.decode("latin-1") for name, _ in present["headers"]}:
         return f"Snapshots omit its credential {', '.join(lost)}. Send that with every call."

@@ -27,6 +27,7 @@ def chained(before: str, asked: str, reply: Reply) -> Reply:
 
 
 def with_chain(reply: Reply, chain: str) -> Reply:
+    """Return the reply with this digest of the session's history in a header."""
     headers = [pair for pair in reply.headers if pair[0] != recovery.CHAIN]
     return Reply(reply.status, (*headers, (recovery.CHAIN, chain)), reply.body)
 

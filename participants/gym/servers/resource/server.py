@@ -150,11 +150,13 @@ class ResourceServer(Part[Session]):
         """The wrapped app, as the calls of rollouts reach it."""
         return refusing_questions(self.inner)
 
+    # Describe this server to the trainer: its kind, name and how its sessions are saved.
     def capabilities(self) -> wire.Capabilities:
         mode = "export" if self.mode == "replay" else self.mode
         return self.gate.capabilities(mode, self.isolation, format_version=self._format_version)
 
     async def _serve(self, scope: Any, receive: Any, send: Any) -> None:
+        """Handle an ASGI request, tracking it in a session if it belongs to a rollout."""
         if scope["type"] == "lifespan":
             await self.inner(scope, receive, send)
             return
@@ -205,6 +207,7 @@ class ResourceServer(Part[Session]):
         return await asyncio.shield(task)
 
     def _ended(self, task: asyncio.Task[Response]) -> None:
+        """Forget a call's finished task, and mark its exception as retrieved."""
         self._tasks.discard(task)
         if not task.cancelled():
             task.exception()  # Its caller may be gone, and asyncio would log it.
@@ -220,6 +223,7 @@ class ResourceServer(Part[Session]):
                     return await self._alone(caller, request)
 
     async def _alone(self, caller: Caller, request: ToolRequest) -> Response:
+        """Serve a call under its rollout's lock, and undo it if a restore ends its run."""
         rollout_id, session = caller.rollout_id, self._session_of(caller)
         with self._recovery_cache.serving_call():
             try:
@@ -234,6 +238,7 @@ class ResourceServer(Part[Session]):
                 self.gate.stir()
 
     def _session_of(self, caller: Caller) -> Session:
+        """Return the caller's session, or a new one. Raises Refused if its run is superseded."""
         known = self._sessions.entries.get(caller.rollout_id)
         stale = caller.run.incarnation < self._oldest_incarnation
         if stale or (known and caller.is_behind(known.run, known.lineage)):
@@ -245,6 +250,7 @@ class ResourceServer(Part[Session]):
         return known
 
     async def _locked(self, caller: Caller, session: Session, request: ToolRequest) -> Response:
+        """Answer a call by rewinding the session, from the cache, or by calling the app."""
         rollout_id, asking, body = caller.rollout_id, RequestIdentity.of(request), request.body
         if caller.begins_anew(session.run, session.lineage):
             self._states.drop(rollout_id)
@@ -319,6 +325,7 @@ class ResourceServer(Part[Session]):
     async def _mutate(
         self, rollout_id: str, session: Session, asking: RequestIdentity, scope: Any, body: bytes
     ) -> Reply:
+        """Apply a call that changes the session, once. A repeat gets the recorded reply."""
         request_id, expected, digest = asking.request_id, asking.revision, asking.digest
         if not 0 < len(request_id) <= 200:
             raise Refused(wire.BAD_REQUEST, f"header {wire.REQUEST} is missing or too long")
@@ -351,6 +358,7 @@ class ResourceServer(Part[Session]):
         return (self.isolation, self.mode) == ("shared", "export")
 
     async def _retire(self, message: wire.Retire) -> wire.Report:
+        """Drop the sessions of the message's rollouts, after any pause and their open calls."""
         await self.gate.until_open()
         busy = self._calls.running()
         for rollout_id in message.rollouts:
@@ -376,11 +384,13 @@ class ResourceServer(Part[Session]):
             del self._retiring[rollout_id]
 
     def _forget_if_over(self, rollout_id: str, incarnation: int) -> None:
+        """Drop the rollout's session, unless a newer trainer than `incarnation` uses it."""
         session = self._sessions.entries.get(rollout_id)
         if session is not None and session.run.incarnation <= incarnation:
             self._forget(rollout_id)
 
     async def _inventory(self, incarnation: int) -> list[str]:
+        """Return the rollouts with a session of this or an earlier trainer incarnation."""
         sessions = self._sessions.entries.items()
         return [name for name, session in sessions if session.run.incarnation <= incarnation]
 
@@ -440,11 +450,13 @@ class ResourceServer(Part[Session]):
             self.activate(self._oldest_incarnation)
 
     def _forget(self, rollout_id: str) -> None:
+        """Delete the rollout's session here and in the app, and everything cached for it."""
         self._sessions.drop(rollout_id)
         self._kept.drop(rollout_id)
         self._recovery_cache.by_rollout.pop(rollout_id, None)
         self._states.clear_away(rollout_id)
 
+    # At the start of a pause, include left-out sessions again unless they still hang.
     def begin(self) -> None:
         self._frozen = False
         for rollout_id, call in list(self._left_out.items()):
@@ -453,6 +465,7 @@ class ResourceServer(Part[Session]):
                 del self._left_out[rollout_id]
                 self._leave_out(rollout_id, left_out=False)
 
+    # Let no more calls begin until the pause ends.
     def freeze(self) -> None:
         self._frozen = True
 
@@ -464,9 +477,11 @@ class ResourceServer(Part[Session]):
         return sorted(filter(self._is_saved, self._calls.under_way))
 
     def _is_saved(self, rollout_id: str) -> bool:
+        """Return whether the rollout has a session that the next snapshot will include."""
         session = self._sessions.entries.get(rollout_id)
         return session is not None and session.start_over_reason(self.mode) is None
 
+    # Stop waiting for calls in flight, and leave their sessions out unless state is shared.
     def give_up(self) -> None:
         if self._shared:
             return  # a call affects the shared state, so no session can be left out
@@ -475,10 +490,12 @@ class ResourceServer(Part[Session]):
         self._left_out.update(self._calls.under_way)
 
     def _leave_out(self, rollout_id: str, *, left_out: bool) -> None:
+        """Set whether the rollout's session is left out of the snapshot that is being taken."""
         if session := self._sessions.entries.get(rollout_id):
             session.left_out = left_out
             self._sessions.stir(rollout_id)
 
+    # Return the sessions to save. Raises Refused if a failed call spoiled shared state.
     def export(self, _: wire.Commit) -> Export:
         if self._shared:
             torn = [name for name, known in self._sessions.entries.items() if known.uncertain]
@@ -488,6 +505,7 @@ class ResourceServer(Part[Session]):
         self._part.look()
         return self._part.export()
 
+    # Refresh what is saved of each idle session before a pause, yielding after each one.
     def before_ahead(self, _: wire.Precopy) -> Iterator[None]:
         yield from self._part.look_at_all(self._stands_still)
 
@@ -497,9 +515,11 @@ class ResourceServer(Part[Session]):
         return evolve(self._part.export(), still=self._stands_still)
 
     def _stands_still(self, name: str) -> bool:
+        """Return whether this rollout has a session that no call can be changing right now."""
         alone = self.isolation != "shared" and not self._unmarked
         return alone and name in self._sessions.entries and name not in self._calls.under_way
 
+    # Read and validate this server's snapshot files, and return sessions and a report.
     def check(self, read: Read) -> tuple[dict[str, Session], wire.Report]:
         return saved.checked(read)
 
@@ -530,6 +550,7 @@ class ResourceServer(Part[Session]):
         self._staged, self._left_out = {}, {}
         self._calls.end_runs()
 
+    # Let the next snapshot reuse the restored sessions' lines, and return their versions.
     def share(self, _: str, restored: Mapping[str, Session]) -> Mapping[str, Any]:
         return self._part.share(restored)
 
@@ -542,5 +563,6 @@ class ResourceServer(Part[Session]):
         else:
             self._sessions.drop(rollout_id)
 
+    # Return the number of rollouts that have a session here.
     def live_runs(self) -> int:
         return len(self._sessions.entries)

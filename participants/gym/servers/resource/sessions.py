@@ -102,6 +102,7 @@ class Session:
         return self.number, self.run, self.lineage, self.revision, self.rewind
 
     def record(self, request_id: str, answer: Answer) -> None:
+        """Store a request's response for repeats, and adopt the history digest in it."""
         self.answers[request_id] = answer
         self.chain = dict(answer.reply.headers).get(recovery.CHAIN, "")
         if len(self.answers) > MAX_ANSWERS:
@@ -133,6 +134,7 @@ class Session:
         self.rewind = next(_REWINDS)
 
     def start_over_reason(self, mode: Mode) -> str | None:
+        """Return the code for why the session cannot be saved, or None if it can."""
         if mode == "restart_only":
             return wire.RESTART_ONLY
         if self.uncertain:
@@ -186,6 +188,7 @@ class SessionsPart(ExportCache):
         self._lines = GrowingRecords(self._asked, self._line, grows=mode == "replay")
 
     def look(self, still: Still = lambda _: True) -> None:
+        """Refresh the changed sessions that are idle, or all if a call may have changed any."""
         if self._seen_others != self.others:
             self._seen_others = self.others
             for name in self._sessions.entries:
@@ -193,6 +196,7 @@ class SessionsPart(ExportCache):
         super().look(still)
 
     def _see(self, name: str) -> None:
+        """Update what is saved of this rollout's session, or note why it cannot be saved."""
         session = self._sessions.entries.get(name)
         self._restarts.pop(name, None)
         if session is not None and (reason := session.start_over_reason(self._mode)):
@@ -204,11 +208,12 @@ class SessionsPart(ExportCache):
             self._revisions.put(name, session.revision)
 
     def _forget(self, name: str) -> None:
+        """Remove the rollout's session from what is saved."""
         self._lines.drop(name)
         self._revisions.drop(name)
 
     def share(self, restored: Mapping[str, Session]) -> dict[str, Any]:
-        """Implement `Part.share`, keeping each saved line until its session changes.
+        """Let the next snapshot reuse each restored session's lines until it changes.
 
         The line names an earlier run. That is harmless, because a session accepts every later run
         of its history.
@@ -222,6 +227,7 @@ class SessionsPart(ExportCache):
         return versions
 
     def export(self) -> Export:
+        """Return the sessions' records and revisions for a snapshot."""
         counts = _counts(self._revisions.entries, self._restarts)
         report = wire.Report("", counts=counts, restarts=tuple(self._restarts.values()))
         records = {"sessions": Keyed(self._lines.versions, self._lines.line)}
@@ -234,10 +240,12 @@ class SessionsPart(ExportCache):
         return record
 
     def _asked(self, rollout_id: str) -> tuple[Any, LoggedRequests]:
+        """Return the version and the logged requests of a rollout's session."""
         session = self._sessions.entries[rollout_id]
         return (session.version, self.others), session.log.record()
 
     def _line(self, rollout_id: str, asked: LoggedRequests, number: int) -> bytes:
+        """Export the session through the codec, and encode line `number` of its record."""
         session = self._sessions.entries[rollout_id]
         state = "null" if self._codec is None else _exported(self._codec, rollout_id)
         return _line(rollout_id, session, asked, number, state)
@@ -271,6 +279,7 @@ def _line(
 
 
 def _answer_record(request_id: str, answer: Answer) -> dict[str, Any]:
+    """Return a recorded response as the JSON object that a snapshot stores."""
     return {
         "request_id": request_id,
         "digest": answer.digest,
@@ -282,6 +291,7 @@ def _answer_record(request_id: str, answer: Answer) -> dict[str, Any]:
 
 
 def _counts(sessions: Sized, restarts: Sized) -> dict[str, int]:
+    """Return the numbers of saved sessions and of rollouts that start over, for a report."""
     return {"sessions": len(sessions), "restarts": len(restarts)}
 
 
@@ -293,7 +303,10 @@ def checked(read: Read) -> tuple[dict[str, Session], wire.Report]:
 
 
 def _sessions(records: Iterable[Any]) -> Iterator[tuple[str, Session]]:
+    """Parse the records of sessions.jsonl, and yield each rollout's id and session."""
+
     def lines() -> Iterator[tuple[str, int, _SavedSession, LoggedRequests]]:
+        """Yield each line's rollout id, part number, parsed record and logged requests."""
         for number, record in enumerate(records, start=1):
             line, part, (asked, events) = part_in(record, 2)
             saved = strict.read(_SavedSession, line, f"sessions.jsonl:{number}")
@@ -312,5 +325,6 @@ def _sessions(records: Iterable[Any]) -> Iterator[tuple[str, Session]]:
 
 
 def _answer(saved: _SavedAnswer) -> Answer:
+    """Decode a recorded response from the form that a snapshot stores."""
     body = msgspec.convert(saved.body_base64, bytes)  # three times as fast as `base64`
     return Answer(saved.digest, saved.revision, Reply(saved.status, saved.headers, body))

@@ -62,6 +62,7 @@ class Calls:
     async def _ask_until_answered(
         self, entry: Entry, request: httpx.Request
     ) -> tuple[Outcome, str | None]:
+        """Send a model call with retries, and return its outcome and its token row's key."""
         reached, failures = set[str](), 0
         for pause_s in RETRY_PAUSES_S:
             await self._wait_at_gate(entry, lambda: not self._gate.closed)
@@ -98,6 +99,7 @@ class Calls:
         return entry.server in self._neighbours.reached or self._run.recovering
 
     async def _pause(self, entry: Entry, pause_s: float) -> None:
+        """Sleep before a retry, but return as soon as the server is paused."""
         if self._gate.closed:
             return  # a commit at this instant must find the run parked
         self._move(entry, RETRY)
@@ -175,10 +177,12 @@ class Calls:
     # -- bookkeeping ---------------------------------------------------------------------------
 
     def _move(self, entry: Entry, place: str) -> None:
+        """Record where a call is waiting, and wake a save that may be waiting for it."""
         self._run.move(entry.number, place)
         self._gate.stir()
 
     async def _wait_at_gate(self, entry: Entry, condition: Callable[[], bool]) -> None:
+        """Wait until the condition holds, and count the call as parked meanwhile."""
         if not condition():
             self._move(entry, GATE)
             self._run.stand_still_if_parked()
@@ -211,6 +215,7 @@ def replaced(
 
 
 def request_id(lineage: int, entry: Entry) -> str:
+    """Return a tool call's idempotency key, which is the same in all runs of a history."""
     return f"{lineage}.{entry.number}"
 
 
@@ -233,14 +238,17 @@ def error_code_of(outcome: Outcome) -> str | None:
 
 
 def detail_of(outcome: Outcome) -> str:
+    """Return the message of a 409 refusal, or "" for any other outcome."""
     return str(_refusal(outcome).get("detail", ""))
 
 
 def _refusal(outcome: Outcome) -> Mapping[str, Any]:
+    """Return the `error` object of a 409 response, or an empty one for any other outcome."""
     is_refusal = isinstance(outcome, Reply) and outcome.status == httpx.codes.CONFLICT
     return _error_in(outcome) if is_refusal else {}
 
 
 def _error_in(outcome: Outcome) -> Mapping[str, Any]:
+    """Return the `error` object in a response's JSON body, or an empty one."""
     body = json_of(outcome.body) if isinstance(outcome, Reply) else None
     return mapping(mapping(body).get("error"))

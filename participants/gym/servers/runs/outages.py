@@ -29,6 +29,7 @@ def failure_of(outcome: Outcome, *, model: bool) -> str:
 
 
 def _is_model_failure(reply: Reply) -> bool:
+    """Return whether the reply is an error that the request itself did not cause."""
     if reply.good:
         return False
     if error_code_of(reply) in _POLICY_FAILURES:
@@ -45,6 +46,7 @@ def raised(error: BaseException) -> str | None:
 
 
 def _inside(error: BaseException | None, seen: set[int]) -> Iterator[BaseException]:
+    """Yield the error, its causes and its group members, skipping the ids in `seen`."""
     if error is not None and id(error) not in seen:
         seen.add(id(error))
         yield error
@@ -110,16 +112,19 @@ def _tool_outage(record: Record) -> str | None:
 
 
 def _reported_outage(record: Record) -> str | None:
+    """Return the first outage that a call in the journal reports explicitly, if any."""
     return next(filter(None, starmap(_reported, _answered(record))), None)
 
 
 def _answered(record: Record) -> Iterator[tuple[Entry, Outcome]]:
+    """Yield each call with its outcome, except those abandoned without a server failure."""
     for entry in record.entries:
         if entry.outcome is not None and (not entry.abandoned or _was_delayed(entry.outcome)):
             yield entry, entry.outcome
 
 
 def _was_delayed(outcome: Outcome) -> bool:
+    """Return whether the loop abandoned the call while its failing server was retried."""
     return isinstance(outcome, Failure) and outcome.kind == DELAYED
 
 

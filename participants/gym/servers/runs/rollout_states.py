@@ -51,6 +51,7 @@ class Run:
 
     @property
     def over(self) -> bool:
+        """Whether the run has finished or was cancelled."""
         return self.reply.done()
 
     def finish(self, reply: wire.RunReply) -> None:
@@ -84,9 +85,11 @@ class Run:
         return self.cancel(code, detail)
 
     async def _comes_to_rest(self) -> bool:
+        """Wait until the journal is complete enough to keep, and return whether it is."""
         return True
 
     def _saved(self, before: int | None) -> SavedRun:
+        """Return the run as a `SavedRun`, rewound to before call `before`'s response if given."""
         if isinstance(standing := self.standing(), SavedRun):
             return standing
         record = self.record() if before is None else rewound(self.record(), before)
@@ -98,6 +101,7 @@ class Run:
         return True
 
     def _stop(self) -> None:
+        """Mark the run as changed, and cancel its task."""
         self._stir()
         if self.work is not None:
             self.work.cancel()
@@ -124,6 +128,7 @@ class Run:
         return self.kept or self
 
     def record(self) -> Record:
+        """Return an immutable copy of the journal's contents."""
         return self.journal.record()
 
 
@@ -144,9 +149,11 @@ class SavedRun:
     lines: SavedParts[Record] | None = field(default=None, kw_only=True, repr=False)
 
     def standing(self) -> SavedRun:
+        """Return what a snapshot saves, which is this object itself."""
         return self
 
     def record(self) -> Record:
+        """Return an immutable copy of the journal's contents."""
         return self.journal.record()
 
 
@@ -169,9 +176,11 @@ class RetainedResult:
 
     @property
     def run(self) -> wire.RunId:
+        """The id of the run that the result is reported under."""
         return wire.RunId(self.incarnation, self.reply.attempt_index)
 
     def finished(self) -> wire.Finished:
+        """Return the rollout id, run number and digest that identify this result in reports."""
         reply = self.reply
         return wire.Finished(reply.rollout_id, reply.attempt_index, reply.result_digest)
 

@@ -62,6 +62,7 @@ class AgentPart(ExportCache):
         self._lists = {name: TrackedDict[Any]() for name in ("continuations", "finished", "rows")}
 
     def _see(self, name: str) -> None:
+        """Update what is saved of this rollout, or note why it has to start over."""
         known = self._known.entries.get(name)
         reason = None if known is None else self._start_over_reason(known)
         if reason is None:
@@ -87,6 +88,7 @@ class AgentPart(ExportCache):
         return reason if reason is not None or self._saves_runs else wire.RESTART_ONLY
 
     def _forget(self, name: str) -> None:
+        """Remove the rollout from what is saved."""
         self._runs.pop(name, None)
         self._lines.pop(name, None)
         self._journals.drop(name)
@@ -115,7 +117,7 @@ class AgentPart(ExportCache):
             self._lists["rows"].put(name, run.journal.rows())
 
     def share(self, file: str, restored: Mapping[str, RolloutState]) -> dict[str, Any]:
-        """Implement `Part.share`. Each journal needs one more line, for its new run number."""
+        """Let the next snapshot reuse the restored journals' lines, and return their versions."""
         versions: dict[str, Any] = {}
         for name, run in restored.items() if file == "journals" else ():
             if isinstance(run, SavedRun) and run.lines is not None:
@@ -124,14 +126,17 @@ class AgentPart(ExportCache):
         return versions
 
     def _journal(self, name: str) -> tuple[Any, Record]:
+        """Return the version and the contents of a rollout's journal."""
         run = self._runs[name]
         record = run.record()
         return _version(run), record
 
     def _journal_line(self, name: str, journal: Record, number: int) -> bytes:
+        """Serialize increment `number` of a rollout's journal as one line."""
         return journal_line(self._runs[name], journal, number)
 
     def export(self) -> Export:
+        """Return the unfinished runs and the unacknowledged results for a snapshot."""
         runs, results = self._runs, self._results.entries
         records: dict[str, Iterable[Any] | Keyed] = {
             "continuations": [b"".join(self._lines.values())],
@@ -148,6 +153,7 @@ class AgentPart(ExportCache):
 
 
 def _counts(runs: Sized, results: Sized, restarts: Sized) -> dict[str, int]:
+    """Return the numbers of saved runs, results and rollouts that start over, for a report."""
     return {
         "continuations": len(runs),
         "finished": len(results),
@@ -156,6 +162,7 @@ def _counts(runs: Sized, results: Sized, restarts: Sized) -> dict[str, int]:
 
 
 def _version(run: Run | SavedRun) -> Any:
+    """Return a value that changes whenever the run's number or journal does."""
     return run.run, run.journal.version
 
 
@@ -174,6 +181,7 @@ def journal_line(run: Run | SavedRun, journal: Record, number: int) -> bytes:
 
 
 def _result_line(reply: wire.RunReply) -> bytes:
+    """Serialize a result as a line of finished.jsonl."""
     return jsontext.line(wire.record_of(reply), "finished.jsonl")
 
 
@@ -217,6 +225,7 @@ def runs_in(read: Read) -> dict[str, SavedRun]:
 
 
 def _saved_runs(read: Read) -> Iterator[tuple[wire.Continuation, SavedRun]]:
+    """Yield each saved continuation with its run. Raises ValueError if they disagree."""
     runs = runs_in(read)
     for number, record in enumerate(read("continuations"), start=1):
         line = strict.read(wire.Continuation, record, f"continuations.jsonl:{number}")
@@ -254,6 +263,7 @@ def _in_order(lines: Iterable[_Line]) -> Iterator[_Line]:
 
 
 def _journal_lines(read: Read) -> Iterator[_Line]:
+    """Parse journals.jsonl, and yield each line's part number, record and `kept` counts."""
     for number, record in enumerate(read("journals"), start=1):
         where = f"journals.jsonl:{number}"
         if not isinstance(record, dict) or "journal" not in record:
@@ -263,6 +273,7 @@ def _journal_lines(read: Read) -> Iterator[_Line]:
 
 
 def _results(records: Iterable[Any]) -> Iterator[RetainedResult]:
+    """Parse the records of finished.jsonl into results that await acknowledgement."""
     for number, record in enumerate(records, start=1):
         reply = strict.read(wire.RunReply, record, f"finished.jsonl:{number}")
         yield RetainedResult(reply, incarnation=0, restored=True)

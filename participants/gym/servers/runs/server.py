@@ -101,14 +101,17 @@ class RunServer(Part[SavedRun | RetainedResult], Generic[R]):
             loopback_only=NO_RUN_TOKEN if run_token is None else "",
         )  # fmt: skip
 
+    # Describe this server to the trainer, including the servers that it calls.
     def capabilities(self) -> wire.Capabilities:
         calls = tuple(sorted(self._neighbours.urls))
         return self.gate.capabilities(self.mode, self.isolation, calls=calls)
 
     @abstractmethod
-    def _new_run(self, request: wire.RunRequest, saved: SavedRun | None) -> R: ...
+    def _new_run(self, request: wire.RunRequest, saved: SavedRun | None) -> R:
+        """Create a run that continues `saved`, or begins afresh if that is None."""
 
     def _new_fork(self, request: wire.RunRequest) -> R:
+        """Raise Refused(not_forkable). A subclass that can fork creates the run instead."""
         why = f"{self.name} runs programs, whose sandboxes it cannot copy"
         raise Refused(branching.NOT_FORKABLE, f"{request.rollout_id}: {why}")
 
@@ -124,6 +127,7 @@ class RunServer(Part[SavedRun | RetainedResult], Generic[R]):
             await transport.aclose()
 
     async def _serve(self, scope: Any, receive: Any, send: Any) -> None:
+        """Handle an ASGI request outside the control routes, where only POST /run exists."""
         if scope["type"] != "http":
             await no_request(scope, receive, send, self.aclose)
             return
@@ -133,6 +137,7 @@ class RunServer(Part[SavedRun | RetainedResult], Generic[R]):
         await response(scope, receive, send)
 
     async def _answer_run(self, request: Request) -> Response:
+        """Authenticate and parse POST /run, and respond with the rollout's result."""
         self._run_admission.check(request, NO_RUN_TOKEN)  # before the body is read (W13)
         what = "the body of /run"
         self.gate.receive_context(request.headers)
@@ -175,6 +180,7 @@ class RunServer(Part[SavedRun | RetainedResult], Generic[R]):
             await gate.until_open()  # no run starts during a hold (H6)
 
     def _check_not_stale(self, request: wire.RunRequest) -> None:
+        """Raise Refused if the requested run has been closed or superseded."""
         known = self._known.entries.get(request.rollout_id)
         closed = self._closed.get(request.rollout_id)
         newer = known is not None and known.run > request.run
@@ -199,6 +205,7 @@ class RunServer(Part[SavedRun | RetainedResult], Generic[R]):
     def _start(
         self, request: wire.RunRequest, known: RolloutState | None, saved: SavedRun | None
     ) -> Run:
+        """Cancel the rollout's `known` run, and start a new one, from `saved` if given."""
         older = known if isinstance(known, Run) else None
         if older is not None:
             older.cancel(wire.STALE_ATTEMPT, f"run {request.run} was started")
@@ -211,12 +218,14 @@ class RunServer(Part[SavedRun | RetainedResult], Generic[R]):
         return self._launch(run, older)
 
     def _launch(self, run: R, older: Run | None) -> R:
+        """Register the run, and execute it in the background once `older` has ended."""
         self._known.put(run.rollout_id, run)
         self._detach(self._execute(run, older))
         self.gate.touch()
         return run
 
     def _detach(self, work: Coroutine[Any, Any, None]) -> None:
+        """Run a coroutine as a background task, and keep a reference until it ends."""
         task = asyncio.create_task(work)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
@@ -267,6 +276,7 @@ class RunServer(Part[SavedRun | RetainedResult], Generic[R]):
         raise Refused(wire.NO_CONTINUATION, f"{request.rollout_id}: no {expected} here")
 
     async def _execute(self, run: R, older: Run | None) -> None:
+        """Wait for `older` to end, run the rollout, and retain and deliver its result."""
         if older is not None and older.work is not None:
             await asyncio.wait([older.work], timeout=CLOSE_TIMEOUT_S)
         if run.over:
@@ -291,6 +301,7 @@ class RunServer(Part[SavedRun | RetainedResult], Generic[R]):
     # -- lookup, acknowledge, retire -----------------------------------------------------------
 
     async def _lookup(self, message: branching.Lookup) -> branching.Copy:
+        """Return a copy of the rollout's journal, or its result if it has finished."""
         known = self._known.entries.get(message.rollout_id)
         if known is None or isinstance(known, RetainedResult):
             return branching.Copy(reply=known.reply if known else None)
@@ -313,9 +324,11 @@ class RunServer(Part[SavedRun | RetainedResult], Generic[R]):
         )
 
     def _is_over(self, rollout_id: str) -> bool:
+        """Return whether the rollout recently ended here, and has not been started again."""
         return rollout_id in self._closed and rollout_id not in self._known.entries
 
     async def _retire(self, message: wire.Retire) -> wire.Report:
+        """Cancel and drop the message's rollouts, and remove their journal files."""
         entries = self._known.entries
         known = {
             name: entries[name]
@@ -334,6 +347,7 @@ class RunServer(Part[SavedRun | RetainedResult], Generic[R]):
         return self.gate.status()
 
     async def _inventory(self, incarnation: int) -> list[str]:
+        """Return the rollouts in memory or in journal files, up to this trainer incarnation."""
         written = await self._ahead.rollouts(incarnation) if self._ahead else []
         known = self._known.entries.items()
         return [*written, *(name for name, it in known if it.run.incarnation <= incarnation)]
@@ -354,19 +368,24 @@ class RunServer(Part[SavedRun | RetainedResult], Generic[R]):
 
     # -- Part ----------------------------------------------------------------------------------
 
+    # Called when no more calls may begin.
     def freeze(self) -> None:
         pass  # runs park by themselves once the gate is closed
 
+    # Refresh what is saved of each idle rollout before a pause, yielding after each one.
     def before_ahead(self, _: wire.Precopy) -> Iterator[None]:
         yield from self._part.look_at_all(self._stands_still)
 
+    # Return the state to write before the pause, which skips busy rollouts.
     def ahead(self, _: wire.Precopy) -> Export:
         self._part.look(self._stands_still)
         return evolve(self._part.export(), still=self._stands_still)
 
     def _stands_still(self, rollout_id: str) -> bool:
+        """Return whether the rollout may be saved without a pause, as any known one may."""
         return rollout_id in self._known.entries
 
+    # Cancel all runs, and replace the live rollouts with the restored ones.
     def activate(self, incarnation: int) -> None:
         for run in self._runs():
             run.cancel(wire.STALE_ATTEMPT, "a snapshot was restored")
@@ -381,13 +400,16 @@ class RunServer(Part[SavedRun | RetainedResult], Generic[R]):
         )
         self._staged = {}
 
+    # Let the next snapshot reuse a restored file's lines, and return their versions.
     def share(self, file: str, restored: Mapping[str, RolloutState]) -> Mapping[str, Any]:
         return self._part.share(file, restored)
 
+    # Return the number of runs that have not ended.
     def live_runs(self) -> int:
         return sum(not run.over for run in self._runs())
 
     def _runs(self) -> list[Run]:
+        """Return the runs started in this process, without saved runs and finished results."""
         return [known for known in self._known.entries.values() if isinstance(known, Run)]
 
 

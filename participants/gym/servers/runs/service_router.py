@@ -74,6 +74,7 @@ class ServiceRouter:
         return self._at_address(url)
 
     def _at_address(self, url: httpx.URL) -> tuple[str, bytes] | None:
+        """Return the service and route of a URL below a server's real address, or None."""
         for name, base in self.urls.items():
             below = base.raw_path.rstrip(b"/")
             if _authority(url) == _authority(base) and url.raw_path.startswith(below + b"/"):
@@ -121,7 +122,10 @@ class ServiceRouter:
         Context().run(asyncio.get_running_loop().call_later, NOTIFY_DELAY_S, start)
 
     async def check_links(self, message: recovery.CheckLinks) -> recovery.Links:
+        """Probe the servers that are being called or have failed, and list the silent ones."""
+
         async def probe(server: str) -> None:
+            """Send one request, and record whether the server responded in time."""
             # Any response will do, so the refusal that it gets without a token is enough.
             request = httpx.Request("GET", below(self.urls[server], wire.CAPABILITIES.encode()))
             try:
@@ -143,6 +147,7 @@ class ServiceRouter:
             self.cutoff.cut(server)
 
     def forget(self, rollout_id: str) -> None:
+        """Forget which replacement replicas the rollout was moved to."""
         self._displaced.pop(rollout_id, None)
 
     def go_home(self) -> None:
@@ -155,4 +160,5 @@ class ServiceRouter:
 
 
 def _authority(url: httpx.URL) -> tuple[str, str, int | None]:
+    """Return the URL's scheme, host and port, with localhost as 127.0.0.1."""
     return url.scheme, "127.0.0.1" if url.host == "localhost" else url.host, url.port

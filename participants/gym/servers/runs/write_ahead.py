@@ -84,6 +84,7 @@ class WriteAhead:
             return None
 
     def _read(self, request: wire.RunRequest) -> SavedRun | None:
+        """Load the journal that the latest earlier run wrote, or return None. This blocks."""
         name = request.rollout_id
         lines = journal_files.last_before(self._root, name, request.run, request.lineage)
         return runs_in(lambda _: map(json.loads, lines)).get(name)
@@ -103,10 +104,14 @@ class WriteAhead:
         self._begin()
 
     def _begin(self) -> None:
+        """Start the task that flushes the queue, unless it is running."""
         if self._writing is None or self._writing.done():
-            self._writing = asyncio.get_running_loop().create_task(self._all(), context=Context())
+            self._writing = asyncio.get_running_loop().create_task(
+                self._flush_queue(), context=Context()
+            )
 
-    async def _all(self) -> None:
+    async def _flush_queue(self) -> None:
+        """Write queued lines and remove obsolete files in batches, until none are left."""
         while self._waiting or self._over or self._incarnation:
             batch = [
                 (run, lines, self._written[run].lines == len(lines))

@@ -50,6 +50,7 @@ def outputs(reply: Any) -> list[Output]:
 
 
 def fold(events: Sequence[Any]) -> Any:
+    """Merge a stream's events into the equivalent non-streamed reply."""
     pieces = [piece for choices in fields.at(events, "choices") for piece in mappings(choices)]
     once = ("prompt_token_ids", "sglext", "metadata", "timings", "usage")
     return {
@@ -59,6 +60,7 @@ def fold(events: Sequence[Any]) -> Any:
 
 
 def _folded(pieces: list[dict[str, Any]]) -> dict[str, Any]:
+    """Merge the streamed pieces of one choice into a complete choice."""
     deltas = fields.at(pieces, "delta")
     parsed = {name: fields.last(deltas, name) for name in gaps.PARSED}
     return fields.whole(pieces) | {
@@ -69,6 +71,7 @@ def _folded(pieces: list[dict[str, Any]]) -> dict[str, Any]:
 
 
 def strip(reply: Any, names: frozenset[str], first: Any) -> None:
+    """Remove these token fields in place. `first`, the first event, identifies the server."""
     if not isinstance(reply, dict):
         return
     nullable, had_tokens = _always_written(first), _has_tokens(reply)
@@ -105,6 +108,7 @@ def _always_written(first: Any) -> Container[str]:
 
 
 def _is_vllms(choice: Any) -> bool:
+    """Return whether the choice comes from vLLM, which adds `stop_reason`."""
     return "stop_reason" in mapping(choice)
 
 
@@ -137,6 +141,7 @@ def finish_reasons(reply: Any) -> list[str]:
 
 
 def reply(generation: Generation) -> dict[str, Any]:
+    """Build the chat completion body for a scripted reply."""
     calls = [_function(*call) for call in generation.numbered_calls()]
     message: dict[str, Any] = {"role": "assistant", "content": generation.text or None}
     message |= {"tool_calls": calls} if calls else {}
@@ -148,6 +153,7 @@ def reply(generation: Generation) -> dict[str, Any]:
 
 
 def events(generation: Generation) -> Iterator[dict[str, Any] | str]:
+    """Yield the stream events of a scripted reply."""
     chunk = head(generation, "chat.completion.chunk")
     first = {"index": 0, "delta": {"role": "assistant", "content": ""}, "finish_reason": None}
     yield chunk | {"choices": [first]}
@@ -159,6 +165,7 @@ def events(generation: Generation) -> Iterator[dict[str, Any] | str]:
 
 
 def head(generation: Generation, kind: str) -> dict[str, Any]:
+    """Return the top-level fields of a scripted reply whose `object` is `kind`."""
     return {
         "id": f"chatcmpl-{generation.number}",
         "object": kind,
@@ -169,6 +176,7 @@ def head(generation: Generation, kind: str) -> dict[str, Any]:
 
 
 def usage(generation: Generation) -> dict[str, int]:
+    """Return the token counts of a scripted reply."""
     asked, generated = len(generation.prompt_ids), len(generation.ids)
     return {
         "prompt_tokens": asked,
@@ -178,6 +186,7 @@ def usage(generation: Generation) -> dict[str, int]:
 
 
 def _choice(generation: Generation, **message_or_delta: Any) -> dict[str, Any]:
+    """Build a scripted reply's only choice, with its tokens and the given message or delta."""
     return {
         "index": 0,
         **message_or_delta,
@@ -188,6 +197,7 @@ def _choice(generation: Generation, **message_or_delta: Any) -> dict[str, Any]:
 
 
 def _function(call_id: str, name: str, arguments: str) -> dict[str, Any]:
+    """Build one entry of a message's `tool_calls`."""
     return {
         "id": call_id,
         "type": "function",

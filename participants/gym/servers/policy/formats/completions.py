@@ -14,6 +14,7 @@ from quiesce.participants.gym.servers.policy.formats.reply_format import Generat
 
 
 def reply(generation: Generation) -> dict[str, Any]:
+    """Build the text completion body for a scripted reply."""
     logprobs = {"tokens": generation.tokens, "token_logprobs": generation.logprobs}
     choice = {
         "index": 0,

@@ -134,6 +134,7 @@ def _of_meta(meta: Any) -> tuple[list[Any] | None, list[Any] | None]:
 
 
 def _is_triple(value: Any) -> bool:
+    """Return whether the value can be SGLang's [logprob, id, text]. The text may be missing."""
     return isinstance(value, list | tuple) and len(value) >= 2
 
 
@@ -240,6 +241,7 @@ def joined(pieces: Iterable[Any], name: str) -> Sequence[Any] | None:
 
 
 def text(pieces: Iterable[Any], name: str) -> str:
+    """Concatenate the pieces' strings for this key."""
     return "".join(found for found in at(pieces, name) if isinstance(found, str))
 
 

@@ -47,6 +47,7 @@ def _told(choice: Mapping[str, Any], streamed: bool) -> int:
 
 
 def _may_lack(choice: Mapping[str, Any], streamed: bool) -> bool:
+    """Return whether a choice has non-ASCII text or parsed output, which can hide tokens."""
     tokens, message = fields.tokens_of(choice.get("logprobs")), mapping(choice.get("message"))
     text = fields.text(tokens, "token") + fields.text([message], "content")
     held_back = streamed and any(map(message.get, PARSED))

@@ -26,6 +26,7 @@ OF_META = frozenset(
 
 
 def outputs(reply: Any) -> list[Output]:
+    """Return the tokens of each generation in the reply."""
     return [
         fields.output((answer, answer.get("meta_info")), answer.get("text"))
         for answer in _generations(reply)
@@ -38,6 +39,7 @@ def finish_reasons(reply: Any) -> list[str]:
 
 
 def _generations(reply: Any) -> list[dict[str, Any]]:
+    """Return the reply's generations as a list, whether it has one or several."""
     answers = mappings(reply if isinstance(reply, list) else [reply])
     return [answer for answer in answers if "meta_info" in answer or "text" in answer]
 
@@ -48,6 +50,7 @@ def fold(events: Sequence[Any]) -> Any:
 
 
 def _folded(pieces: list[dict[str, Any]]) -> dict[str, Any]:
+    """Merge the stream events of one generation into a complete one."""
     metas = fields.at(pieces, "meta_info")
     count = fields.last(metas, "completion_tokens")
     tokens = _whole(fields.at(metas, "output_token_logprobs"), count)
@@ -75,11 +78,13 @@ def _whole(said: list[Any], count: int | None) -> list[Any]:
 
 
 def strip(reply: Any, names: frozenset[str], _first: Any) -> None:
+    """Remove these fields from each generation's `meta_info`, in place."""
     for found in mappings(reply if isinstance(reply, list) else [reply]):
         fields.strip(found.get("meta_info"), names)
 
 
 def reply(generation: Generation) -> dict[str, Any]:
+    """Build SGLang's /generate body for a scripted reply."""
     pairs = zip(generation.logprobs, generation.ids, strict=True)
     return {
         "text": generation.only_text,

@@ -23,6 +23,7 @@ from quiesce.participants.gym.servers.policy.formats.reply_format import (
 
 
 def outputs(reply: Any) -> list[Output]:
+    """Return the tokens of each of NeMo Gym's blocks, or else those of the whole reply."""
     top = mapping(reply)
     whole = [fields.output([top], top["content"])] if "content" in top else []
     return fields.trained_outputs(mappings(top.get("content"))) or whole
@@ -46,11 +47,13 @@ def fold(events: Sequence[Any]) -> Any:
 
 
 def _block(pieces: list[dict[str, Any]]) -> dict[str, Any]:
+    """Merge the stream events of one content block into a complete block."""
     begun = mapping(fields.last(pieces, "content_block"))
     return {**begun, "text": fields.text(fields.at(pieces, "delta"), "text")}
 
 
 def strip(reply: Any, names: frozenset[str], _first: Any) -> None:
+    """Remove these fields from a reply or an event, in place."""
     for place in (reply, mapping(reply).get("message"), mapping(reply).get("delta")):
         fields.strip(place, names)
 
@@ -59,6 +62,7 @@ def strip(reply: Any, names: frozenset[str], _first: Any) -> None:
 
 
 def reply(generation: Generation) -> dict[str, Any]:
+    """Build the /v1/messages body for a scripted reply."""
     calls = [
         {"type": "tool_use", "id": f"toolu_{call_id}", "name": name, "input": json.loads(arguments)}
         for call_id, name, arguments in generation.numbered_calls()
@@ -94,6 +98,7 @@ def events(generation: Generation) -> Iterator[dict[str, Any]]:
 
 
 def _head(generation: Generation) -> dict[str, Any]:
+    """Return a scripted message that has no content yet, as a stream begins with."""
     return {
         "id": f"msg_{generation.number}",
         "type": "message",

@@ -87,22 +87,27 @@ class Generation:
 
     @property
     def tokens(self) -> list[str]:
+        """Made-up tokens: the text and the tool calls, split into words."""
         whole = self.text + "".join(f"{call.name}{call.arguments}" for call in self.tool_calls)
         return re.findall(r"\S+\s*|\s+", whole) or [""]
 
     @property
     def ids(self) -> list[int]:
+        """A made-up id for each token, derived from its text."""
         return [zlib.crc32(token.encode()) % 50_000 for token in self.tokens]
 
     @property
     def prompt_ids(self) -> list[int]:
+        """A made-up prompt of one token, whose id is the call's number."""
         return [self.number]
 
     @property
     def logprobs(self) -> list[float]:
+        """The same made-up logprob for each token."""
         return [LOGPROB] * len(self.tokens)
 
     def chat_logprobs(self) -> list[dict[str, Any]]:
+        """Return the tokens and logprobs in the form of a chat completion's `content`."""
         return [
             {"token": token, "logprob": LOGPROB, "bytes": None, "top_logprobs": []}
             for token in self.tokens
@@ -181,6 +186,7 @@ class ReplyFormat:
     always_streams: bool = False
 
     def streams(self, request: Mapping[str, Any]) -> bool:
+        """Return whether the reply to this request is streamed."""
         return self.always_streams or bool(request.get("stream"))
 
     def asks_for(self, request: Mapping[str, Any]) -> list[Mapping[str, Any]]:

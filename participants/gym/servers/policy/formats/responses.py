@@ -89,6 +89,7 @@ def strip(reply: Any, names: frozenset[str], first: Any) -> None:
 
 
 def _parts(items: Any) -> list[Any]:
+    """Return the content parts of all these output items as one list."""
     return [part for item in mappings(items) for part in mappings(item.get("content"))]
 
 
@@ -96,6 +97,7 @@ def _parts(items: Any) -> list[Any]:
 
 
 def reply(generation: Generation) -> dict[str, Any]:
+    """Build the /v1/responses body for a scripted reply."""
     items = [_message(generation)] if generation.text or not generation.tool_calls else []
     asked, generated = len(generation.prompt_ids), len(generation.ids)
     return _head(generation, "completed") | {
@@ -120,6 +122,7 @@ def events(generation: Generation) -> Iterator[dict[str, Any]]:
 
 
 def _events(generation: Generation) -> Iterator[dict[str, Any]]:
+    """Yield the stream events of a scripted reply, without sequence numbers."""
     yield {"type": "response.created", "response": _head(generation, "in_progress")}
     whole = reply(generation)
     for index, item in enumerate(whole["output"]):
@@ -133,6 +136,7 @@ def _events(generation: Generation) -> Iterator[dict[str, Any]]:
 
 
 def _item_events(item: dict[str, Any], place: dict[str, Any]) -> Iterator[dict[str, Any]]:
+    """Yield the events that stream one item's content. `place` has the fields that locate it."""
     if item["type"] == "function_call":
         kind, arguments = "response.function_call_arguments", item["arguments"]
         yield {"type": f"{kind}.delta", "delta": arguments, **place}
@@ -147,6 +151,7 @@ def _item_events(item: dict[str, Any], place: dict[str, Any]) -> Iterator[dict[s
 
 
 def _head(generation: Generation, status: str) -> dict[str, Any]:
+    """Return a scripted response object that has no output yet."""
     return {
         "id": f"resp_{generation.number}", "object": "response", "created_at": generation.number,
         "status": status, "model": generation.model, "output": [], "parallel_tool_calls": True,
@@ -156,6 +161,7 @@ def _head(generation: Generation, status: str) -> dict[str, Any]:
 
 
 def _message(generation: Generation) -> dict[str, Any]:
+    """Build the output item that holds a scripted reply's text."""
     logprobs = generation.chat_logprobs()
     part = {"type": "output_text", "text": generation.text, "annotations": [], "logprobs": logprobs}
     return {
@@ -165,6 +171,7 @@ def _message(generation: Generation) -> dict[str, Any]:
 
 
 def _call_item(call_id: str, name: str, arguments: str) -> dict[str, Any]:
+    """Build the output item for one tool call."""
     return {
         "id": f"fc_{call_id}", "type": "function_call", "status": "completed",
         "call_id": call_id, "name": name, "arguments": arguments,

@@ -20,6 +20,7 @@ TEXT = "generated_text"
 
 
 def outputs(reply: Any) -> list[Output]:
+    """Return the tokens of the reply's single generation, from its `details`."""
     details = mapping(mapping(reply).get("details"))
     prompt_ids = fields.at(mappings(details.get("prefill")), "id")
     tokens = {"logprobs": details.get("tokens"), "prompt_token_ids": prompt_ids}
@@ -31,15 +32,18 @@ def finish_reasons(reply: Any) -> list[str]:
 
 
 def fold(events: Sequence[Any]) -> Any:
+    """Merge a stream's events into the equivalent non-streamed reply."""
     details = {**mapping(fields.last(events, "details")), "tokens": fields.at(events, "token")}
     return {TEXT: fields.last(events, TEXT), "details": details}
 
 
 def strip(reply: Any, names: frozenset[str], _first: Any) -> None:
+    """Remove these fields from a reply or an event, in place."""
     fields.strip(reply, names)
 
 
 def reply(generation: Generation) -> dict[str, Any]:
+    """Build TGI's /generate body for a scripted reply."""
     tokens = [
         {"id": number, "text": text, "logprob": LOGPROB, "special": False}
         for number, text in zip(generation.ids, generation.tokens, strict=True)
@@ -49,6 +53,7 @@ def reply(generation: Generation) -> dict[str, Any]:
 
 
 def events(generation: Generation) -> Iterator[dict[str, Any]]:
+    """Yield one stream event for each token of a scripted reply."""
     details = reply(generation)["details"]
     tokens = details.pop("tokens")
     for count, token in enumerate(tokens, 1):
