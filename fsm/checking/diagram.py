@@ -34,15 +34,15 @@ def markdown(table: Table) -> str:
     """
     steps = any(state.step for state in table.lines)
     head = ["state", "rollouts", *(["step"] if steps else []), *table.events]
-    lines = [_line(head), _line(["---"] * len(head))]
+    lines = [_markdown_row(head), _markdown_row(["---"] * len(head))]
     for state in table.lines:
         cells = [f"**{state.name}**", state.rollouts]
         if steps:
             cells.append(f"`{state.step}`" if state.step else "(end)")
         cells += [state.moves.get(event, "") for event in table.events]
-        lines.append(_line(cells))
+        lines.append(_markdown_row(cells))
     return "\n".join(lines) + "\n"
 
 
-def _line(cells: list[str]) -> str:
+def _markdown_row(cells: list[str]) -> str:
     return "| " + " | ".join(cells) + " |"

@@ -37,7 +37,7 @@ SIZES = ((4, 1), (2, 2))  # servers, faults
 ROLLOUT_FAULTS, RUN_FAULTS = 3, 2
 
 
-def _before_renewals(table: Table) -> Iterable[State]:
+def _states_before_renewals(table: Table) -> Iterable[State]:
     programs = {**SAVE_PROGRAMS, **RESTORE_PROGRAMS}
     return takewhile(lambda state: "start renewal" not in programs[state.step or ""], table.lines)
 
@@ -47,7 +47,7 @@ def _before_renewals(table: Table) -> Iterable[State]:
 NEVER_FIRED = frozenset(
     f"{table.name}: {Row(state.name, HOLD_LOST, state.moves[HOLD_LOST])}"
     for table in (*SAVES, PAUSE, *RESTORES)
-    for state in _before_renewals(table)
+    for state in _states_before_renewals(table)
 ) | {"pause: held --failed--> aborting"}  # any failure of a hold check counts as a lost hold
 
 
@@ -59,7 +59,9 @@ class Model(Protocol[W]):
     faults: int
     outcomes: Counter[str]  # for each outcome, how many moves ended an operation with it
 
-    def start(self) -> W: ...
+    def start(self) -> W:
+        """Return the initial state of the model."""
+
     def moves(self, world: W) -> Iterator[tuple[str, W]]:
         """Yield every possible next move, as its description and the resulting world."""
 
@@ -104,6 +106,7 @@ class Result:
         )
 
     def counterexample(self) -> str:
+        """Return the broken rule and the numbered moves that lead to it, as text."""
         lines = [f"{number}. {line}" for number, line in enumerate(self.story, 1)]
         return "\n".join([f"{self.name}: {self.problem}", *lines])
 
@@ -131,9 +134,10 @@ class _Search(Generic[W]):
                 self.ends.append(number)
             elif not moved:
                 return "nothing can happen any more, and this is no end: somebody is held", number
-        return self._endless()
+        return self._find_dead_end()
 
     def _follow(self, world: W, number: int) -> bool:
+        """Queue the world's unseen successors, and return whether any move changes it."""
         moved = False
         for _, raw in self.model.moves(world):
             after = self.model.canonical(raw)
@@ -149,7 +153,7 @@ class _Search(Generic[W]):
                 moved = True
         return moved
 
-    def _endless(self) -> tuple[str, int]:
+    def _find_dead_end(self) -> tuple[str, int]:
         """Search backwards from the ends, and report a world from which none is reachable."""
         seen = bytearray(len(self.parents))
         todo = list(self.ends)
@@ -220,6 +224,7 @@ class Check:
     fired: set[tuple[str, Row]] = field(factory=set)
 
     def results(self) -> Iterator[Result]:
+        """Explore each model in turn, and yield its result."""
         for protocol in protocols(self.sizes):
             yield explore(protocol)
             self.fired |= protocol.rows_fired

@@ -26,6 +26,7 @@ _WHAT = "the configuration of quiesce"
 
 
 def _seconds(given: Duration) -> Any:
+    """Convert a duration to seconds, or return it unchanged if it is invalid."""
     if isinstance(given, timedelta):
         return given.total_seconds()
     if isinstance(given, str) and (found_s := parsing.duration_s(given)) is not None:
@@ -34,6 +35,7 @@ def _seconds(given: Duration) -> Any:
 
 
 def _interval(given: Duration | None) -> Any:
+    """Convert a save interval to seconds, "auto" or None. Invalid input is returned as is."""
     word = str(given).strip().lower()
     if given is None or word in ("none", "null"):
         return None
@@ -41,17 +43,21 @@ def _interval(given: Duration | None) -> Any:
 
 
 def _count(given: float | str) -> Any:
+    """Convert a whole number to an int, or return the input unchanged."""
     found = _number(given)
     return int(found) if isinstance(found, float) and found.is_integer() else given
 
 
 def _number(given: object) -> Any:
+    """Convert a finite number to a float, or return the input unchanged."""
     # Going through text accepts numpy scalars and Decimal, but not bool.
     found = parsing.number(str(given))
     return given if found is None else found
 
 
 def _between(kind: type[float], minimum: float, maximum: float) -> _Validator:
+    """Return an attrs validator that requires this exact type and inclusive range."""
+
     def check(_: object, key: Attribute[Any], value: Any) -> None:
         if type(value) is not kind:
             expected = "a whole number" if kind is int else "seconds or a duration such as '10m'"
@@ -66,10 +72,12 @@ def _between(kind: type[float], minimum: float, maximum: float) -> _Validator:
 
 
 def _one_of(literal: Any) -> _Validator:
+    """Return an attrs validator that requires one of the values of a `Literal` type."""
     return lambda _, key, value: parsing.check_choice(key.name, value, literal)
 
 
 def _problems(kind: Any, given: Mapping[str, Any]) -> Iterator[str]:
+    """Yield a message for each unknown key or invalid value for the attrs class `kind`."""
     keys: dict[str, Any] = fields_dict(kind)
     for name, value in given.items():
         if (key := keys.get(name)) is None:
@@ -104,11 +112,13 @@ _COUNT = _between(int, 1, 10_000)
 
 
 def _check_interval(config: object, key: Attribute[Any], value: Any) -> None:
+    """Raise ValueError unless the value is None, "auto" or seconds in the allowed range."""
     if value is not None and not (type(value) is str and value == AUTO):
         _SECONDS(config, key, value)
 
 
 def _check_share(_: object, key: Attribute[Any], value: Any) -> None:
+    """Raise ValueError unless the value is a float strictly between 0 and 1."""
     if type(value) is not float or not 0 < value < 1:
         raise ValueError(f"{key.name} must be between 0 and 1, such as 0.01, not {value!r:.80}")
 

@@ -42,6 +42,7 @@ class Daemons(Executor):
         return future
 
     def _start(self, work: Callable[[], None]) -> None:
+        """Run `work` in a new daemon thread, or raise OSError if none can be started."""
         try:
             threading.Thread(target=work, name="quiesce aside", daemon=True).start()
         except RuntimeError as error:
@@ -59,6 +60,7 @@ class SerialDaemon(Daemons):
         self._is_running = False
 
     def _start(self, work: Callable[[], None]) -> None:
+        """Queue `work` for the single thread, and start that thread if it is not running."""
         with self._changed:
             if not self._is_running:
                 super()._start(self._serve)
@@ -67,6 +69,7 @@ class SerialDaemon(Daemons):
             self._changed.notify()
 
     def _serve(self) -> None:
+        """Run the queued calls in order, and return after `IDLE_S` without any."""
         while True:
             with self._changed:
                 if not self._changed.wait_for(lambda: self._queue, IDLE_S):

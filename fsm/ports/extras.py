@@ -69,6 +69,7 @@ def _source(origin: dict[str, Any], extras: str) -> list[str]:
 
 
 def _packages(requirements: list[str], extras: str) -> Iterator[str]:
+    """Yield the requirements of these comma-separated extras, expanding nested extras."""
     for requirement in requirements:
         package, _, marker = map(str.strip, requirement.partition(";"))
         if (extra := _OF_EXTRA.search(marker)) and extra[1] in extras.split(","):

@@ -24,7 +24,7 @@ def imported(given: str) -> Any:
     source, _, name = given.rpartition(":")
     if not source or not name:
         raise ValueError(f"{given!r} is not module:name or path/to/file.py:name")
-    _make_importable(Path.cwd())
+    _add_to_sys_path(Path.cwd())
     if _is_path(source) and not (Path(source).is_file() and source.endswith(".py")):
         raise ValueError(f"{Path(source)} is not a Python file")
     try:
@@ -44,7 +44,7 @@ def _is_path(source: str) -> bool:
     return source.endswith(".py") or "/" in source
 
 
-def _make_importable(folder: Path) -> None:
+def _add_to_sys_path(folder: Path) -> None:
     if str(folder) not in sys.path:
         sys.path.insert(0, str(folder))
 
@@ -58,7 +58,7 @@ def _file(path: Path) -> ModuleType:
     top, names = path.parent, [] if path.stem == "__init__" else [path.stem]
     while (top / "__init__.py").is_file():
         top, names = top.parent, [top.name, *names]
-    _make_importable(top)
+    _add_to_sys_path(top)
     name = ".".join(names)
     if len(names) > 1 or path.stem == "__init__":
         return importlib.import_module(name)
@@ -72,6 +72,7 @@ def _file(path: Path) -> ModuleType:
 
 
 def _explained(error: BaseException) -> str:
+    """Return the error's type and message, with the module-level line that raised it."""
     frames = traceback.extract_tb(error.__traceback__)
     last = next((frame for frame in reversed(frames) if frame.name == "<module>"), None)
     where = "" if last is None else f" (at {last.filename}:{last.lineno})"

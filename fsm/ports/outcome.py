@@ -33,6 +33,7 @@ class QuiesceError(Exception):
 def _rebuilt(
     kind: type[QuiesceError], args: tuple[Any, ...], state: dict[str, Any]
 ) -> QuiesceError:
+    """Recreate a pickled error without calling its `__init__`."""
     error = kind.__new__(kind, *args)
     error.__dict__.update(state)
     return error

@@ -40,23 +40,46 @@ class Operation(Protocol):
     """What the engine offers to a hook during a save or a restore."""
 
     @property
-    def fence(self) -> Fence: ...
+    def fence(self) -> Fence:
+        """The token with which servers reject the messages of older operations."""
+
     @property
-    def label(self) -> str: ...
+    def label(self) -> str:
+        """The operation's name in logs."""
+
     @property
-    def lease_s(self) -> float: ...
+    def lease_s(self) -> float:
+        """How long servers stay paused without a renewal."""
+
     @property
-    def facts(self) -> Mapping[str, Facts]: ...
+    def facts(self) -> Mapping[str, Facts]:
+        """What the hooks of earlier steps returned, by participant."""
+
     @property
-    def unreleased(self) -> Mapping[str, frozenset[str]]: ...
+    def unreleased(self) -> Mapping[str, frozenset[str]]:
+        """For each participant, the servers that have not confirmed that they resumed."""
+
     @property
-    def ranks(self) -> Sequence[Sequence[Participant]]: ...
-    def remaining_s(self) -> float: ...
-    def waiting_for(self, participant: str, names: Iterable[str]) -> None: ...
-    def called(self, participant: str, server: str, operation: str, **times: Any) -> None: ...
-    def report_wait(self, mean_s: float) -> None: ...
-    def defer(self, participant: str, stack: AsyncExitStack) -> None: ...
-    async def in_thread(self, function: Callable[[], T]) -> T: ...
+    def ranks(self) -> Sequence[Sequence[Participant]]:
+        """The participants in groups, each of which calls only later groups."""
+
+    def remaining_s(self) -> float:
+        """Return the seconds until the current step's deadline."""
+
+    def waiting_for(self, participant: str, names: Iterable[str]) -> None:
+        """Record the servers or rollouts that a participant is waiting for, for status."""
+
+    def called(self, participant: str, server: str, operation: str, **times: Any) -> None:
+        """Add a participant's request to a server, with its timing, to the trace."""
+
+    def report_wait(self, mean_s: float) -> None:
+        """Record how long the average rollout waited for this save."""
+
+    def defer(self, participant: str, stack: AsyncExitStack) -> None:
+        """Take over a participant's open contexts, to exit them at the seal or an abort."""
+
+    async def in_thread(self, function: Callable[[], T]) -> T:
+        """Run a blocking function in a thread, and return its result."""
 
 
 @frozen
@@ -202,6 +225,7 @@ class Attempt(Context):
         self._operation.report_wait(mean_s)
 
     def _open_draft(self) -> Draft:
+        """Return the unpublished snapshot, or raise ValueError if there is none."""
         if self._draft is None:
             raise ValueError("there is no folder in preflight, after an abort, or in a pause")
         return self._draft
@@ -312,7 +336,7 @@ class Participant:
         """
 
     async def renew(self, attempt: Attempt | Restore) -> None:
-        """Extend the lease of the hold.
+        """Extend the lease, the time for which this participant stays paused.
 
         Raises:
             Refused: The hold has ended, or state changed during it (S4).

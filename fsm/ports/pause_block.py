@@ -14,6 +14,7 @@ _FENCE = ContextVar[list[Fence]]("the fence of the enclosing pause")
 
 @contextmanager
 def inside_pause(fence: Fence) -> Iterator[None]:
+    """Make `enclosing_pause` return this fence in the block, and in tasks started there."""
     _FENCE.set(enclosing := [fence])
     try:
         yield

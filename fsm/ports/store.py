@@ -68,6 +68,7 @@ class Wanted:
 
     @property
     def chosen(self) -> bool:
+        """Whether the caller asked for a specific snapshot or trainer checkpoint."""
         return self.snapshot is not None or self.anchor is not None
 
 
@@ -120,7 +121,9 @@ class PartWriter(Protocol):
     """
 
     @property
-    def path(self) -> Path: ...
+    def path(self) -> Path:
+        """The participant's folder, for code that writes files itself."""
+
     def records(self, name: str) -> Callable[[Any], None]:
         """Return a function that appends one record to `<name>.jsonl`.
 
@@ -156,14 +159,20 @@ class Draft(Protocol):
     """One unpublished snapshot folder."""
 
     @property
-    def id(self) -> str: ...
+    def id(self) -> str:
+        """The id that the snapshot will have once it is published."""
+
     @property
-    def fence(self) -> Fence: ...
+    def fence(self) -> Fence:
+        """The fencing token of the save that writes this snapshot."""
+
     @property
     def name(self) -> str:
         """The unpublished folder's name below the root, which Gym servers are told to write to."""
 
-    def part(self, folder: str) -> PartWriter: ...
+    def part(self, folder: str) -> PartWriter:
+        """Return a writer for a participant's folder in this snapshot."""
+
     def precopy(self, folder: str) -> PartWriter:
         """Return a writer whose `keyed` records the part will not have to write again.
 
@@ -217,11 +226,15 @@ class Store(Protocol):
     """
 
     @property
-    def incarnation(self) -> int: ...
+    def incarnation(self) -> int:
+        """The number that increases each time a trainer starts or restores on this root."""
+
     async def open(self) -> None:
         """Become the root's only writer, increase the incarnation, and delete old drafts (F6)."""
 
-    async def close(self) -> None: ...
+    async def close(self) -> None:
+        """Stop the store's work, and release the writer's lock on the root."""
+
     async def fence(self) -> Fence:
         """Return the fence for a new operation, with this incarnation's next sequence number."""
 

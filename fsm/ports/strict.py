@@ -169,6 +169,7 @@ def _as_read(value: Any) -> Any:
 
 
 def _text(key: Any) -> str:
+    """Return a dict key as the string that JSON stores for it."""
     # Members of a string enum may hash differently from their values, so convert them to `str`.
     return str.__str__(key) if isinstance(key, str) else _ENCODE(key)
 
@@ -210,11 +211,13 @@ def _comes_back(value: Any) -> bool:
 
 
 def _shown_path(path: Iterable[object]) -> str:
+    """Format keys and indexes as `a.b[3]`, truncated to `MAX_PATH` characters."""
     text = "".join(f".{key}" if isinstance(key, str) else f"[{key}]" for key in path).strip(".")
     return text if len(text) <= MAX_PATH else f"{text[:MAX_PATH]}..."
 
 
 def _wrong_key(value: dict[Any, Any]) -> str | None:
+    """Return why JSON cannot hold one of the dict's keys, or None if it can hold all."""
     texts: dict[str, Any] = {}
     for key in value:
         if type(key) is not str and _kept({key: None}) is None:
@@ -273,11 +276,13 @@ def _strict_form(hint: Any) -> Any:
 
 
 def _is_plain(field: attrs.Attribute[Any]) -> bool:
+    """Return whether `__init__` takes the field under its own name, without a converter."""
     return field.init and field.alias == field.name and field.converter is None
 
 
 @functools.cache
 def _converter() -> cattrs.Converter:
+    """Return the shared cattrs converter, which rejects unknown keys and inexact types."""
     converter = cattrs.Converter(
         forbid_extra_keys=True, unstruct_collection_overrides={tuple: list}
     )
@@ -323,12 +328,14 @@ def _members_of(kind: Any, converter: cattrs.Converter) -> Callable[[Any, Any], 
 
 
 def _exact(value: Any, kind: type) -> Any:
+    """Return the value, or raise ValueError unless its type is exactly `kind`."""
     if type(value) is not kind:
         raise ValueError(f"expected {kind.__name__}, got {_shown(value)}")
     return value
 
 
 def _number(value: Any, _: Any) -> float:
+    """Return an int or a float as a float. Raises ValueError for NaN or any other type."""
     if type(value) not in (int, float) or math.isnan(value):
         raise ValueError(f"expected a number, got {_shown(value)}")
     return float(value)
@@ -339,6 +346,7 @@ def _is_literal(kind: Any) -> bool:
 
 
 def _one_of(value: Any, kind: Any) -> Any:
+    """Return the value, or raise ValueError unless the `Literal` type `kind` lists it."""
     if not any(type(value) is type(choice) and value == choice for choice in get_args(kind)):
         allowed = ", ".join(map(repr, get_args(kind)))
         raise ValueError(f"expected one of {allowed}, got {_shown(value)}")
@@ -355,6 +363,7 @@ def _shown(value: Any) -> str:
 
 
 def _problems(error: cattrs.BaseValidationError, kind: type) -> list[str]:
+    """Flatten a cattrs error into one `path: problem` message for each bad key."""
     known = ", ".join(a.name for a in attrs.fields(kind)) if attrs.has(kind) else ""
 
     def shown(problem: BaseException, expected: type | None) -> str:
@@ -370,6 +379,7 @@ def _problems(error: cattrs.BaseValidationError, kind: type) -> list[str]:
 
 
 def _with_path(problem: str, path: str) -> str:
+    """Prefix the message with the path of the bad key, if there is one."""
     where = path.strip(".")
     return f"{where}: {problem}" if where else problem
 

@@ -21,6 +21,7 @@ class BackgroundHold:
 
     @property
     def over(self) -> bool:
+        """Whether the background operation has ended."""
         return self._task.done()
 
     async def let_go(self) -> None:
@@ -56,6 +57,7 @@ class BackgroundHold:
         await asyncio.wait({self._task})
 
     async def _keep_up(self) -> None:
+        """Run the operation to its end, and log it if a lost hold ended it."""
         execution = self.execution
         await execution.go()
         if any(

@@ -14,6 +14,7 @@ MADE_WAY = "save_before() needed the time"
 
 
 def now_s() -> float:
+    """Return the running event loop's time in seconds."""
     return asyncio.get_running_loop().time()
 
 
@@ -31,6 +32,7 @@ class Budget:
 
     @property
     def end_s(self) -> float:
+        """The save's deadline, on the event loop's clock."""
         return self.begun_s + self.total_s
 
     @property

@@ -343,7 +343,7 @@ class SnapshotEngine:
                 return Skipped(skip.reason, skip.detail)
             finally:
                 self._asking = None
-            execution = Execution(self._table(then, budget), saving)
+            execution = Execution(self._choose_save_table(then, budget), saving)
             await self._go(execution, STAYING)
         if execution.machine.state == STAYING:
             self._held = BackgroundHold(execution)
@@ -355,7 +355,7 @@ class SnapshotEngine:
             await self._prune()
         return outcome
 
-    def _table(self, then: Then, budget: Budget | None) -> Table:
+    def _choose_save_table(self, then: Then, budget: Budget | None) -> Table:
         if then == "stay_paused":  # this overrides `release_at`, as nothing may be released early
             return SAVE_STAY_PAUSED
         # With a deadline, no release may take the time that the seal needs.
@@ -382,6 +382,7 @@ class SnapshotEngine:
         return saving
 
     async def _outcome(self, execution: Execution, saving: SaveSteps) -> SaveOutcome:
+        """Return a finished save's outcome, and run `after_publish` hooks if it published."""
         published = saving.publication is not None and saving.publication.published
         if self._held is None:
             self._leftovers.released(saving.releasing)
@@ -395,6 +396,7 @@ class SnapshotEngine:
         return outcome
 
     async def _prune(self) -> None:
+        """Delete old snapshots. A disk error or a timeout is only logged."""
         kept = None if self._kept_anchors is None else frozenset(self._kept_anchors())
         if kept is not None and (wrong := [step for step in kept if type(step) is not int]):
             raise ValueError(f"kept_anchors must give trainer steps (ints), not {wrong[0]!r}")
@@ -406,6 +408,7 @@ class SnapshotEngine:
             log.warning("pruning failed, old snapshots are kept: %s", why)
 
     def _trainer_anchor(self) -> Anchor | None:
+        """Return the trainer's current checkpoint, or None if it reports none."""
         anchor = None if self._anchor is None else self._anchor()
         if anchor is not None and not isinstance(anchor, Anchor):
             raise ValueError(f"anchor must give an Anchor(step, fingerprint) or None: {anchor!r}")
@@ -416,6 +419,7 @@ class SnapshotEngine:
     async def _restore(
         self, choices: RestoreOptions, until: Until | None
     ) -> Restored | RestoreToken:
+        """Run a whole restore, or with `until`, its first half for another process to finish."""
         await self.open()
         restoring = RestoreSteps(self._setting, self._operation("restore"), choices)
         table = RESTORE if until is None else RESTORE_HANDING_OVER
@@ -781,6 +785,7 @@ class SnapshotEngine:
         return outcome
 
     def _operation(self, kind: str) -> Operation:
+        """Create the shared state and the trace for a new save, pause or restore."""
         trace = Trace(kind, asyncio.get_running_loop().time)
         operation = Operation(kind, self.participants, trace)
         operation.lease_s = self.config.lease_s
@@ -788,6 +793,7 @@ class SnapshotEngine:
         return operation
 
     async def _go(self, execution: Execution, until: str | None = None) -> None:
+        """Make this the engine's current execution, and run it to its end or to `until`."""
         self._execution, self._last_trace = execution, execution.operation.trace
         try:
             await execution.go(until)

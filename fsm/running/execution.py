@@ -118,7 +118,7 @@ class Execution:
         """
         try:
             while not self.machine.over and self.machine.state != until:
-                await self._one_state()
+                await self._run_current_state()
         finally:
             if self.machine.state != until:
                 await self.performing.renewal.stop()
@@ -126,6 +126,7 @@ class Execution:
     # -- status --------------------------------------------------------------------------------
 
     def activity(self) -> Activity:
+        """Return the current state and step, the time left, and who is being waited for."""
         machine, operation = self.machine, self.operation
         now = self.trace.clock()
         # Use the whole step's deadline. Hooks may see only a share of it, as a release has several
@@ -151,7 +152,8 @@ class Execution:
 
     # -- one state -----------------------------------------------------------------------------
 
-    async def _one_state(self) -> None:
+    async def _run_current_state(self) -> None:
+        """Start the state's step, and handle events until one changes the state."""
         step = self.machine.step
         assert step is not None, f"state {self.machine.state!r} neither ends nor does anything"
         self._epoch += 1
@@ -167,6 +169,7 @@ class Execution:
         await self._end(step, task)
 
     async def _perform(self, step: str) -> None:
+        """Run the step, and queue its success or failure as an event."""
         epoch = self._epoch
         try:
             await getattr(self.performing, step)()
@@ -195,10 +198,12 @@ class Execution:
         return loop.call_at(until_s, self._inbox.put_nowait, Event(LATE, None, self._epoch))
 
     def _seconds(self, deadline: str) -> float:
+        """Return the full time limit of the deadline with this configuration key."""
         seconds: float = getattr(self.performing.setting.config, deadline)
         return self._left_s.get(deadline, seconds)
 
     async def _next_event(self) -> Event:
+        """Wait for the next event. Cancelling this task yields a `cancelled` event instead."""
         try:
             return await self._inbox.get()
         except asyncio.CancelledError:
@@ -242,6 +247,7 @@ class Execution:
     # -- classifying errors --------------------------------------------------------------------
 
     def _judge(self, step: str, error: BaseException) -> tuple[str, Cause]:
+        """Return the event and cause for a step's error, and record a bug or a rejection."""
         raised = error.__cause__ if isinstance(error, HookFailed) else error
         if isinstance(raised, SnapshotRejected):
             self.operation.rejected = raised

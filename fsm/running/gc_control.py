@@ -55,6 +55,7 @@ def put_off_for_others(holder: object) -> bool:
 
 
 def _set_thresholds() -> None:
+    """Set the collector's thresholds according to who is deferring collections now."""
     young, middle, full = _usual
     if _held and young:  # a threshold of 0 means that collections are disabled
         young = max(young, YOUNG)

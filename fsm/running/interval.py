@@ -40,6 +40,7 @@ class AutoInterval:
         self._recent.append((now_s, self.interval_s))
 
     def _longest_recent_s(self, now_s: float) -> float:
+        """Forget intervals older than twice `max_backoff_s`, and return the longest left."""
         while len(self._recent) > 1 and self._recent[0][0] < now_s - 2 * self._max_s:
             self._recent.popleft()
         return max(interval_s for _, interval_s in self._recent)

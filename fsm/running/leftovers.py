@@ -36,7 +36,7 @@ class Leftovers:
         if step:
             log.warning("%r outlived its deadline and is left behind", step)
         self.running[future] = step or A_THREAD
-        future.add_done_callback(self._ended)
+        future.add_done_callback(self._untrack_finished)
 
     @property
     def waiting(self) -> Mapping[str, tuple[str, ...]]:
@@ -74,7 +74,7 @@ class Leftovers:
         if left := sorted(what for what in left if what != PUBLISH):  # the store logs a publish
             log.warning("closed; left running: %s", ", ".join(left))
 
-    def _ended(self, future: asyncio.Future[Any]) -> None:
+    def _untrack_finished(self, future: asyncio.Future[Any]) -> None:
         self.running.pop(future, None)
         if not future.cancelled():
             future.exception()  # mark it as retrieved, since nothing awaits it any more

@@ -49,6 +49,7 @@ class HoldLock:
 
     @asynccontextmanager
     async def for_pause(self, why: str) -> AsyncIterator[None]:
+        """Hold the lock for a pause labelled `why`. Raises ValueError inside another pause."""
         self.refuse_inside("paused")
         self.pauses.append(why)
         try:
@@ -74,6 +75,7 @@ class HoldLock:
 
 
 def waits_for_itself(what: str, block: str) -> ValueError:
+    """Return the error for calling `what` inside `block`, where it would deadlock."""
     nests = (what, block) == ("exclusive", "paused")
     way_out = "put paused() inside of exclusive()" if nests else "call it after"
     return ValueError(f"{what} inside of {block}() would wait for itself: {way_out}")

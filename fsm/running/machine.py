@@ -58,10 +58,12 @@ class Machine:
 
     @property
     def step(self) -> str | None:
+        """The name of the step that runs in the current state, if any."""
         return self.table.states[self.state].step
 
     @property
     def over(self) -> bool:
+        """Whether the current state is terminal."""
         return self.state in self.table.terminal
 
     def fire(self, event: str) -> Row:
@@ -76,6 +78,7 @@ class Machine:
 
 
 def _arrow(row: Row) -> dict[str, str | None]:
+    """Convert a table's row to a transition definition for the `transitions` library."""
     # A transition to the same state is internal (dest None), so no state is exited or entered.
     dest = None if row.source == row.target else row.target
     return {"trigger": row.event, "source": row.source, "dest": dest}

@@ -154,11 +154,13 @@ class Operation:
     # -- what participants see -----------------------------------------------------------------
 
     def remaining_s(self) -> float:
+        """Return the seconds until the step's deadline, or `lease_s` if it has none."""
         if self.until_s is None:
             return self.lease_s
         return max(0.0, self.until_s - self.trace.clock())  # this clock also works in a thread
 
     def waiting_for(self, participant: str, names: Iterable[str]) -> None:
+        """Record the servers or rollouts that a running hook is waiting for, for status."""
         if participant in self.waiting:  # a renewal may call this while no step is waiting
             self.waiting[participant] = tuple(names)[:NAMES_SHOWN]
 
@@ -170,12 +172,15 @@ class Operation:
         return f"waited for {', '.join(named) or SLOW_STORE}"
 
     def called(self, participant: str, server: str, operation: str, **times: Any) -> None:
+        """Add a participant's request to a server, with its timing, to the trace."""
         self.trace.add("request", operation, by=participant, server=server, **times)
 
     def report_wait(self, mean_s: float) -> None:
+        """Record a participant's report of how long its average rollout waited."""
         self.waits_s.append(mean_s)
 
     def defer(self, participant: str, stack: AsyncExitStack) -> None:
+        """Keep a participant's contexts open until `exit_deferred` is called."""
         self._deferred.append((participant, stack))
 
     async def in_thread(self, function: Callable[[], T]) -> T:
@@ -248,6 +253,7 @@ class Operation:
 
     @property
     def formats(self) -> dict[str, int]:
+        """Each participant's snapshot format version, by name."""
         return {name: member.format_version for name, member in self.participants.items()}
 
     async def topology(self) -> dict[str, dict[str, Any]]:
@@ -304,18 +310,18 @@ class Operation:
         if facts is None:
             return
         said = self.facts.setdefault(participant, {})
-        said.update(_plain(participant, "facts", facts, but_for=_is_own))
-        said.update((key, facts[key]) for key in facts if _is_own(key))
+        said.update(_plain(participant, "facts", facts, but_for=_is_private_key))
+        said.update((key, facts[key]) for key in facts if _is_private_key(key))
 
     def public_facts(self) -> dict[str, dict[str, Any]]:
         """Return the facts for the manifest, without the temporary keys that start with `_`."""
         return {
-            name: {key: value for key, value in facts.items() if not _is_own(key)}
+            name: {key: value for key, value in facts.items() if not _is_private_key(key)}
             for name, facts in self.facts.items()
         }
 
 
-def _is_own(key: Any) -> bool:
+def _is_private_key(key: Any) -> bool:
     return isinstance(key, str) and key.startswith("_")
 
 

@@ -75,9 +75,11 @@ class OperationSteps:
     def call(
         self, participant: Participant, hook: str, *, tell: bool = False
     ) -> Coroutine[Any, Any, Any]:
+        """Call a participant's hook. `tell` marks it as needing a release afterwards."""
         return self.operation.call(participant, hook, self.view(participant), tell=tell)
 
     def calling(self, hook: str, *, tell: bool = False) -> Call:
+        """Return a function that runs `call` with this hook for a given participant."""
         return lambda participant: self.call(participant, hook, tell=tell)
 
     async def collect(self, participant: Participant, hook: str, *, tell: bool = False) -> None:
@@ -86,4 +88,5 @@ class OperationSteps:
         self.operation.add_facts(participant.name, facts)
 
     def _hold_lost(self, cause: Cause) -> None:
+        """Queue the event that a participant has stopped being paused too early."""
         self.post(HOLD_LOST, cause)

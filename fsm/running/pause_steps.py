@@ -35,6 +35,7 @@ class PauseSteps(SaveSteps, tables=[PAUSE]):
         self.renewal.past_losses = True  # keep the other holds if one is lost (U3)
 
     def view(self, participant: Participant) -> Pause:
+        """Return the context to pass to this participant's hooks."""
         return Pause(
             participant.name,
             self.operation,
@@ -48,6 +49,7 @@ class PauseSteps(SaveSteps, tables=[PAUSE]):
         )
 
     async def hold(self) -> None:
+        """Wait until the trainer's `paused` block has ended."""
         await self.let_go.wait()
 
     async def confirm(self) -> None:
@@ -74,6 +76,7 @@ class PauseSteps(SaveSteps, tables=[PAUSE]):
             raise failed.__cause__ or failed from None
 
     def _hold_lost(self, cause: Cause) -> None:
+        """Record, log and report the first participant that stops being paused too early."""
         if self.lost is None:
             self.lost = cause
             log.warning("%s has lost a hold: %s", self.operation.label, cause.detail)
@@ -129,6 +132,7 @@ class ActivePause:
 
 
 def check_why(why: object) -> None:
+    """Raise ValueError unless a pause's label is one short, printable line."""
     if not (isinstance(why, str) and 0 < len(why) <= MAX_WHY and why.isprintable()):
         raise ValueError(
             f"paused() takes its reason as one line of at most {MAX_WHY} letters, such as "

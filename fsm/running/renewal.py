@@ -80,6 +80,7 @@ class Renewal:
             raise HoldLost(f"not renewed within {limit_s:g} s: {names}") from late
 
     async def _loop(self, pause_s: float) -> None:
+        """Renew the leases after `pause_s` and then periodically, and report any that is lost."""
         loop = asyncio.get_running_loop()
         kept_s = loop.time()
         while True:
@@ -96,6 +97,7 @@ class Renewal:
 
 
 def _only_slow(error: HoldLost) -> bool:
+    """Return whether a renewal timed out or got no response, rather than being refused."""
     cause = error.__cause__
     if isinstance(cause, HookFailed):
         cause = cause.__cause__

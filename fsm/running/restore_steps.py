@@ -99,6 +99,7 @@ class RestoreSteps(OperationSteps, tables=RESTORES):
         self.dropping = Release(self, "rollback")
 
     def view(self, participant: Participant) -> Restore:
+        """Return the context to pass to this participant's hooks."""
         foreign = self.choices.if_foreign == "take_over"
         going_back = self.choices.wanted.chosen
         root = getattr(self.setting.store, "root", None)
@@ -108,6 +109,7 @@ class RestoreSteps(OperationSteps, tables=RESTORES):
         )  # fmt: skip
 
     async def discover(self) -> None:
+        """Find and verify the snapshot to restore, or raise `SnapshotRejected`."""
         topology, choices = await self.operation.topology(), self.choices
         self.snapshot = await self.setting.store.newest(
             topology, self.operation.formats, if_bad=choices.if_bad, wanted=choices.wanted
@@ -117,6 +119,7 @@ class RestoreSteps(OperationSteps, tables=RESTORES):
             raise SnapshotRejected("(none)", "the root", why, way_out="")
 
     async def fence(self) -> None:
+        """Begin the restore in the store, start renewing leases, and pause all participants."""
         # The choice to go back must be durable before any participant is fenced (R9).
         chosen = self.snapshot if self.choices.wanted.chosen else None
         self._begun = True
@@ -125,12 +128,15 @@ class RestoreSteps(OperationSteps, tables=RESTORES):
         await self.operation.callers_first(self.calling("fence", tell=True))
 
     async def load_data_plane(self) -> None:
+        """Have the participants that store rows stage their saved state."""
         await self._load("load_data_plane")
 
     async def restore_gym(self) -> None:
+        """Have the servers, and other participants of this step, stage their saved state."""
         await self._load("restore_gym")
 
     async def _load(self, step: str) -> None:
+        """Call the `restore` hook of the participants whose `restore_step` is `step`."""
         if self.snapshot is None:
             return
 
@@ -154,7 +160,7 @@ class RestoreSteps(OperationSteps, tables=RESTORES):
             formats=operation.formats,
             told=tuple(operation.told),
             holding=tuple(operation.holding),
-            facts=_copy(operation.facts),
+            facts=_copy_facts(operation.facts),
             left_s=left_s,
         )
 
@@ -162,7 +168,7 @@ class RestoreSteps(OperationSteps, tables=RESTORES):
         """Adopt the state of the process that issued the token."""
         operation, self.snapshot = self.operation, snapshot
         operation.fence, operation.label = token.fence, token.label
-        operation.facts = _copy(token.facts)
+        operation.facts = _copy_facts(token.facts)
         by_name = operation.participants
         operation.told.update({name: by_name[name] for name in token.told})
         operation.holding.update({name: by_name[name] for name in token.holding})
@@ -180,6 +186,7 @@ class RestoreSteps(OperationSteps, tables=RESTORES):
         await self.renewal.check()
 
     async def load_controller(self) -> None:
+        """Stage the controller's state, drop unneeded state, and record the restore."""
         await self._load("load_controller")
         if self.snapshot is not None:
             await self.operation.callers_first(self.calling("reconcile"))
@@ -188,6 +195,7 @@ class RestoreSteps(OperationSteps, tables=RESTORES):
         await self.setting.store.restored(self.snapshot)
 
     async def resume(self) -> None:
+        """Stop renewing leases, and have all participants activate their staged state."""
         await self.renewal.stop()
         self.operation.told |= self.operation.participants
         await self.activation.rounds()
@@ -209,5 +217,5 @@ class RestoreSteps(OperationSteps, tables=RESTORES):
             log.warning("going back was not withdrawn: %r; call restore() again", error)
 
 
-def _copy(facts: Mapping[str, Mapping[str, Any]]) -> dict[str, dict[str, Any]]:
+def _copy_facts(facts: Mapping[str, Mapping[str, Any]]) -> dict[str, dict[str, Any]]:
     return {name: dict(said) for name, said in facts.items()}

@@ -74,6 +74,7 @@ class SaveSteps(OperationSteps, tables=SAVES):
         self.releasing = Release(self, "resume")
 
     def view(self, participant: Participant) -> Attempt:
+        """Return the context to pass to this participant's hooks."""
         config, budget = self.setting.config, self.operation.budget
         return Attempt(
             participant.name,
@@ -107,6 +108,7 @@ class SaveSteps(OperationSteps, tables=SAVES):
             raise Skip(SkipReason.NO_ROOM, str(error)) from error
 
     async def precopy(self) -> None:
+        """Have participants write ahead while rollouts run, unless the save has a deadline."""
         # a precopy shortens the pause, but lengthens the save
         if self.operation.budget is not None:
             return
@@ -125,19 +127,24 @@ class SaveSteps(OperationSteps, tables=SAVES):
         await self.operation.callers_first(again)
 
     async def pause(self) -> None:
+        """Have all participants stop sending new work."""
         await self.operation.callers_first(self.calling("pause", tell=True))
 
     async def prepare(self) -> None:
+        """Start renewing leases, and have all participants stop accepting new work."""
         self.renewal.start()
         await self.operation.callers_first(self.calling("prepare", tell=True))
 
     async def drain(self) -> None:
+        """Wait until the state of every participant has stopped changing."""
         await self.operation.callers_first(self.calling("drain"))
 
     async def commit(self) -> None:
+        """Call the `commit` hooks, which write the participants' files, and keep their facts."""
         await self.operation.callers_first(lambda participant: self.collect(participant, "commit"))
 
     async def cut(self) -> None:
+        """Call the `cut` hooks while rows cannot change, then check that all stayed paused."""
         async with self.setting.cutting, self._barrier():
             self._settle_anchor()
             before = self.setting.hold_offs
@@ -149,10 +156,12 @@ class SaveSteps(OperationSteps, tables=SAVES):
         await self.renewal.check()
 
     async def seal(self) -> None:
+        """Close the parts that are still open, write the manifest and make the draft durable."""
         await self.operation.exit_deferred()
         await self.setting.store.seal(self._draft(), await self._body())
 
     async def publish(self) -> None:
+        """Give the snapshot its final name, or raise `NotPublished`."""
         self.publication = await self.setting.store.publish(self._draft())
         if not self.publication.published:
             why = self.publication.why or "the folder was claimed before its rename happened"
@@ -168,6 +177,7 @@ class SaveSteps(OperationSteps, tables=SAVES):
         await self.let_go.wait()
 
     async def resume(self) -> None:
+        """Stop renewing leases, and let all paused participants continue."""
         await self.renewal.stop()
         await self.releasing.rounds()
 
@@ -179,6 +189,7 @@ class SaveSteps(OperationSteps, tables=SAVES):
             await self.discard()
 
     async def discard(self) -> None:
+        """Delete the unpublished snapshot, if any. A disk error is only traced."""
         draft, self.draft = self.draft, None
         if draft is None:
             return
@@ -216,11 +227,13 @@ class SaveSteps(OperationSteps, tables=SAVES):
         self.anchor = anchor
 
     def _draft(self) -> Draft:
+        """Return the unpublished snapshot, which must exist by now."""
         assert self.draft is not None, "preflight makes the folder before any step runs"
         return self.draft
 
     @asynccontextmanager
     async def _barrier(self) -> AsyncIterator[None]:
+        """Hold the lock that keeps rows from changing, if any, and trace the wait for it."""
         if self.setting.barrier is None:
             yield
             return
@@ -231,6 +244,7 @@ class SaveSteps(OperationSteps, tables=SAVES):
             yield
 
     async def _body(self) -> dict[str, Any]:
+        """Return the manifest's fields that the engine supplies to `Store.seal`."""
         return {
             "anchor": self.anchor,
             "topology": await self.operation.topology(),

@@ -27,6 +27,7 @@ class StoreHandle:
         self._task: asyncio.Task[Any] | None = None
 
     async def open(self) -> None:
+        """Open the store unless it is open. Opening continues if the caller is cancelled."""
         if not self.is_open:
             if self._task is None:
                 self._task = asyncio.ensure_future(self._open())
@@ -47,6 +48,7 @@ class StoreHandle:
         return await asyncio.shield(task)
 
     async def close(self) -> None:
+        """Wait for any opening in progress, then close the store if it is open."""
         if self._task is not None:
             await asyncio.wait({self._task})
         if self.is_open:

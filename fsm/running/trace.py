@@ -36,9 +36,11 @@ class Trace:
     events: list[Event] = field(factory=list)
 
     def add(self, kind: str, what: str, **data: Any) -> None:
+        """Append an event, stamped with the current time. See `Event` for the arguments."""
         self.events.append(Event(self.clock(), kind, what, data))
 
     def rows(self) -> list[str]:
+        """Return the state transitions so far, each as `source --event--> target`."""
         return [event.what for event in self.events if event.kind == "row"]
 
     def phases(self) -> dict[str, float]:

@@ -26,6 +26,7 @@ _IDLE = {RESUME: STAY, ROLLBACK: STAY, NEWER: STAY}
 
 
 def _line(name: str, rollouts: str, **moves: str) -> State:
+    """Build a state without a step. `moves` maps each event to the next state."""
     return State(name, moves, None, rollouts)
 
 
@@ -82,6 +83,7 @@ def messages(table: Table) -> Mapping[str, Message]:
     """
 
     def where(event: str) -> frozenset[str]:
+        """Return the states that have a transition for this event."""
         return frozenset(row.source for row in table.rows() if row.event == event)
 
     return {

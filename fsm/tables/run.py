@@ -23,6 +23,7 @@ _ENDS = {FINISH: FINISHED, CANCEL: CANCELLED}
 
 
 def _line(name: str, rollouts: str, **moves: str) -> State:
+    """Build a state with these transitions, plus those for `finish` and `cancel`."""
     return State(name, moves | _ENDS, None, rollouts)
 
 

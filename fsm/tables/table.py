@@ -102,6 +102,7 @@ class Table:
 
     @property
     def terminal(self) -> frozenset[str]:
+        """The names of the terminal states."""
         return frozenset(line.name for line in self.lines if line.terminal)
 
     def state_of(self, step: str) -> State:
@@ -155,6 +156,7 @@ def reachable(rows: Iterable[Row], start: str) -> set[str]:
 
 
 def _names(table: Table) -> Iterator[str]:
+    """Yield a message for each duplicate or reserved name, and for a missing initial state."""
     names = [line.name for line in table.lines]
     for name in sorted({name for name in names if names.count(name) > 1}):
         yield f"state {name!r} has two lines; write each state once"
@@ -168,6 +170,7 @@ def _names(table: Table) -> Iterator[str]:
 
 
 def _targets(table: Table) -> Iterator[str]:
+    """Yield a message for each unknown event or target state, and each step without a deadline."""
     states = table.states
     for line in table.lines:
         for event, target in line.moves.items():
@@ -184,6 +187,7 @@ def _targets(table: Table) -> Iterator[str]:
 
 
 def _terminals(table: Table) -> Iterator[str]:
+    """Yield a message for each terminal state that runs a step or does not ignore an event."""
     for line in table.lines:
         if line.terminal and line.step is not None:
             yield f"terminal state {line.name!r} runs step {line.step!r}; nothing may run there"
@@ -196,6 +200,7 @@ def _terminals(table: Table) -> Iterator[str]:
 
 
 def _reachable(table: Table) -> Iterator[str]:
+    """Yield a message for each state that cannot be reached from the initial one."""
     seen = reachable(table.rows(), table.initial)
     for line in table.lines:
         if line.name not in seen:

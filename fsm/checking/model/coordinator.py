@@ -61,6 +61,7 @@ class Coordinator(Firing):
         return (self.action(world) or "").partition(" ")[0]
 
     def releasing(self, world: World) -> bool:
+        """Return whether the running step resumes rollouts or undoes the operation."""
         return self.steps[world.state] in RELEASING
 
     # -- events and actions --------------------------------------------------------------------
@@ -124,6 +125,7 @@ class Coordinator(Firing):
         return world
 
     def _send(self, world: World, verb: str, targets: list[int]) -> World:
+        """Return the world with the message `verb` in flight to the servers in `targets`."""
         servers = list(world.servers)
         for number in targets:
             reply = servers[number].reply or ASKED
@@ -132,6 +134,7 @@ class Coordinator(Firing):
         return rules.activating(world) if verb == "activate" else world
 
     def _targets(self, world: World, verb: str, whom: str) -> list[int]:
+        """Return the indexes of the servers in the group `whom` that get this message."""
         if verb == "check" and rules.LOSS_KNOWN in world.facts:
             return []  # a hold is already known to be lost, so the check is skipped
         return [
@@ -178,6 +181,7 @@ class Coordinator(Firing):
         return world._replace(**changes.get(action, {}))  # type: ignore[arg-type]
 
     def rename(self, world: World, *, left_behind: bool = False) -> World:
+        """Publish the snapshot. `left_behind` means that the rename outlived its step."""
         if left_behind:  # the rules were checked when the rename was left running
             folder = TRASH if world.folder == TRASH else PUBLISHED
             return world._replace(renaming=False, folder=folder)

@@ -51,6 +51,7 @@ class HandOver(Protocol):
         return self._second.problem(world) if world.first else super().problem(world)
 
     def _moves(self, world: World) -> Iterator[Move]:
+        """Yield the next moves of both processes, the servers and the restore token."""
         if not world.first:
             for label, after in super()._moves(world):
                 yield label, self._given(after) if after.state == HANDED_OVER else after
@@ -84,6 +85,7 @@ class HandOver(Protocol):
         )
 
     def _token_moves(self, world: World) -> Iterator[Move]:
+        """Yield the moves in which an unclaimed restore token is refused, taken or lost."""
         if world.newer:
             yield "the token is refused: another controller began", over(world)
             return

@@ -72,6 +72,7 @@ class Protocol(Coordinator):
     # -- the Model interface -------------------------------------------------------------------
 
     def start(self) -> World:
+        """Return the initial state, with all servers open and the first step begun."""
         servers = tuple(Server(callee=name.startswith("policy")) for name in self._names)
         folder, dispatch = ("", False) if self.restoring else (UNPUBLISHED, True)
         folder = NO_FOLDER if self.pausing else folder
@@ -91,11 +92,13 @@ class Protocol(Coordinator):
         return world if ordered == world.servers else world._replace(servers=ordered)
 
     def ended(self, world: World) -> bool:
+        """Return whether the operation is over, with no server paused or message in flight."""
         return world.state == OVER and not any(
             server.box or server.closed for server in world.servers
         )
 
     def problem(self, world: World) -> str:
+        """Return the rule that this state breaks, or ""."""
         return world.broken or rules.problem(world, self.steps.get(world.state))
 
     def moves(self, world: World) -> Iterator[Move]:
@@ -109,6 +112,7 @@ class Protocol(Coordinator):
                 yield followed, after._replace(servers=(server,))
 
     def _moves(self, world: World) -> Iterator[Move]:
+        """Yield every next move of the servers and the controller."""
         yield from self.surroundings(world)
         if world.state != OVER:
             yield from self._step_moves(world)
@@ -127,6 +131,7 @@ class Protocol(Coordinator):
     # -- servers -------------------------------------------------------------------------------
 
     def _server_moves(self, world: World, number: int) -> Iterator[Move]:
+        """Yield one server's moves, such as handling a message, a lease expiry or a crash."""
         name, server = self._name(world, number), world.servers[number]
         for message in sorted(set(server.box)):
             yield from self._handled(world, number, message)
@@ -148,6 +153,7 @@ class Protocol(Coordinator):
         yield f"{name} crashes", with_server(faulty, number, _crashed(server))
 
     def _lapse(self, world: World, number: int) -> World:
+        """Return the world after the lease of the server at index `number` has expired."""
         try:
             return with_server(world, number, self._gate.lapse(world.servers[number]))
         except Broken as broken:
@@ -202,6 +208,7 @@ class Protocol(Coordinator):
     # -- the controller's step -----------------------------------------------------------------
 
     def _step_moves(self, world: World) -> Iterator[Move]:
+        """Yield the ways in which the running step can advance, end or time out."""
         action = self.action(world)
         if action is None:
             event = FAILED if world.incomplete and self.releasing(world) else OK
@@ -225,6 +232,7 @@ class Protocol(Coordinator):
             yield self.event(world, event, f"the controller hears a no to {verb}")
 
     def _work(self, world: World, action: str) -> Iterator[Move]:
+        """Yield the success and the failures of an action that the controller does itself."""
         if action == "rename":
             yield from self._renames(world)
             return
@@ -270,6 +278,7 @@ class Protocol(Coordinator):
     # -- events from outside the step ----------------------------------------------------------
 
     def _outside_moves(self, world: World) -> Iterator[Move]:
+        """Yield lost holds, late step results, cancellations and controller crashes."""
         if world.renewal == ON and any(self._lost(world, server) for server in world.servers):
             yield "the renewal notices a lost hold", world._replace(renewal=NOTICED)
         if world.renewal == NOTICED:
@@ -295,6 +304,7 @@ class Protocol(Coordinator):
         return server.fence != OURS or bool(server.ended) or not server.closed or moved
 
     def _crash(self, world: World) -> World:
+        """Return the world after the controller has crashed, which uses up one fault."""
         return over(world._replace(faults=world.faults - 1))
 
     def _take_over(self, world: World) -> World:
@@ -305,6 +315,7 @@ class Protocol(Coordinator):
         return after._replace(newer=True, folder=folder, servers=servers)
 
     def _name(self, world: World, number: int) -> str:
+        """Return how a move's description refers to the server at index `number`."""
         return self._names[number] if len(world.servers) > 1 else "the server"
 
 

@@ -60,6 +60,7 @@ class Recovery(Firing):
         self._steps = {line.name: steps[line.step] for line in table.lines if line.step}
 
     def start(self) -> World:
+        """Return the initial state, before the first run is sent."""
         return World(self.table.initial, self.faults, WHIMS, SAVES)
 
     def canonical(self, world: World) -> World:
@@ -73,9 +74,11 @@ class Recovery(Firing):
         return world.tidied()
 
     def ended(self, world: World) -> bool:
+        """Return whether the rollout has a training row or was dropped."""
         return bool(world.trained) or world.dropped
 
     def problem(self, world: World) -> str:
+        """Return the rule that this state breaks, or ""."""
         if world.broken:
             return world.broken
         if world.trained not in ((), (world.number,)):
@@ -87,6 +90,7 @@ class Recovery(Firing):
         return ""
 
     def moves(self, world: World) -> Iterator[Move]:
+        """Yield every possible next move, as its description and the resulting state."""
         if self.ended(world):
             return
         if step := self._steps.get(world.state):
@@ -121,6 +125,7 @@ class Recovery(Firing):
         return f"{label} ({row})", world._replace(state=state)
 
     def _play(self, world: World) -> Iterator[Step]:
+        """Yield how the request that runs the rollout ends, if it can end now."""
         run = world.run if world.run and world.run.number == world.number else None
         if world.given_up:
             yield "/run is cut off", LOST, world._replace(why=SERVER_LOST)
@@ -213,6 +218,7 @@ def _beginnings(world: World) -> Iterator[Move]:
 
 
 def _sealed(world: World, run: Run) -> World:
+    """Return the world with the run's training row added, checked against its journal."""
     sealed = world._replace(trained=(*world.trained, run.number))
     for index, (callee, call) in enumerate(zip(LOOP, run.journal, strict=True)):
         if callee == TOOLS and call.on != history_of(run.journal[:index]):
@@ -237,6 +243,7 @@ def _saves(world: World) -> Iterator[Move]:
 
 
 def _recall(world: World) -> Iterator[Step]:
+    """Yield the outcomes of having the servers read the latest snapshot."""
     if AGENT in world.away:
         yield "the agent server is silent", AWAY, world
         stranded = _left(world)._replace(why=STRANDED)
@@ -255,14 +262,17 @@ def _told(world: World, snapshot: Snapshot) -> World:
 
 
 def _next_run(world: World) -> World:
+    """Return the world with the run number increased, and that run not sent yet."""
     return world._replace(number=world.number + 1, sent=False, why="", given_up=False)
 
 
 def _move(world: World) -> Iterator[Step]:
+    """Yield the step that continues the rollout in a new run, keeping its history."""
     yield "the ledger enters the next run", OK, _next_run(world)
 
 
 def _start_over(world: World) -> Iterator[Step]:
+    """Yield a restart from the prompt, or dropping the rollout after too many restarts."""
     if world.why in (BUSY, STRANDED):
         world = world._replace(work=None)
     if world.why in (NO_ANSWER, SERVER_AWAY):

@@ -30,6 +30,7 @@ class Calls:
     guards: frozenset[Guard]
 
     def outcomes(self, world: World, run: Run) -> Iterator[Outcome]:
+        """Yield each way in which the run's next model or tool call can go."""
         if (callee := run.callee) is None:
             return
         if callee in world.away:
@@ -59,6 +60,7 @@ class Calls:
     def _model_call(
         self, world: World, run: Run, policy: Neighbour, asked: int
     ) -> Iterator[Outcome]:
+        """Yield the cached or a newly generated response to the request `asked`."""
         label, call = "gets the kept reply of the model", policy.kept
         if call is None or call.asked != asked or not self._has_kept(run):
             world = world.captured(run.number).worked(POLICY)
@@ -69,6 +71,7 @@ class Calls:
     # -- sessions ------------------------------------------------------------------------------
 
     def _tool_call(self, world: World, run: Run, tools: Neighbour, asked: int) -> Iterator[Outcome]:
+        """Yield how the tool request `asked` is applied, or why its session does not fit."""
         world, history = world._replace(tools=tools), history_of(run.journal)
         before, later = tools.session[: len(history)], tools.session[len(history) :]
         fits = len(before) == len(history) and self._is_on(before, run)
@@ -108,6 +111,8 @@ class Calls:
 
 
 def _applied(world: World, asked: int, usual: int) -> Iterator[tuple[str, World, int]]:
+    """Yield the results of running a tool request: its `usual` response, or the other one."""
+
     def answering(world: World, answer: int) -> World:
         session = (*world.tools.session, (asked, answer))
         return world._replace(tools=world.tools._replace(session=session)).worked(TOOLS)
@@ -118,4 +123,5 @@ def _applied(world: World, asked: int, usual: int) -> Iterator[tuple[str, World,
 
 
 def _heard(run: Run, call: Call) -> Run:
+    """Return the run with this completed call appended to its journal."""
     return run._replace(journal=(*run.journal, call))

@@ -162,13 +162,16 @@ class World(NamedTuple):
         return self._replace(policy=policy, tools=tools, rows=rows, late_row=late_row)
 
     def whim(self) -> World:
+        """Return the world with one of its allowed nondeterministic choices used up."""
         return self._replace(whims=self.whims - 1, work=None)
 
     def worked(self, server: str) -> World:
+        """Return the world with one more generation or tool effect counted for `server`."""
         work = None if self.work is None else tuple(sorted([*self.work, server]))
         return self._replace(work=work)
 
     def captured(self, run: int) -> World:
+        """Return the world with one more token row written under this run number."""
         return self._replace(rows=tuple(sorted([*self.rows, run])))
 
 

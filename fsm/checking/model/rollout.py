@@ -111,18 +111,22 @@ class Rollout:
         self.outcomes = Counter[str]()
 
     def start(self) -> World:
+        """Return the initial state, before the rollout's first call."""
         return World(Data(), self.faults)
 
     def canonical(self, world: World) -> World:
+        """Return the world unchanged, since this model has no symmetric states."""
         return world
 
     def ended(self, world: World) -> bool:
+        """Return whether the rollout was trained on once, checkpointed and cleaned up."""
         data = world.data
         done = data.sealed and not data.owed and not data.result
         quiet = not world.late and not world.late_ack
         return world.up == UP and done and world.checkpoint == data.trained == 1 and quiet
 
     def problem(self, world: World) -> str:
+        """Return what was lost or done twice in this state, or ""."""
         data = world.data
         if data.effects > 1:
             return "the tool's effect happened twice"
@@ -139,11 +143,12 @@ class Rollout:
         return "" if world.up != UP else _trainer_problem(data)
 
     def moves(self, world: World) -> Iterator[Move]:
+        """Yield every possible next move, as its description and the resulting state."""
         if world.up != ALL_DOWN:
-            yield from self._agent(world)
+            yield from self._agent_moves(world)
         if world.up == UP:
             yield from self._controller(world)
-            yield from self._trainer(world)
+            yield from self._trainer_moves(world)
             yield from self._tool_server(world)
             yield from self._save(world)
         else:
@@ -162,7 +167,7 @@ class Rollout:
 
     # -- Gym -----------------------------------------------------------------------------------
 
-    def _agent(self, world: World) -> Iterator[Move]:
+    def _agent_moves(self, world: World) -> Iterator[Move]:
         data = world.data
         done = len(data.journal)
         if world.answer is not None:
@@ -185,12 +190,14 @@ class Rollout:
             yield f"the agent asks {CALLS[done]}", world._replace(asked=CALLS[done])
 
     def _tool(self, world: World) -> World:
+        """Return the world after a tool call, which has no effect if it is a known repeat."""
         data = world.data
         if data.tool_answered and Care.REQUEST_ID in self._care:
             return world
         return world._replace(data=data._replace(effects=data.effects + 1, tool_answered=True))
 
     def _model(self, world: World) -> World:
+        """Return the world after a model call, with a recorded or a newly sampled response."""
         known = [reply for reply in world.data.replies if reply[0] == world.asked]
         if known and Care.NAMED_CALL in self._care:
             return world._replace(answer=known[0])
@@ -202,6 +209,7 @@ class Rollout:
     # -- controller and trainer ----------------------------------------------------------------
 
     def _controller(self, world: World) -> Iterator[Move]:
+        """Yield the moves that turn a result into a training row, and acknowledge it."""
         data = world.data
         if data.result and not data.sealed:
             sealed = data._replace(sealed=True, owed=True, row=BUFFERED, rows=frozenset())
@@ -218,7 +226,7 @@ class Rollout:
         elif data.owed:
             yield "the acknowledgement is confirmed", world._replace(data=data._replace(owed=False))
 
-    def _trainer(self, world: World) -> Iterator[Move]:
+    def _trainer_moves(self, world: World) -> Iterator[Move]:
         data = world.data
         if data.row == BUFFERED:
             used = data._replace(row=USED, trained=data.trained + 1)
@@ -296,12 +304,14 @@ class Rollout:
         )
 
     def _late_ack(self, world: World) -> World:
+        """Deliver an acknowledgement that was sent before going back to an older snapshot."""
         world = world._replace(late_ack=False)
         if Care.LATE_ACK in self._care:
             return world
         return world._replace(data=world.data._replace(result=False))
 
     def _late(self, world: World, care: Care) -> World:
+        """Deliver a closed run's tool call, which takes effect only if `care` is disabled."""
         world = world._replace(late=False)
         return world if care in self._care else self._tool(world)
 
@@ -330,6 +340,7 @@ def _crash(world: World, up: str) -> World:
 
 
 def _trainer_problem(data: Data) -> str:
+    """Return how a token row, result or training row was lost or used twice, or ""."""
     turns = [turn for turn in data.journal if turn[0] != TOOL]
     if not data.sealed and not data.rows.issuperset(turns):
         return "a recorded turn has no token row"

@@ -55,6 +55,7 @@ def problem(world: World, step: str | None) -> str:
 
 
 def _fences(world: World) -> str:
+    """Return the broken rule if a server obeys an ended or outdated operation, or "" (H1)."""
     for server in world.servers:
         if server.closed and server.ended:
             return "H1: a server is closed by a hold that has ended"
@@ -64,6 +65,7 @@ def _fences(world: World) -> str:
 
 
 def _sending(world: World) -> str:
+    """Return the broken rule if a message is in flight when it must not be, or ""."""
     asked = any(server.reply for server in world.servers)
     if world.barrier and asked:
         return "S3: Gym is asked while the data-plane barrier is held"
@@ -113,6 +115,7 @@ def _going_back(world: World) -> str:
 
 
 def _in_block(world: World, step: str | None) -> str:
+    """Return the broken rule if a pause mishandles the trainer's `with` block, or ""."""
     if {"end block", "stop renewal"} <= world.facts and step not in RELEASING:
         return "U2: the pause goes back to holding after its release has begun"
     if "begin block" not in world.facts or "end block" in world.facts:
@@ -123,11 +126,13 @@ def _in_block(world: World, step: str | None) -> str:
 
 
 def _ranks(servers: Iterable[Server]) -> tuple[list[Server], list[Server]]:
+    """Split the servers into callers and callees."""
     callers = [server for server in servers if not server.callee]
     return callers, [server for server in servers if server.callee]
 
 
 def _undoing(world: World, step: str | None) -> str:
+    """Return the broken rule if a failure is not undone, or is undone too late, or ""."""
     if WENT_WRONG in world.facts and step not in UNDOING and world.state != OVER:
         return "S1: after a failure the attempt goes on"
     if step in UNDOING and (world.folder == PUBLISHED or world.renaming):
@@ -172,6 +177,7 @@ def one_instant(world: World, *, staged: bool) -> World:
 
 
 def beginning_block(world: World) -> World:
+    """Mark the world as broken if a pause's block begins before all servers are paused."""
     if missing := [action for action in BEFORE_BLOCK if action not in world.facts]:
         return world._replace(broken=f"U1: the block begins without {missing[0]!r}")
     if not world.hurt and not _all_held(world):
@@ -194,10 +200,12 @@ def _all_held(world: World) -> bool:
 
 
 def publishing(world: World) -> World:
+    """Mark the world as broken if the snapshot is not ready to be published."""
     return world._replace(broken=_wrong(world, BEFORE_PUBLISH, "published") or _unready(world))
 
 
 def _unready(world: World) -> str:
+    """Return the broken rule if the folder is unsealed or lacks a server's part, or ""."""
     if world.folder != SEALED:
         return f"S2: the folder that is renamed is {world.folder}, not sealed"
     if not all(server.part for server in world.servers):
@@ -206,11 +214,13 @@ def _unready(world: World) -> str:
 
 
 def activating(world: World) -> World:
+    """Mark the world as broken if the restored state is not ready to be activated."""
     needed = (*BEFORE_ACTIVATION, "take over") if world.first else BEFORE_ACTIVATION
     return world._replace(broken=_wrong(world, needed, "activated"))
 
 
 def _wrong(world: World, needed: tuple[str, ...], done: str) -> str:
+    """Return why it is wrong to be `done`, such as a missing action of `needed`, or ""."""
     missing = [action for action in needed if action not in world.facts]
     if missing:
         return f"{done} without {missing[0]!r}"
@@ -252,6 +262,7 @@ def end(world: World, *, restoring: bool, faultless: bool) -> str:
 
 
 def _end_of_save(world: World) -> str:
+    """Return how a save's final state contradicts what happened, or ""."""
     published = world.folder == PUBLISHED
     match world.state:
         case "resumed" | "release_pending" | "published":
@@ -271,6 +282,7 @@ def _end_of_save(world: World) -> str:
 
 
 def _end_of_pause(world: World) -> str:
+    """Return how a pause's final state contradicts what happened, or ""."""
     if (world.state == "aborted") != (WENT_WRONG in world.facts):
         return "U4: the outcome does not say whether something went wrong"
     if world.state == "aborted":
@@ -285,6 +297,7 @@ def _end_of_pause(world: World) -> str:
 
 
 def _end_of_abort(world: World) -> str:
+    """Return how an aborted save's final state contradicts what happened, or ""."""
     if world.folder == PUBLISHED or world.renaming:
         return "S1: the folder is, or may become, published"
     if WENT_WRONG not in world.facts:
@@ -299,6 +312,7 @@ def _end_of_abort(world: World) -> str:
 
 
 def _end_of_restore(world: World) -> str:
+    """Return how a restore's final state contradicts what happened, or ""."""
     if world.state == OUT_OF_HAND:
         return "R8: over, and nobody has the token"
     if world.state == "failed":

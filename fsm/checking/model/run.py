@@ -60,12 +60,15 @@ class Run(Firing):
         self.faults = faults
 
     def start(self) -> World:
+        """Return the initial state, a fresh run with an empty journal."""
         return self._begin(0, self.faults)
 
     def canonical(self, world: World) -> World:
+        """Return the world unchanged, since this model has no symmetric states."""
         return world
 
     def ended(self, world: World) -> bool:
+        """Return whether the run's caller has received a result or a refusal."""
         return bool(world.answer)
 
     def problem(self, world: World) -> str:
@@ -86,6 +89,7 @@ class Run(Firing):
         return ""
 
     def moves(self, world: World) -> Iterator[Move]:
+        """Yield every possible next move, as its description and the resulting state."""
         if world.answer:
             for event in self.table.events:
                 yield f"{event} comes late", self._fire(world, event)
@@ -109,6 +113,7 @@ class Run(Firing):
     # -- the run -------------------------------------------------------------------------------
 
     def _tasks(self, world: World) -> Iterator[Move]:
+        """Yield the moves in which the run's asyncio tasks execute or become idle."""
         if world.ready:
             yield "a task of it makes another one ready", self._stir(world)
             returned = world.heard >= MAY_RETURN_AFTER
@@ -124,9 +129,11 @@ class Run(Firing):
             yield "it rests", self._hears(live, new=True) if hears else live
 
     def _caught_up(self, world: World) -> World:
+        """Return the world after the run has finished replaying its journal."""
         return self._fire(world, run.CATCH_UP)._replace(caught_up=True)
 
     def _hears(self, world: World, *, new: bool = False) -> World:
+        """Deliver the next recorded event to the run, or a `new` one that is recorded now."""
         recorded, heard = world.recorded + new, world.heard + 1
         told = world._replace(recorded=recorded, heard=heard, arrived=world.arrived and not new)
         return self._stir(told)._replace(ready=True)
@@ -134,6 +141,7 @@ class Run(Firing):
     # -- outside events ------------------------------------------------------------------------
 
     def _surroundings(self, world: World) -> Iterator[Move]:
+        """Yield the outside moves: an event arrives, or the server pauses, resumes or saves."""
         if world.heard < world.recorded:
             if not world.looking:
                 yield "what came next is there", self._stir(world)
@@ -156,6 +164,7 @@ class Run(Firing):
         return stirred._replace(looking=world.looking or stirred.state != world.state)
 
     def _fire(self, world: World, event: str) -> World:
+        """Take the event's transition, or mark the world as broken if there is none."""
         row = self.fire(world.state, event)
         if row is None:
             return world._replace(broken=f"RUN has no row for {event!r} in {world.state!r}")

@@ -65,14 +65,17 @@ class Server(NamedTuple):
 
     @property
     def closed(self) -> bool:
+        """Whether the server is up, but accepts no new work."""
         return self.phase not in (hold.OPEN, DOWN)
 
     def without(self, message: str) -> Server:
+        """Return the server with one copy of this message no longer in flight."""
         box = list(self.box)
         box.remove(message)
         return self._replace(box=tuple(box))
 
     def sent(self, message: str) -> Server:
+        """Return the server with this message in flight to it."""
         return self._replace(box=tuple(sorted((*self.box, message))))
 
 
@@ -101,11 +104,13 @@ class Gate(Firing):
         return self._perform(admitted, message)
 
     def lapse(self, server: Server) -> Server:
+        """Return the server after its lease has expired, which reopens it."""
         return self._fire(server, hold.LAPSE)._replace(ended=hold.LAPSE)
 
     # -- fencing (H1) --------------------------------------------------------------------------
 
     def _admit(self, server: Server, message: str) -> Server | None:
+        """Return the server with the message's fencing token applied, or None if it is stale."""
         fence = NEWER if message == TAKE else OURS
         if fence > server.fence:
             if server.fence != UNKNOWN:
@@ -137,6 +142,7 @@ class Gate(Firing):
         return after, True
 
     def _is_misplaced(self, server: Server, message: str) -> bool:
+        """Return whether the server's current phase does not accept this message."""
         guard = Guard.PHASE
         if message == "activate":
             message, guard = ("resume", guard) if server.active else (message, Guard.ONLY_STAGED)
@@ -144,22 +150,26 @@ class Gate(Firing):
         return guard in self._guards and server.phase not in taken_in
 
     def _drain(self, server: Server) -> tuple[Server, bool]:
+        """Finish the work in flight, and return the server and whether it accepts the drain."""
         if server.phase in hold.STOPPING:
             return self._fire(server, hold.QUIET)._replace(still=True), True
         return server, server.phase in self._messages["drain"].taken_in
 
     def _written(self, server: Server) -> tuple[Server, bool]:
+        """Finish a commit, and return the server and whether the commit succeeded."""
         stands = server.fence == OURS and not server.ended and server.closed
         if Guard.MUST_STAND in self._guards and not stands:
             return server, False
         return self._fire(server, hold.COMMIT)._replace(part=True), True
 
     def _stands(self, server: Server) -> bool:
+        """Return whether the server is still paused in the expected phase, and unchanged."""
         finished = server.phase in self.finished
         moved = not server.still and server.closed and Guard.CHECK_MOVED in self._guards
         return (finished or Guard.CHECK_PHASE not in self._guards) and not moved
 
     def _fire(self, server: Server, event: str) -> Server:
+        """Take the event's transition, or raise `Broken` if the table has none."""
         row = self.fire(server.phase, event)
         if row is None:
             raise Broken(f"HOLD has no row for {event!r} in {server.phase!r}")
@@ -167,6 +177,7 @@ class Gate(Firing):
 
 
 def _is_refused(server: Server, message: str) -> bool:
+    """Return whether a server whose hold has already ended rejects this message."""
     if message not in RELEASES:
         return True
     event = hold.RESUME if message == "activate" else message

@@ -90,15 +90,15 @@ must_know(SAVE_PROGRAMS, (*SAVES, PAUSE))
 must_know(RESTORE_PROGRAMS, RESTORES)
 
 
-def _of(programs: Programs, *steps: str) -> tuple[str, ...]:
+def _actions_of(programs: Programs, *steps: str) -> tuple[str, ...]:
     return tuple(action for step in steps for action in programs[step])
 
 
 # What must have been done before the block of a pause (U1), before the rename, and before anything
 # is activated (R1).
-BEFORE_BLOCK = _of(SAVE_PROGRAMS, "pause", "prepare", "drain")
-BEFORE_PUBLISH = _of(SAVE_PROGRAMS, "pause", "prepare", "drain", "commit", "cut", "seal")
-BEFORE_ACTIVATION = _of(
+BEFORE_BLOCK = _actions_of(SAVE_PROGRAMS, "pause", "prepare", "drain")
+BEFORE_PUBLISH = _actions_of(SAVE_PROGRAMS, "pause", "prepare", "drain", "commit", "cut", "seal")
+BEFORE_ACTIVATION = _actions_of(
     RESTORE_PROGRAMS, "discover", "fence", "load_data_plane", "restore_gym", "load_controller"
 )
 # After the cut, the parts describe one instant, so a lost hold can no longer spoil them (S4).

@@ -52,6 +52,7 @@ class World(NamedTuple):
 
 
 def with_server(world: World, number: int, server: Server) -> World:
+    """Return the world with the server at index `number` replaced."""
     servers = world.servers
     return world._replace(servers=(*servers[:number], server, *servers[number + 1 :]))
 
