@@ -36,10 +36,12 @@ class BaseDraft(ABC):
         self._closed = False
 
     @abstractmethod
-    def part(self, folder: str) -> PartWriter: ...
+    def part(self, folder: str) -> PartWriter:
+        """Return a writer for a participant's folder in this snapshot."""
 
     @abstractmethod
-    def precopy(self, folder: str) -> PartWriter: ...
+    def precopy(self, folder: str) -> PartWriter:
+        """Return a writer for records that are written ahead, before rollouts pause."""
 
     @abstractmethod
     def found(self) -> dict[str, int]:
@@ -51,14 +53,17 @@ class BaseDraft(ABC):
 
     @property
     def id(self) -> str:
+        """The id that the snapshot will have once it is published."""
         return names.snapshot_name(self.fence)
 
     @property
     def files(self) -> tuple[FileEntry, ...]:
+        """The files registered so far, sorted by path."""
         return tuple(self._files[path] for path in sorted(self._files))
 
     @property
     def size_bytes(self) -> int:
+        """The total size of the files registered so far."""
         return sum(entry.size_bytes for entry in self._files.values())
 
     def note(self, files: tuple[FileEntry, ...]) -> None:
@@ -81,6 +86,7 @@ class BaseDraft(ABC):
         self._writing.append(folder)
 
     def end_part(self, folder: str) -> None:
+        """Mark a participant's folder as no longer being written."""
         self._writing.remove(folder)
 
     def close(self) -> None:

@@ -22,7 +22,9 @@ class RootBackend(Protocol):
     """The operations that each storage backend implements for `BaseRoot`."""
 
     @property
-    def taken(self) -> bool: ...
+    def taken(self) -> bool:
+        """Whether this process holds the writer's lock."""
+
     def _take_lock(self) -> None:
         """Take the writer's lock, or raise BlockingIOError naming its holder."""
 
@@ -35,10 +37,18 @@ class RootBackend(Protocol):
     def _begin_incarnation(self) -> None:
         """Increment the incarnation, and delete unpublished folders."""
 
-    def raise_incarnation(self) -> None: ...
-    def newest_incarnation(self) -> int: ...
-    def snapshots(self) -> list[str]: ...
-    def records(self) -> list[Record]: ...
+    def raise_incarnation(self) -> None:
+        """Take and record the next incarnation, the number that counts trainer starts."""
+
+    def newest_incarnation(self) -> int:
+        """Return the highest incarnation that any process has begun on this root."""
+
+    def snapshots(self) -> list[str]:
+        """Return the ids of all published snapshots."""
+
+    def records(self) -> list[Record]:
+        """Return the lineage records, which say what each trainer start continued from."""
+
     def record(self, sequence: int, restored: str | None, *, on_purpose: bool = False) -> None:
         """Durably record that, from `sequence` on, this incarnation continues from `restored`."""
 
@@ -51,7 +61,9 @@ class RootBackend(Protocol):
     def check(self, manifest: Manifest) -> None:
         """Verify all of the snapshot's files. Raises `SnapshotRejected` or OSError."""
 
-    def saved(self, manifest: Manifest) -> SavedSnapshot: ...
+    def saved(self, manifest: Manifest) -> SavedSnapshot:
+        """Return a reader for the verified snapshot that has this manifest."""
+
     def put_aside(self, rejected: Sequence[SnapshotRejected]) -> None:
         """Log the rejected snapshots, and exclude them from later restores."""
 
@@ -98,6 +110,7 @@ class BaseRoot(RootBackend):
         return self._own(lambda: self._go_on_in(fence))
 
     def _own(self, then: Callable[[], None]) -> list[str]:
+        """Lock and prepare the root, call `then`, and return the ids that `take` returns."""
         self._take_lock()
         with self.or_released():
             self._prepare()
@@ -114,6 +127,7 @@ class BaseRoot(RootBackend):
             raise
 
     def _go_on_in(self, fence: Fence) -> None:
+        """Adopt the incarnation of `fence`, or raise ValueError if its restore is outdated."""
         done = [record.at for record in self.records()]
         done += [names.order_of(snapshot) for snapshot in self.snapshots()]
         check_take_over(fence, self.uuid, self.newest_incarnation(), done)

@@ -86,6 +86,7 @@ class BaseStore(Store, Generic[D]):
         await self._run(self._open)
 
     def _open(self) -> None:
+        """Lock the root and begin a new incarnation. This is the blocking part of `open`."""
         self._begin_after(0, self._root.take())
 
     async def take_over(self, fence: Fence, snapshot: str | None) -> SavedSnapshot | None:
@@ -106,6 +107,7 @@ class BaseStore(Store, Generic[D]):
         return await self._run(self._take_over, fence, snapshot)
 
     def _take_over(self, fence: Fence, snapshot: str | None) -> SavedSnapshot | None:
+        """Lock the root to finish another process's restore, and return its snapshot."""
         self._begin_after(fence.sequence, self._root.take_over(fence))
         if snapshot is None:
             return None
@@ -113,6 +115,7 @@ class BaseStore(Store, Generic[D]):
             return self._root.saved(self._root.manifest(names.id_of(snapshot, self._root.path)))
 
     def _begin_after(self, sequence: int, at_open: list[str]) -> None:
+        """Reset the state to continue after `sequence`, with `at_open` as the known ids."""
         # The root was fsynced after these snapshots appeared, so they are durable.
         self._at_open = at_open
         self._sequence, self._parent = sequence, None
@@ -167,6 +170,7 @@ class BaseStore(Store, Generic[D]):
         return await self._run(self._begin, fence)
 
     def _begin(self, fence: Fence) -> D:
+        """Create a draft, or raise ValueError if an existing snapshot was not restored."""
         if not self._goes_on:
             if self._at_open:
                 raise ValueError(
@@ -197,6 +201,7 @@ class BaseStore(Store, Generic[D]):
             raise
 
     def _seal(self, draft: D, body: Mapping[str, Any]) -> None:
+        """Check the draft's files, write its manifest, and record the manifest's digest."""
         draft.check_found()
         data = to_publish(draft.manifest(body, self._parent), self._root.key)
         draft.write_manifest(data)
@@ -226,6 +231,7 @@ class BaseStore(Store, Generic[D]):
         return await asyncio.shield(own.publishing)
 
     async def _publish(self, draft: D) -> Publication:
+        """Publish the draft and, if that succeeds, make it the next snapshot's parent."""
         self._last_publish = draft.id
         publication = await self._rename(draft)
         if draft.fence.incarnation != self.incarnation:
@@ -242,6 +248,7 @@ class BaseStore(Store, Generic[D]):
         await self._run(self._discard, self._own(draft))
 
     def _discard(self, draft: D) -> None:
+        """Delete the draft's folder, so that it can no longer be published."""
         self._root.claim(draft.name)
 
     # -- restore -------------------------------------------------------------------------------
@@ -276,6 +283,7 @@ class BaseStore(Store, Generic[D]):
         return await self._run(self._newest, topology, formats, if_bad, wanted)
 
     def _id_of(self, snapshot: str) -> str:
+        """Return the full id for an id or a path, or raise `SnapshotRejected`."""
         try:
             return names.id_of(snapshot, self._root.path)
         except ValueError as error:
@@ -284,7 +292,10 @@ class BaseStore(Store, Generic[D]):
     def _newest(
         self, topology: Mapping[str, Any], formats: Mapping[str, int], if_bad: str, wanted: Wanted
     ) -> SavedSnapshot | None:
+        """Return the newest wanted snapshot that verifies, and set rejected ones aside."""
+
         def verified(snapshot: str) -> SavedSnapshot:
+            """Return a reader for the snapshot, or raise `SnapshotRejected` if it is unusable."""
             # Cheap checks first: another job's snapshot is refused without reading its bytes.
             manifest = self._root.manifest(snapshot)
             check_fit(manifest, self._root.uuid, topology, formats)
@@ -315,6 +326,7 @@ class BaseStore(Store, Generic[D]):
         return await self.fence()
 
     def _begin_restore(self, chosen: str | None) -> None:
+        """Switch to an unused incarnation, and record the explicitly chosen snapshot, if any."""
         newest, parent = next(iter(self._root.eligible()), None), self._parent
         if newest is not None and newest == self._last_publish:
             parent = newest  # Its rename happened, even if `publish` has not returned yet (S2).
@@ -339,6 +351,7 @@ class BaseStore(Store, Generic[D]):
             await self._run(self._withdraw, before)
 
     def _withdraw(self, before: Before) -> None:
+        """Return to the state `before` a restore that was rolled back."""
         # `restored` may have taken effect although its caller was cancelled, so undo that too.
         recorded, self._goes_on = self._goes_on, before.goes_on
         self._sequence += 1
@@ -359,6 +372,7 @@ class BaseStore(Store, Generic[D]):
         await self._run(self._restored, snapshot.id if snapshot else None, self._sequence)
 
     def _restored(self, snapshot: str | None, sequence: int) -> None:
+        """Record which snapshot this incarnation continues from, and allow saves."""
         self._root.record(sequence, snapshot)
         self._parent, self._goes_on = snapshot, True
 
@@ -369,6 +383,7 @@ class BaseStore(Store, Generic[D]):
         return await self._run(self._anchor_steps)
 
     def _anchor_steps(self) -> list[int]:
+        """Return the sorted trainer steps of the readable snapshots on the current line."""
         steps = set[int | None]()
         for snapshot in self._root.eligible():
             with contextlib.suppress(OSError, SnapshotRejected):  # no restore could use it
@@ -398,6 +413,7 @@ class BaseStore(Store, Generic[D]):
         await self._run(self._prune, kept_anchors or frozenset(), keep)
 
     def _prune(self, kept_anchors: frozenset[int], keep: int) -> None:
+        """Delete old snapshots, except the latest `keep` and the newest of each kept step."""
         newest = self._durable or self._whole_at_open()
         eligible = self._root.eligible()
         old = surplus(eligible, newest, keep, kept_anchors, self._anchor_step)
@@ -419,9 +435,11 @@ class BaseStore(Store, Generic[D]):
         return self._durable
 
     def _anchor(self, snapshot: str) -> Anchor | None:
+        """Read which trainer checkpoint a snapshot belongs to, if any."""
         return self._root.manifest(snapshot).anchor
 
     def _anchor_step(self, snapshot: str) -> int | None:
+        """Read the training step of the checkpoint that a snapshot belongs to, if any."""
         anchor = self._anchor(snapshot)
         return anchor.step if anchor else None
 

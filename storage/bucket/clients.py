@@ -68,10 +68,12 @@ def without_bulk_delete(store: ObjectStore) -> ObjectStore:
 
 
 def _variable(*names: str) -> str:
+    """Return the first non-empty value of these environment variables, or ""."""
     return next(filter(None, map(os.environ.get, names)), "")
 
 
 def _has_profile() -> bool:
+    """Return whether an AWS profile is selected, or an AWS configuration file exists."""
     files = [os.path.expanduser(_variable(name) or default) for name, default in _FILES.items()]
     return bool(_variable("AWS_PROFILE", "AWS_DEFAULT_PROFILE")) or any(map(os.path.exists, files))
 
@@ -131,6 +133,7 @@ def _warn_of_decorated_keys(profile: dict[str, Any]) -> None:
 
 
 def _credentials(session: Session) -> S3Credential:
+    """Return botocore's current credentials in obstore's format, or raise LookupError."""
     found = session.get_credentials()
     if found is None:
         raise LookupError("no credentials were found")

@@ -64,6 +64,7 @@ class Bucket:
 
     @property
     def is_remote(self) -> bool:
+        """Whether the store is neither a local folder nor in memory."""
         return not isinstance(self._store, LocalStore | MemoryStore)
 
     def replace(self, name: str, data: bytes) -> None:
@@ -114,6 +115,7 @@ class Bucket:
             raise self._no_conditions("it took a second put of the same object")
 
     def _put_if_absent(self, name: str, data: bytes, *, retry: bool = True) -> bool:
+        """Send a create-only put, and return False if the store reports a conflict."""
         with self._step("create", name):
             try:
                 obstore.put(self._store, name, data, mode="create")
@@ -129,6 +131,7 @@ class Bucket:
         return True
 
     def _no_conditions(self, evidence: str) -> OSError:
+        """Return the error for a store that does not honour conditional puts."""
         why = (
             f"this store does not honour conditional puts (If-None-Match), on which the safety of "
             f"snapshots rests: {evidence}; upgrade it, move the prefix to a store that does, or "
@@ -198,13 +201,13 @@ class Bucket:
                 yield self._begin(name, size_bytes)
                 return
             pieces = [
-                partial(self._piece, name, begin, min(begin + PIECE_BYTES, size_bytes))
+                partial(self._read_range, name, begin, min(begin + PIECE_BYTES, size_bytes))
                 for begin in range(0, size_bytes, PIECE_BYTES)
             ]
             for first in range(0, len(pieces), _WINDOW):
                 yield from run_parallel(pieces[first : first + _WINDOW])
 
-    def _piece(self, name: str, begin: int, end: int) -> bytes:
+    def _read_range(self, name: str, begin: int, end: int) -> bytes:
         return bytes(obstore.get_range(self._store, name, start=begin, end=end))
 
     def delete(self, names: Iterable[str]) -> None:
@@ -220,6 +223,7 @@ class Bucket:
             self._delete_each(gone)
 
     def _delete_each(self, names: list[str]) -> None:
+        """Delete objects with one request each. Raises OSError if any may remain."""
         errors, left = list[OSError](), len(names)
 
         def delete(name: str) -> bool:

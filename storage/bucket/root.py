@@ -48,6 +48,7 @@ def commit_of(snapshot: str) -> str:
 
 
 def _data_of(incarnation: int, entry: FileEntry) -> str:
+    """Return the name of the object that holds a snapshot file's content."""
     return f"data/{incarnation:06}/{entry.sha256}"
 
 
@@ -66,9 +67,11 @@ class BucketRoot(Root):
 
     @property
     def name(self) -> str:
+        """The bucket's name in messages, such as its URL without credentials."""
         return self.bucket.name
 
     def _other_writers(self) -> str | None:
+        """Describe who besides the owner can write snapshots, for a warning, or return None."""
         if self.bucket.is_remote:
             return "anyone who can write to the bucket"
         return super()._other_writers()
@@ -76,6 +79,7 @@ class BucketRoot(Root):
     # -- a mistaken URL (F5.6) -----------------------------------------------------------------
 
     def _root_near(self) -> str | None:
+        """Return the URL of a root below this one, which the user may have meant, or None."""
         with contextlib.suppress(OSError):
             if below := root_below(self.bucket.children, _MAX_LISTINGS):
                 return f"{self.name.rstrip('/')}/{below}"
@@ -108,6 +112,7 @@ class BucketRoot(Root):
             raise BlockingIOError(errno.EAGAIN, "a trainer wrote here in the meantime", self.name)
 
     def replace_manifest(self, snapshot: str, data: bytes) -> None:
+        """Overwrite a snapshot's manifest in the bucket, and then in the local copy."""
         self.bucket.replace(commit_of(snapshot), data)
         super().replace_manifest(snapshot, data)
 
@@ -130,6 +135,7 @@ class BucketRoot(Root):
         self._identify()
 
     def _identity(self) -> bytes:
+        """Return the bucket's `root.json`, or raise FileNotFoundError with a hint."""
         if (identity := self.bucket.read("root.json")) is None:
             other = self._root_near()
             hint = f"{other} is one" if other else self._mistake() or "check the URL"
@@ -150,12 +156,14 @@ class BucketRoot(Root):
         run_parallel([partial(self._pull_manifest, snapshot) for snapshot in new])
 
     def _has(self, snapshot: str) -> bool:
+        """Return whether the local copy has a folder for this snapshot."""
         return durable.exists(self.path / snapshot)
 
     def is_published(self, snapshot: str) -> bool:
         return self.bucket.read(commit_of(snapshot)) is not None
 
     def _pull_lineage(self) -> None:
+        """Download the files in `lineage` that the local copy lacks."""
         here, there = set(durable.names_in(self._lineage)), self.bucket.names("lineage")
 
         def pull(name: str) -> None:
@@ -167,6 +175,7 @@ class BucketRoot(Root):
         run_parallel([partial(pull, name) for name in new])
 
     def _pull_manifest(self, snapshot: str) -> None:
+        """Create a local folder for the snapshot that holds only its downloaded manifest."""
         data = self.bucket.read(commit_of(snapshot))
         if data:
             folder = self._draft(Fence(self.uuid, *names.order_of(snapshot)))
@@ -174,6 +183,7 @@ class BucketRoot(Root):
             durable.rename_noreplace(folder, self.path / snapshot)
 
     def _draft(self, fence: Fence) -> Path:
+        """Create an unpublished local folder for the snapshot of `fence`, and return its path."""
         folder = self.path / names.draft_name(fence)
         durable.make_directory(folder, self.modes.directory)
         return folder
@@ -190,6 +200,7 @@ class BucketRoot(Root):
         self.bucket.check_conditions("root.json", identity)
 
     def _begin_incarnation(self) -> None:
+        """Begin an incarnation, and raise OSError if the bucket does not list it at once."""
         super()._begin_incarnation()
         if incarnation_name(self.incarnation) not in self.bucket.names("lineage"):
             why = (
@@ -199,6 +210,7 @@ class BucketRoot(Root):
             raise OSError(errno.EOPNOTSUPP, why, self.bucket.name)
 
     def _identify(self) -> None:
+        """Check that the local folder is this bucket's copy, and bring its metadata up to date."""
         self._let_go = False
         file = self.path / "root.json"
         if durable.exists(file) and not (durable.status_of(file).st_size or self.snapshots()):
@@ -226,12 +238,14 @@ class BucketRoot(Root):
         return self._identity()
 
     def _enter(self, name: str, data: bytes = b"") -> None:
+        """Add a file to `lineage` in the bucket, then locally. A lost race is BlockingIOError."""
         if not self.bucket.create(f"lineage/{name}", data or self._me):
             why = "another controller begins at the same time: start one of them again"
             raise BlockingIOError(errno.EAGAIN, why, self.bucket.name)
         super()._enter(name, data)
 
     def newest_incarnation(self) -> int:
+        """Return the highest incarnation that any process has recorded in the bucket."""
         self._pull_lineage()
         return super().newest_incarnation()
 
@@ -247,6 +261,7 @@ class BucketRoot(Root):
             log.warning("%s", error)
 
     def release(self) -> None:
+        """Stop the downloads in flight, and release the local folder's lock."""
         self._let_go = True  # Downloads in flight stop at their next piece.
         super().release()
 
@@ -277,6 +292,7 @@ class BucketRoot(Root):
             raise
 
     def _fetch(self, folder: str, manifest: Manifest, entry: FileEntry) -> None:
+        """Download one file into `folder`. Raises `SnapshotRejected` if it is missing or wrong."""
         *above, name = entry.path.split("/")
         if {"", ".", ".."} & {*above, name} or "\0" in entry.path:
             raise SnapshotRejected(manifest.id, repr(entry.path), "not a path in a snapshot")
@@ -313,6 +329,7 @@ class BucketRoot(Root):
         self._uploaded |= new
 
     def _upload(self, draft: FolderDraft, name: str, entry: FileEntry) -> None:
+        """Upload one file as the object `name`. Any error marks the draft as failed."""
         try:
             self.bucket.upload(name, entry.size_bytes, self._content(draft, entry))
         except BaseException as error:
@@ -321,6 +338,7 @@ class BucketRoot(Root):
             raise
 
     def _content(self, draft: FolderDraft, entry: FileEntry) -> Iterator[bytes]:
+        """Yield a draft file's bytes. Raises OSError for a wrong digest or a failed draft."""
         try:
             for piece in checked(self.path, draft.name, entry):
                 draft.check_whole()  # Stop once the draft has failed.

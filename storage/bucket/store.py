@@ -42,18 +42,21 @@ class BucketPublisher(Publisher):
     bucket: Bucket
 
     def _move(self, draft: FolderDraft) -> None:
+        """Publish the snapshot by putting its manifest into the bucket, unless one is there."""
         manifest = durable.read_file(draft.path / names.MANIFEST, LIMIT_BYTES)
         if hashlib.sha256(manifest).hexdigest() != draft.digest:
             raise OSError(errno.EIO, "not the manifest that was written", str(draft.path))
         self.bucket.create(commit_of(draft.id), manifest)
 
     def _claim(self, draft: FolderDraft) -> bool:
+        """Block publishing with an empty commit object, or return False if that is too late."""
         won = self.bucket.create(commit_of(draft.id), b"")
         if won:
             self.root.claim(draft.name)
         return won
 
     def _is_there(self, draft: FolderDraft) -> bool:
+        """Return whether the bucket holds this draft's manifest as its commit object."""
         data = self.bucket.read(commit_of(draft.id))
         return data is not None and hashlib.sha256(data).hexdigest() == draft.digest
 
@@ -122,6 +125,7 @@ class BucketStore(FolderStore):
         self._root.uploaded(new)
 
     def _take_over(self, fence: Fence, snapshot: str | None) -> SavedSnapshot | None:
+        """Continue another process's restore, downloading its snapshot if it is not here."""
         saved = super()._take_over(fence, snapshot)
         if saved is not None:
             # The process that began the restore may have used another disk.
@@ -130,6 +134,7 @@ class BucketStore(FolderStore):
         return saved
 
     def _prune(self, kept_anchors: frozenset[int], keep: int) -> None:
+        """Delete old snapshots, and then the data objects that no manifest references."""
         self._root.check_newest()
         self._root.pull()
         super()._prune(kept_anchors, keep)

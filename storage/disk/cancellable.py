@@ -31,7 +31,7 @@ class CancellableLock:
     def cancel(self) -> None:
         """Let the operation in flight finish, and refuse all later ones."""
         self._cancelled = True
-        self._let_go_if_idle()
+        self._clean_up_if_cancelled_and_idle()
 
     def idle(self, within_s: float) -> bool:
         """Wait until the lock is free, and return False on a timeout."""
@@ -50,9 +50,9 @@ class CancellableLock:
 
     def __exit__(self, *_: object) -> None:
         self._work.release()
-        self._let_go_if_idle()
+        self._clean_up_if_cancelled_and_idle()
 
-    def _let_go_if_idle(self) -> None:
+    def _clean_up_if_cancelled_and_idle(self) -> None:
         # `cancel` sets the flag before it tries the lock, and a worker checks the flag after it
         # releases the lock. So at least one of them calls `let_go`.
         if self._cancelled and self._work.acquire(blocking=False):

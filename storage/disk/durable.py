@@ -65,6 +65,7 @@ def step(what: str, path: object) -> Iterator[None]:
 
 @contextlib.contextmanager
 def _ignoring(codes: tuple[int, ...]) -> Iterator[None]:
+    """Suppress an OSError whose errno is in `codes`."""
     try:
         yield
     except OSError as error:
@@ -87,6 +88,7 @@ def make_directory(path: Path, mode: int = 0o700) -> None:
 
 
 def _make(path: Path | str, mode: int, directory_fd: int | None = None) -> None:
+    """Create a directory with exactly this mode, ignoring the umask."""
     os.mkdir(path, mode & 0o777, dir_fd=directory_fd)
     with opened(os.open(path, DIRECTORY, dir_fd=directory_fd)) as fd:
         set_mode_of(fd, mode)
@@ -124,6 +126,7 @@ def set_mode_of(fd: int, mode: int) -> None:
 
 
 def names_in(path: Path) -> list[str]:
+    """Return the sorted names of a directory's entries."""
     with step("list directory", path):
         return sorted(os.listdir(path))
 
@@ -175,6 +178,7 @@ def open_below(root: Path, parts: tuple[str, ...], *, make_from: int | None = No
 
 
 def _open_below(root: Path, parts: tuple[str, ...], make_from: int | None) -> int:
+    """Make one attempt at `open_below`, and return the directory's descriptor."""
     mode = None  # Read only once, because a directory still being created has the wrong mode.
     with step("open directory", root):
         fd = os.open(root, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)

@@ -39,6 +39,7 @@ def run_parallel(syncs: Sequence[Callable[[], T]]) -> list[T]:
     places = threading.Semaphore(MAX_THREADS)
 
     def in_its_place(sync: Callable[[], T]) -> T:
+        """Run the call, then free its slot for the next thread."""
         try:
             return sync()
         finally:

@@ -51,6 +51,7 @@ def unexpanded(text: str) -> str | None:
 
 
 def _mistake(text: str) -> str | None:
+    """Return why the text is probably not the intended path, such as a URL, or None."""
     if is_url(text):
         return (
             f"{redacted_url(text)} is a URL, not a path: a bucket needs "

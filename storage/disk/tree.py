@@ -96,6 +96,7 @@ def _walk(
 def _below(
     path: Path, fd: int, levels: int, *, strict: bool
 ) -> Iterator[tuple[list[tuple[Path, int]], Path, int]]:
+    """Recurse for `_walk` from the open directory `fd`, at most `levels` deep."""
     if not levels:
         raise OSError(errno.ELOOP, f"folders are nested more than {MAX_LEVELS} deep", str(path))
     files: list[tuple[Path, int]] = []

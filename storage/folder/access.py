@@ -46,7 +46,10 @@ def whose(root: os.stat_result, uid: int) -> str:
     if root.st_uid == uid:
         return ""
     mode = stat.S_IMODE(root.st_mode)
-    return f"of {_user(root.st_uid)}, mode {mode:04o}, and this process is of {_user(uid)}"
+    return (
+        f"of {_describe_user(root.st_uid)}, mode {mode:04o}, "
+        f"and this process is of {_describe_user(uid)}"
+    )
 
 
 def misgivings(root: os.stat_result, access: Access, uid: int) -> list[str]:
@@ -71,7 +74,7 @@ def misgivings(root: os.stat_result, access: Access, uid: int) -> list[str]:
         )
         said.append(
             f"access={access!r}, but the root itself is mode {stat.S_IMODE(root.st_mode):04o}, "
-            f"group {_group(root.st_gid)}: chmod g+{bits} it, if that is the team's group"
+            f"group {_describe_group(root.st_gid)}: chmod g+{bits} it, if that is the team's group"
         )
     return said
 
@@ -84,10 +87,12 @@ def access_of(root: Path) -> Access:
 
 
 def sign_command(root: Path | str) -> str:
+    """Return the shell command that signs the root's snapshots."""
     return f"quiesce sign {shlex.quote(str(root))}"
 
 
 def how_to_sign(root: Path | str) -> str:
+    """Return advice on signing the root's snapshots, for use in a message."""
     return f"set QUIESCE_KEY_FILE and run: {sign_command(root)}"
 
 
@@ -142,14 +147,14 @@ def _is_of_one(status: os.stat_result) -> bool:
     return group.gr_name == owner and {owner}.issuperset(group.gr_mem)
 
 
-def _user(uid: int) -> str:
+def _describe_user(uid: int) -> str:
     try:
         return f"{pwd.getpwuid(uid).pw_name} (uid {uid})"
     except KeyError:
         return f"uid {uid}"
 
 
-def _group(gid: int) -> str:
+def _describe_group(gid: int) -> str:
     try:
         return f"{grp.getgrgid(gid).gr_name} (gid {gid})"
     except KeyError:

@@ -113,10 +113,12 @@ def read_catalog(path: Path, key: bytes | None = None) -> Catalog:
 
 
 def utc(seconds: float) -> str:
+    """Format seconds since the epoch as an ISO 8601 time in UTC."""
     return datetime.fromtimestamp(seconds, UTC).isoformat(timespec="seconds")
 
 
 def _left(by: Record | None) -> Abandonment:
+    """Return why and when a snapshot was abandoned, given the lineage record that did it."""
     if by is None:
         return Abandonment(AbandonReason.UNKNOWN)
     if by.on_purpose:

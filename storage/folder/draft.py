@@ -44,15 +44,19 @@ class FolderDraft(BaseDraft):
         return self.root / self.name
 
     def part(self, folder: str) -> FolderPart:
+        """Return a writer for a participant's folder in this snapshot."""
         return FolderPart(self, folder)
 
     def precopy(self, folder: str) -> FolderPart:
+        """Return a writer for records that are written ahead, before rollouts pause."""
         return _FolderPrecopy(self, folder)
 
     def found(self) -> dict[str, int]:
+        """Return the size in bytes of each file that is on disk, by path."""
         return tree.files_below(self.path)
 
     def write_manifest(self, data: bytes) -> None:
+        """Write the manifest, then fsync all directories of the draft."""
         durable.write_file(self.path / names.MANIFEST, data)
         durable.point("manifest_written")
         tree.fsync_tree(self.path)
@@ -76,6 +80,7 @@ class FolderPart(PartFolder):
     def keyed(
         self, name: str, versions: Mapping[str, Any], restored: RestoredRecords | None = None
     ) -> tuple[list[str], Callable[[str, Any], None]]:
+        """Return the keys of the records that need writing, and a function that writes one."""
         if len(self._logs) == MAX_LOGS:
             return self._unshared(name, versions)
         self._draft.carried.add(place := f"{self._part}/{name}")
@@ -97,10 +102,12 @@ class FolderPart(PartFolder):
     def _unshared(
         self, name: str, versions: Mapping[str, Any]
     ) -> tuple[list[str], Callable[[str, Any], None]]:
+        """Do as `keyed`, but request every record and write them to one plain file."""
         append = self.records(name)
         return list(versions), lambda _, record: append(record)
 
     def _begin_segment(self, log: Log) -> Writing:
+        """Start a new file for the log's changed records, and return its writer."""
         self._writing[log] = writing = log.writing(self.unnamed())
         if self._given_up:  # `_abandon` may have run meanwhile and missed this segment.
             writing.drop()
@@ -124,6 +131,7 @@ class FolderPart(PartFolder):
             self._draft.end_part(self._part)
 
     async def _end(self, error: BaseException | None) -> None:
+        """Fsync and register the part's files, or fail the draft after an error."""
         if error is not None:
             self._give_up(f"writing {self.path.name} ended with {error!r}")
             return
@@ -134,6 +142,7 @@ class FolderPart(PartFolder):
             raise
 
     def finish(self) -> tuple[FileEntry, ...]:
+        """Link the shared record files into the part, fsync it, and return its entries."""
         self._end_segments()
         for log in self._logs:
             log.carry(self)
@@ -144,10 +153,12 @@ class FolderPart(PartFolder):
         return files
 
     def _end_segments(self) -> None:
+        """Fsync the new record files, and add them to their logs."""
         run_all([writing.end for writing in self._writing.values()])
         self._writing.clear()  # Dropping the last reference closes the files.
 
     def _give_up(self, why: str) -> None:
+        """Mark the whole draft as failed, and stop writing this part."""
         self._draft.fail(why)
         self._abandon()
 
@@ -161,6 +172,7 @@ class FolderPart(PartFolder):
         asyncio.get_running_loop().run_in_executor(DAEMONS, self._close, abandoned)
 
     def _close(self, abandoned: list[Log]) -> None:
+        """Close all files without an fsync, and empty the abandoned logs."""
         for writing in list(self._writing.values()):
             writing.drop()
         self.drop()
@@ -173,13 +185,16 @@ class _FolderPrecopy(FolderPart):
     """Writes log segments ahead of the pause. The real part links them later."""
 
     def _unshared(self, *_: Any) -> tuple[list[str], Callable[[str, Any], None]]:
+        """Request no records, since those that cannot be shared cannot be written ahead."""
         return [], lambda *_: None
 
     def finish(self) -> tuple[FileEntry, ...]:
+        """Fsync the record files that were written ahead. None joins the snapshot yet."""
         self._end_segments()
         self._logs.clear()
         self.drop()
         return ()
 
     def _give_up(self, _: str) -> None:
+        """Stop writing ahead, without marking the draft as failed."""
         self._abandon()

@@ -42,7 +42,7 @@ class DiskExecutor:
         task = asyncio.create_task(to_daemon(function))
         task.set_name(name.strip("_"))
         self._running.add(task)
-        task.add_done_callback(self._ended)
+        task.add_done_callback(self._untrack_finished)
         return await asyncio.shield(task)
 
     async def end(self, others: Iterable[asyncio.Task[Any]], within_s: float) -> list[str]:
@@ -66,7 +66,7 @@ class DiskExecutor:
         left |= {task for task in writing & done if not task.result()}
         return sorted(task.get_name() for task in left)
 
-    def _ended(self, task: asyncio.Task[Any]) -> None:
+    def _untrack_finished(self, task: asyncio.Task[Any]) -> None:
         self._running.discard(task)
         if not task.cancelled() and (error := task.exception()):
             log.debug("%r", error)  # The caller also gets the error, unless it was cancelled.

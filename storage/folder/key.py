@@ -40,7 +40,7 @@ def key_of(given: bytes | Path | str | None, root: Path | None = None) -> bytes 
     variables = environment()
     if variables.get(KEY):
         key = _checked(os.fsencode(variables[KEY]), KEY)
-        if variables.get(KEY_FILE) and not _holds(variables[KEY_FILE], key):
+        if variables.get(KEY_FILE) and not _file_contains_key(variables[KEY_FILE], key):
             log.warning("%s and %s differ; using %s. Unset one of them", KEY, KEY_FILE, KEY)
         return key
     if variables.get(KEY_FILE):
@@ -51,13 +51,14 @@ def key_of(given: bytes | Path | str | None, root: Path | None = None) -> bytes 
     return None
 
 
-def _holds(file: str, key: bytes) -> bool:
+def _file_contains_key(file: str, key: bytes) -> bool:
     with contextlib.suppress(OSError):
         return normalized(_read(file, KEY_FILE)) == normalized(key)
     return False
 
 
 def _read(file: Path | str, source: str, root: Path | None = None) -> bytes:
+    """Read a key file that must be private and outside `root`. `source` labels errors."""
     if _LOOKS_LIKE_A_KEY.fullmatch(os.fspath(file)) and not os.path.exists(file):
         why = f"this looks like a key, not a path: put it in {KEY}, or pass it as bytes"
         raise FileNotFoundError(errno.ENOENT, why, source)

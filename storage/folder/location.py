@@ -37,6 +37,7 @@ def root_path(given: Path | str) -> Path:
 
 
 def _check_outside_snapshots(path: Path) -> None:
+    """Raise ValueError if the path is in a snapshot, or is part of a root's metadata."""
     for folder in (path, *path.parents):
         in_root = is_root(folder.parent)
         if (in_root and names.is_folder(folder.name)) or _has_manifest(folder):
@@ -84,6 +85,7 @@ def root_below(listing: Callable[[str], Listing], max_folders: int) -> str | Non
 
 
 def _listing(path: Path) -> Listing:
+    """Return a folder's subfolder and file names, up to `_MAX_ENTRIES`, ignoring errors."""
     folders, files = list[str](), list[str]()
     with contextlib.suppress(OSError), os.scandir(path) as entries:
         for entry in islice(entries, _MAX_ENTRIES):

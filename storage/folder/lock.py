@@ -33,6 +33,7 @@ class Lock:
 
     @property
     def taken(self) -> bool:
+        """Whether this process holds the lock."""
         return self._fd >= 0
 
     def take(self, mode: int) -> None:
@@ -93,6 +94,7 @@ def holders(path: Path) -> Mapping[int, str]:
 
 
 def _numbers(folder: str) -> Iterator[int]:
+    """Yield the folder's numeric entry names as ints, or nothing if it cannot be listed."""
     try:
         names = os.listdir(folder)
     except OSError:

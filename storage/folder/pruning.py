@@ -51,12 +51,14 @@ class Rule:
         ]
 
     def _left_long_ago(self, entry: CatalogEntry, now_s: float) -> bool:
+        """Return whether the snapshot was abandoned at least `left_s` seconds ago."""
         since_s = entry.left.since_s if entry.left else None
         if self.left_s is None or since_s is None:
             return False
         return now_s - max(since_s, entry.created_s or 0.0) >= self.left_s
 
     def _old_enough(self, entry: CatalogEntry, now_s: float) -> bool:
+        """Return whether `older_than_s` allows deleting it. Abandoned snapshots always pass."""
         if entry.left or not self.older_than_s:
             return True
         return entry.created_s is not None and now_s - entry.created_s >= self.older_than_s
@@ -107,6 +109,7 @@ def _size_bytes(folder: Path) -> int:
 
 
 def _let_go(root: Root, pruned: Pruned) -> Pruned:
+    """Delete the snapshot, and return its entry, with `problem` set if that failed."""
     try:
         root.claim(pruned.seen.id, durably=True)
     except OSError as error:

@@ -44,6 +44,7 @@ class Publisher:
         return Publication(published, is_durable, "" if published else why)
 
     async def _until_known(self, draft: FolderDraft) -> bool:
+        """Poll until it is certain whether the draft was published, and return that."""
         while True:
             published: bool | None = await self.off_loop(self._outcome, draft)
             if published is not None:
@@ -85,6 +86,7 @@ class Publisher:
             return None
 
     def _move(self, draft: FolderDraft) -> None:
+        """Rename the draft's folder to the snapshot's id, without overwriting."""
         durable.rename_noreplace(draft.path, self.root.path / draft.id)
 
     def _claim(self, draft: FolderDraft) -> bool:

@@ -127,6 +127,7 @@ def check_files(folder: Path, manifest: Manifest, read: Iterable[FileEntry] | No
 
 
 def _summary(folder: Path, key: bytes | None) -> Summary:
+    """Summarize a snapshot from its manifest, or report why that cannot be read."""
     try:
         manifest = read_manifest(folder, key)
     except SnapshotRejected as error:

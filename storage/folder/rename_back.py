@@ -59,6 +59,7 @@ def rename_back(root: Path | str, folder: Path | str, key: bytes | None = None) 
 
 
 def _rename_back(root: Path, name: str, identity: str, key: bytes | None) -> RenamedBack:
+    """Do the work of `rename_back` under the root's lock. `identity` is the root's uuid."""
     manifest = manifest_in(root / name, key)
     if manifest.fence.root != identity:
         why = f"it was written in root {manifest.fence.root}, this is root {identity}"
@@ -69,7 +70,7 @@ def _rename_back(root: Path, name: str, identity: str, key: bytes | None) -> Ren
         return RenamedBack(own, None)
     aside: tuple[str, str] | None = None
     if durable.exists(root / own):
-        before = name if _whole(root / own, key) else own
+        before = name if _is_intact(root / own, key) else own
         aside = before, f"quarantine_{before}"
         durable.rename_noreplace(root / before, root / aside[1])
     if aside is None or aside[0] == own:
@@ -78,7 +79,7 @@ def _rename_back(root: Path, name: str, identity: str, key: bytes | None) -> Ren
     return RenamedBack(own, aside)
 
 
-def _whole(snapshot: Path, key: bytes | None) -> bool:
+def _is_intact(snapshot: Path, key: bytes | None) -> bool:
     try:
         verify_snapshot(snapshot, key)
     except SnapshotRejected:

@@ -97,9 +97,11 @@ class Root(BaseRoot):
             self.release()
 
     def _take_lock(self) -> None:
+        """Create the root if needed and lock it, or raise OSError with advice."""
         self._locked(self._make_and_lock)
 
     def _locked(self, take: Callable[[], None]) -> None:
+        """Call `take` to lock the root, and add the path and advice to any OSError."""
         try:
             take()
         except OSError as error:
@@ -120,6 +122,7 @@ class Root(BaseRoot):
         self._lock.take(self.modes.file)
 
     def _hint(self, error: OSError) -> str:
+        """Return advice to append to an error from locking the root, or ""."""
         if isinstance(error, BlockingIOError):
             return "; a root has one writer"
         if self.path.is_symlink() and not self.path.exists():
@@ -139,6 +142,7 @@ class Root(BaseRoot):
         return ""
 
     def _prepare(self) -> None:
+        """Create the root's metadata, read its uuid, and warn about likely mistakes."""
         self._furnish()
         self._warn_of_access()
         self._identify()
@@ -149,6 +153,7 @@ class Root(BaseRoot):
             )
 
     def _root_near(self) -> Path | str | None:
+        """Return a root above or below this folder, which the user may have meant, or None."""
         return root_near(self.path)
 
     def _furnish(self) -> None:
@@ -165,6 +170,7 @@ class Root(BaseRoot):
                 durable.set_mode(self.path / "root.json", self.modes.file)
 
     def _warn_of_access(self) -> None:
+        """Log warnings if the root's permissions are unsafe or do not match `access`."""
         signed = self.key is not None
         others = open_to_others(self.path, self.access, signed=signed, name=self.name)
         if not (others or signed) and (writers := self._other_writers()):
@@ -178,28 +184,35 @@ class Root(BaseRoot):
             log.warning("%s: %s", self.path, why)
 
     def _other_writers(self) -> str | None:
+        """Describe who besides the owner can write snapshots, for a warning, or return None."""
         return "anyone in the root's group" if self.access == "group_write" else None
 
     def _begin_incarnation(self) -> None:
+        """Take the next incarnation, delete unpublished folders, and test that renames work."""
         self.raise_incarnation()
         self._sweep()
         self._try_rename()
         durable.fsync_root(self.path)
 
     def release(self) -> None:
+        """Release the writer's lock. Safe to repeat."""
         self._lock.release()
 
     @property
     def taken(self) -> bool:
+        """Whether this process holds the writer's lock."""
         return self._lock.taken
 
     def snapshots(self) -> list[str]:
+        """Return the ids of all published snapshots."""
         return [name for name in durable.names_in(self.path) if names.is_snapshot(name)]
 
     def records(self) -> list[Record]:
+        """Return the lineage records, which say what each trainer start continued from."""
         return read_records(self.path, self._read)
 
     def record(self, sequence: int, restored: str | None, *, on_purpose: bool = False) -> None:
+        """Durably record that, from `sequence` on, this incarnation continues from `restored`."""
         what = restored.removeprefix("snapshot_") if restored else "nothing"
         name = f"restored_{self.incarnation:06}-{sequence:06}_{what}"
         self._enter(name, _ON_PURPOSE if on_purpose else b"")
@@ -212,10 +225,12 @@ class Root(BaseRoot):
         durable.fsync_directory(self._lineage)
 
     def newest_incarnation(self) -> int:
+        """Return the highest incarnation that any process has begun on this root, or 0."""
         found = map(_INCARNATION.fullmatch, durable.names_in(self._lineage))
         return max((int(match[1]) for match in found if match), default=0)
 
     def manifest(self, snapshot: str) -> Manifest:
+        """Read a snapshot's manifest, or raise `SnapshotRejected`."""
         try:
             return read_manifest(self.path / snapshot, self.key)
         except SnapshotRejected as error:
@@ -229,14 +244,17 @@ class Root(BaseRoot):
         return durable.exists(self.path / snapshot)
 
     def _wrote(self, snapshot: str) -> bool:
+        """Return whether the snapshot claims to be from this root, ignoring its signature."""
         with contextlib.suppress(OSError):
             return claims_to_be(manifest_bytes(self.path / snapshot), snapshot, self.uuid)
         return False
 
     def check(self, manifest: Manifest) -> None:
+        """Verify the size and digest of the snapshot's files, or raise `SnapshotRejected`."""
         check_files(self.path / manifest.id, manifest)
 
     def saved(self, manifest: Manifest) -> SavedSnapshot:
+        """Move stray files out of a verified snapshot's parts, and return a reader for it."""
         clear_parts(self.path / manifest.id, manifest)
         return opened(manifest, self.path)
 
@@ -265,6 +283,7 @@ class Root(BaseRoot):
         return True
 
     def _to_trash(self, name: str) -> Path | None:
+        """Rename a folder to a trash name and return that path, or None if it is gone."""
         trash = self.path / names.trash_name(name)
         try:
             durable.rename_noreplace(self.path / name, trash)
@@ -274,6 +293,7 @@ class Root(BaseRoot):
         return trash
 
     def _delete(self, trash: Path) -> None:
+        """Delete a trash folder, or log the error and leave it for `empty_trash`."""
         try:
             tree.remove_tree(trash)
         except OSError as error:
@@ -299,9 +319,11 @@ class Root(BaseRoot):
         self.uuid = read_identity(self.path)
 
     def _new_identity(self) -> bytes:
+        """Return the content of a new `root.json`, with a random uuid."""
         return json.dumps({"schema_version": 1, "root": uuid.uuid4().hex}).encode()
 
     def raise_incarnation(self) -> None:
+        """Take and durably record an incarnation number above all that the root has seen."""
         known = max(self.snapshots(), key=names.order_of, default=None)
         begun, found = self.newest_incarnation(), names.order_of(known)[0] if known else 0
         if max(begun, found) >= names.LARGEST:

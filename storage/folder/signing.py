@@ -69,6 +69,7 @@ def _has_signature(root: Root, snapshot: str) -> bool:
 
 
 def _authenticated(root: Root, snapshot: str, key: bytes, old_key: bytes | None) -> Manifest:
+    """Read a manifest that is signed with either key, or raise `SnapshotRejected`."""
     if old_key is not None:
         with contextlib.suppress(SnapshotRejected):
             return read_manifest(root.path / snapshot, old_key)
@@ -76,6 +77,7 @@ def _authenticated(root: Root, snapshot: str, key: bytes, old_key: bytes | None)
 
 
 def _suspicious(root: Root, snapshot: str) -> SnapshotRejected:
+    """Return the error for an unsigned snapshot in a root that already had a key."""
     why = (
         f"unsigned in a root that already had a key, so it may be forged. If you know that it is "
         f"yours: {sign_command(root.name)} {snapshot}"

@@ -94,6 +94,7 @@ class FolderStore(BaseStore[FolderDraft]):
         return LogAccess(self.root, key, max(went_back, default=0))
 
     async def _run(self, function: Callable[..., T], *arguments: Any) -> T:
+        """Run `function` exclusively in a thread. It completes even if the caller is cancelled."""
         return await self._executor.run(function, *arguments)
 
     async def close(self) -> None:
@@ -111,6 +112,7 @@ class FolderStore(BaseStore[FolderDraft]):
         self._root.release()
 
     def _new_draft(self, fence: Fence) -> FolderDraft:
+        """Create the unpublished folder for the save with this fence."""
         draft = FolderDraft(self.root, fence, self._executor.parts, self._logs)
         if durable.exists(self.root / draft.id):  # It appeared after the fence was issued.
             raise FileExistsError(errno.EEXIST, names.said_of([draft.id]), str(self.root))
@@ -119,6 +121,7 @@ class FolderStore(BaseStore[FolderDraft]):
         return draft
 
     def _seal(self, draft: FolderDraft, body: Mapping[str, Any]) -> None:
+        """Write the manifest, and drop shared record logs that two saves in a row did not use."""
         super()._seal(draft, body)
         unused = self._logs.keys() - draft.carried
         for name in unused & self._unused:
@@ -126,13 +129,16 @@ class FolderStore(BaseStore[FolderDraft]):
         self._unused = unused
 
     async def _rename(self, draft: FolderDraft) -> Publication:
+        """Publish the draft, and poll until the outcome is known."""
         return await self._publisher.publish(draft)
 
     def _prune(self, kept_anchors: frozenset[int], keep: int) -> None:
+        """Retry earlier deletions that failed, then delete old snapshots."""
         self._root.empty_trash()
         super()._prune(kept_anchors, keep)
 
     def _begin_restore(self, chosen: str | None) -> None:
+        """Forget the records shared between snapshots, then begin the restore."""
         # Restored records may have the same keys and versions as logged ones, but other content.
         self._logs.clear()
         super()._begin_restore(chosen)

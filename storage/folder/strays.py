@@ -20,6 +20,7 @@ _MAX_NAMED = 5
 
 
 def strays_in(folder: Path, manifest: Manifest) -> list[str]:
+    """Return the sorted paths of the snapshot's files that its manifest does not list."""
     listed = {MANIFEST, *(entry.path for entry in manifest.files)}
     try:
         return sorted(tree.files_below(folder, strict=False).keys() - listed)
@@ -28,6 +29,7 @@ def strays_in(folder: Path, manifest: Manifest) -> list[str]:
 
 
 def described(strays: Sequence[str]) -> str:
+    """Return a warning that names the first few unlisted files."""
     more = f" and {len(strays) - _MAX_NAMED} more" if len(strays) > _MAX_NAMED else ""
     text = f"ignoring files that are not in the manifest: {', '.join(strays[:_MAX_NAMED])}{more}"
     if any(Path(path).name == "root.json" for path in strays):
@@ -36,6 +38,7 @@ def described(strays: Sequence[str]) -> str:
 
 
 def in_part(strays: Sequence[str], part: str) -> list[str]:
+    """Return the unlisted files that are in this participant's folder."""
     return [path for path in strays if f"{path}/".startswith(f"{part}/")]
 
 

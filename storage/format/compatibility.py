@@ -41,6 +41,7 @@ def _as_far_as_saved(now: Any, saved: Any) -> Any:
 
 
 def check_root(manifest: Manifest, root: str) -> None:
+    """Raise `SnapshotRejected` unless the snapshot was written in the root with this uuid."""
     if manifest.fence.root != root:
         why = f"it was written in root {manifest.fence.root}, this is root {root}"
         raise SnapshotRejected(manifest.id, names.MANIFEST, why, OTHER_ROOT)
@@ -54,11 +55,11 @@ def check_formats(manifest: Manifest, formats: Mapping[str, int], of: Iterable[s
     for name in of:
         saved, now = manifest.formats.get(name), formats.get(name)
         if saved != now:
-            why = _versions(saved, now)
+            why = _describe_version_mismatch(saved, now)
             raise SnapshotRejected(manifest.id, f"participant {name!r}", why, OTHER_RELEASE)
 
 
-def _versions(saved: int | None, now: int | None) -> str:
+def _describe_version_mismatch(saved: int | None, now: int | None) -> str:
     if saved is None:
         return f"not in the snapshot; this program has it, with format version {now}"
     if now is None:

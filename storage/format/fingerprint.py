@@ -29,6 +29,7 @@ def difference(saved: Mapping[str, Any], now: Mapping[str, Any]) -> str:
 
 
 def _differences(saved: Any, now: Any, path: str) -> Iterator[str]:
+    """Yield a message for each nested value that differs, with its dotted key below `path`."""
     if isinstance(saved, Mapping) and isinstance(now, Mapping):
         for key in sorted(saved.keys() | now.keys()):
             below = f"{path}.{key}" if path else str(key)

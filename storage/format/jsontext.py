@@ -74,26 +74,26 @@ def strict_loads(data: bytes) -> Any:
     try:
         return json.loads(
             data,
-            parse_constant=_no_constant,
-            parse_float=_finite,
-            object_pairs_hook=_no_repeats,
+            parse_constant=_reject_nan_or_infinity,
+            parse_float=_parse_finite_float,
+            object_pairs_hook=_reject_duplicate_keys,
         )
     except RecursionError:
         raise ValueError("nested too deeply") from None
 
 
-def _no_constant(text: str) -> Any:
+def _reject_nan_or_infinity(text: str) -> Any:
     raise ValueError(f"{text} is not JSON")
 
 
-def _finite(text: str) -> float:
+def _parse_finite_float(text: str) -> float:
     number = float(text)
     if math.isinf(number):  # 1e999 parses as infinity, which JSON cannot encode again.
         raise ValueError(f"{text[:32]} is too large for a number")
     return number
 
 
-def _no_repeats(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+def _reject_duplicate_keys(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     result = dict(pairs)
     if len(result) != len(pairs):
         counts = Counter(name for name, _ in pairs)

@@ -33,6 +33,7 @@ def normalized(key: bytes) -> bytes:
 
 
 def is_blank(key: bytes) -> bool:
+    """Return whether the key is text with nothing but blanks or a pair of quotes."""
     return _text(key) == ""
 
 

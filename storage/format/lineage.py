@@ -51,6 +51,7 @@ class Left:
 
     @property
     def on_purpose(self) -> bool:
+        """Whether it was abandoned because the user explicitly restored another snapshot."""
         return self.by is not None and self.by.on_purpose
 
 
@@ -145,6 +146,7 @@ def _record_of(order: Order, in_order: list[Record]) -> Record | None:
 
 
 def _number_of(order: Order, in_order: list[Record]) -> int | None:
+    """Return the index of the last record of the same incarnation up to `order`, or None."""
     number = bisect_right(in_order, order, key=_at) - 1
     return number if number >= 0 and in_order[number].at[0] == order[0] else None
 

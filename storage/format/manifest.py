@@ -103,6 +103,7 @@ def encode(manifest: Manifest, key: bytes | None = None) -> bytes:
 
 
 def _encode(manifest: Manifest, key: bytes | None) -> bytes:
+    """Encode the manifest like `encode`, but sign with the key exactly as given."""
     body = as_read(write(manifest))
     whole = {**body, "digest": _digest(canonical(body), key)}
     try:  # This gives the same bytes as the fallback below, ten times as fast.
@@ -203,6 +204,7 @@ def _without_spaces(data: bytes, digest: re.Match[bytes]) -> bytes:
 
 
 def counts_of(files: Iterable[FileEntry]) -> dict[str, int]:
+    """Return the number of files and their total size, as `files` and `bytes`."""
     sizes = [entry.size_bytes for entry in files]
     return {"files": len(sizes), "bytes": sum(sizes)}
 

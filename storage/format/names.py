@@ -41,28 +41,31 @@ def snapshot_name(fence: Fence) -> str:
 
 def draft_name(fence: Fence) -> str:
     """Return a unique name for an unpublished folder: `tmp_000003-000012_<nonce>`."""
-    return f"{_begin_of_draft(fence)}{secrets.token_hex(4)}"
+    return f"{_draft_name_prefix(fence)}{secrets.token_hex(4)}"
 
 
-def _begin_of_draft(fence: Fence) -> str:
+def _draft_name_prefix(fence: Fence) -> str:
     return f"tmp_{fence.incarnation:06}-{fence.sequence:06}_"
 
 
 def trash_name(name: str) -> str:
+    """Return a unique name for a folder that is about to be deleted."""
     return f"trash_{name}_{secrets.token_hex(4)}"
 
 
 def is_snapshot(name: str) -> bool:
+    """Return whether `name` is the name of a published snapshot's folder."""
     return _SNAPSHOT.fullmatch(name) is not None
 
 
 def is_draft(name: str) -> bool:
+    """Return whether `name` is the name of an unpublished snapshot's folder."""
     return _DRAFT.fullmatch(name) is not None
 
 
 def is_draft_of(fence: Fence, name: str) -> bool:
     """Return whether `name` is the unpublished folder of the save with this fence."""
-    return is_draft(name) and name.startswith(_begin_of_draft(fence))
+    return is_draft(name) and name.startswith(_draft_name_prefix(fence))
 
 
 def is_folder(name: str) -> bool:
@@ -76,6 +79,7 @@ def incarnation_of(folder: str) -> int:
 
 
 def is_trash(name: str) -> bool:
+    """Return whether `name` is the name of a folder that is being deleted."""
     return _TRASH.fullmatch(name) is not None
 
 

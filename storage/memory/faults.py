@@ -50,6 +50,7 @@ class PublishFault:
         self._released.set()
 
     async def wait(self) -> None:
+        """Signal that the publish has begun and, if `held`, wait for `release`."""
         self.reached.set()
         if self.held:
             await self._released.wait()
@@ -121,5 +122,6 @@ class Faults:
                 raise failure.error
 
     def take_publish(self) -> PublishFault:
+        """Record a publish, and return its scripted outcome, or else a successful one."""
         self.calls.append("publish")
         return self._publishes.pop(0) if self._publishes else PublishFault()

@@ -33,12 +33,15 @@ class MemoryDraft(BaseDraft):
         drafts[self.name] = self.content
 
     def part(self, folder: str) -> MemoryPart:
+        """Return a writer for a participant's folder in this snapshot."""
         return MemoryPart(folder, self, self._faults)
 
     def precopy(self, folder: str) -> MemoryPart:
+        """Return a writer for writing ahead, which in memory stores nothing."""
         return _MemoryPrecopy(folder, self, self._faults)
 
     def found(self) -> dict[str, int]:
+        """Return each file's size by path. Raises FileNotFoundError if the draft was deleted."""
         if self.name not in self._drafts:
             raise FileNotFoundError(ENOENT, "the unpublished folder is gone", self.name)
         return {path: len(content) for path, content in self.content.items()}
@@ -62,9 +65,11 @@ class MemoryPart:
 
     @property
     def path(self) -> Path:
+        """Always raises `io.UnsupportedOperation`, because the part is not on disk."""
         raise _no_path(self._folder)
 
     def records(self, name: str) -> Callable[[Any], None]:
+        """Return a function that appends one record to the new file `<name>.jsonl`."""
         return appender(self._create(f"{name}.jsonl").extend, f"{name}.jsonl")
 
     def keyed(
@@ -78,6 +83,7 @@ class MemoryPart:
         return list(versions), lambda _, record: write(record)
 
     def document(self, name: str, value: Any) -> None:
+        """Write one value as the new file `<name>.json`."""
         data = line(value, f"{name}.json")
         self._create(f"{name}.json").extend(data)
 
@@ -102,6 +108,7 @@ class MemoryPart:
             raise
 
     def _create(self, name: str) -> bytearray:
+        """Add an empty file to the part and return its buffer. Raises FileExistsError."""
         path = f"{self._folder}/{name}"
         if path in self._open or path in self._draft.content:
             raise FileExistsError(path)
@@ -112,6 +119,7 @@ class _MemoryPrecopy(MemoryPart):
     """A precopy that requests no records, because the part writes all of them anyway."""
 
     def keyed(self, *_: Any, **__: Any) -> tuple[list[str], Callable[[str, Any], None]]:
+        """Request no records, and return a write function that does nothing."""
         return [], lambda *_: None
 
     async def __aexit__(self, *_: object) -> None:
@@ -119,6 +127,7 @@ class _MemoryPrecopy(MemoryPart):
 
 
 def _no_path(folder: str) -> OSError:
+    """Return the error for asking for the path of an in-memory part."""
     return io.UnsupportedOperation(
         f"part {folder!r} is in memory and has no path: a participant that uses paths needs a "
         f"FolderStore (and in a conformance suite no `virtual_time`)"
@@ -134,11 +143,14 @@ class MemorySavedPart(SavedFolder):
 
     @property
     def path(self) -> Path:
+        """Always raises `io.UnsupportedOperation`, because the part is not on disk."""
         raise _no_path(self._part)
 
     def _content(self, entry: FileEntry) -> Iterator[bytes]:
+        """Yield the file's bytes as one chunk."""
         yield self._files[entry.path]
 
 
 def entry_of(path: str, content: bytes) -> FileEntry:
+    """Return the manifest entry for a file, with its size and SHA-256."""
     return FileEntry(path, len(content), hashlib.sha256(content).hexdigest())

@@ -41,6 +41,7 @@ class Lines:
     _data: BytesIO = field(factory=BytesIO)
 
     def add(self, key: str, version: Any, line: bytes) -> None:
+        """Append an encoded record to the buffer, and track its key and version."""
         self.note(key, version, self._data.write(line))
 
     def note(self, key: str, version: Any, length: int) -> None:
@@ -227,6 +228,7 @@ class Log:
                 index({"file": file, "dead": [list(at) for at in segment.dead.items()]})
 
     def forget_if_small(self) -> None:
+        """Drop all segments if the log is small enough to rewrite for each snapshot."""
         if self.size_bytes <= self._small_bytes:
             self.forget()
 
@@ -241,6 +243,7 @@ class Log:
         return forgotten
 
     def _drop(self, key: str) -> None:
+        """Mark a key's record as obsolete, and drop its segment if no live record is left."""
         segment, offset, length = self._at.pop(key)
         del self._versions[key]
         segment.dead[offset] = length
@@ -250,6 +253,7 @@ class Log:
 
     @property
     def size_bytes(self) -> int:
+        """The total size of the segment files, including obsolete lines."""
         return sum(segment.entry.size_bytes for segment in self._segments)
 
 
@@ -262,10 +266,12 @@ class Writing:
         self._file = file = NewFile(fd, f"{log.name}.jsonl", self._lock)
 
     def add(self, key: str, version: Any, line: bytes) -> None:
+        """Append one encoded record to the segment, and track its key and version."""
         self._file.write(line)
         self._written.note(key, version, len(line))
 
     def add_all(self, lines: Lines) -> None:
+        """Append a batch of encoded records to the segment."""
         self._file.write(lines.data)
         self._written.keys += lines.keys
         self._written.versions += lines.versions

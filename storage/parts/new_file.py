@@ -25,6 +25,7 @@ class NewFile:
         self._hash, self._buffer = hashlib.sha256(), bytearray()
 
     def write(self, data: Data) -> None:
+        """Append data, buffering small writes. Raises OSError if writing was cancelled."""
         self._lock.check()
         if self._buffer or len(data) < BUFFER_BYTES:
             self._buffer += data
@@ -60,6 +61,7 @@ class NewFile:
         return durable.opened_again(self._fd, self._path)
 
     def drop(self) -> None:
+        """Close the file without flushing or fsyncing it. Safe to repeat."""
         if self._fd >= 0:
             durable.close(self._fd)
             self._fd = -1

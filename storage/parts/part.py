@@ -53,10 +53,12 @@ class _PartFile(NewFile):
         self._part, self._made = part, False
 
     def write(self, data: Data) -> None:
+        """Append data, then close the part's files if too many are open."""
         super().write(data)
         self._part.keep_few_open()
 
     def open(self) -> None:
+        """Create the file, or reopen it for appending, unless it is open."""
         if self._fd < 0:
             self._fd = self._part.descriptor_of(self, self._path, new=not self._made)
             self._made = True
@@ -95,6 +97,7 @@ class PartFolder:
 
     @property
     def files(self) -> tuple[FileEntry, ...]:
+        """The manifest entries of the files registered so far, sorted by path."""
         return tuple(self._entries[path] for path in sorted(self._entries))
 
     @property
@@ -103,6 +106,7 @@ class PartFolder:
         return durable.exists(self._root / self._parts[0] / names.MANIFEST)
 
     def open(self) -> None:
+        """Open the part's directory, and create it if it is missing."""
         with self._lock:
             self._fd = durable.open_below(self._root, self._parts, make_from=1)
 
@@ -187,6 +191,7 @@ class PartFolder:
         return self._lock.idle(within_s)
 
     def _let_go(self) -> None:
+        """Close the part's files and its directory, without flushing or fsyncing them."""
         for file in self._files.values():
             file.drop()
         self._files.clear()
@@ -215,6 +220,7 @@ class PartFolder:
         return file
 
     def descriptor_of(self, file: _PartFile, path: str, *, new: bool) -> int:
+        """Create or reopen a file, count it as open, and return its descriptor."""
         fd = (durable.create_file if new else durable.append_to)(path, self._fd)
         self._open.append(file)
         return fd
@@ -231,6 +237,7 @@ class PartFolder:
                 raise
 
     def _path_of(self, name: str) -> str:
+        """Validate a file name for this open part, and return its path in the snapshot."""
         if self._fd < 0:
             raise ValueError(f"part {self._part!r} is not open: use it as a context manager")
         if len(names.check_parts(name)) != 1:
@@ -238,6 +245,7 @@ class PartFolder:
         return f"{self._part}/{name}"
 
     def _digested(self, path: str, file: Path) -> FileEntry:
+        """Hash and fsync `file`, and return its manifest entry under `path`."""
         digest, size_bytes = hashlib.sha256(), 0
         for chunk in durable.chunks_of(str(file)):
             self._lock.check()
@@ -269,6 +277,7 @@ class SavedFolder:
         return self._root.joinpath(*self._parts)
 
     def files(self) -> tuple[FileEntry, ...]:
+        """Return the manifest entries of this part's files, sorted by path."""
         return tuple(self._entries[path] for path in sorted(self._entries))
 
     def records(self, name: str) -> Iterator[Any]:
@@ -332,6 +341,7 @@ class SavedFolder:
             raise SnapshotRejected(self._snapshot, entry.path, str(error)) from error
 
     def _entry(self, name: str) -> FileEntry:
+        """Return the manifest entry of a file in this part, or raise `SnapshotRejected`."""
         names.check_parts(name)
         path = f"{self._part}/{name}"
         if path not in self._entries:
@@ -339,6 +349,7 @@ class SavedFolder:
         return self._entries[path]
 
     def _content(self, entry: FileEntry) -> Iterator[bytes]:
+        """Yield a file's bytes, then raise `SnapshotRejected` if its size or digest is wrong."""
         return checked(self._root, self._snapshot, entry)
 
 
@@ -377,6 +388,7 @@ def check_bytes(root: Path, snapshot: str, entries: Iterable[FileEntry]) -> None
 
 
 def _content(root: Path, snapshot: str, path: str) -> Iterator[bytes]:
+    """Yield a snapshot file's bytes unverified. An unreadable one raises `SnapshotRejected`."""
     *folders, name = path.split("/")
     try:
         fd = durable.open_below(root, (snapshot, *folders))
@@ -396,6 +408,7 @@ def reject(snapshot: str, path: str, error: OSError) -> NoReturn:
 
 
 def _lines(chunks: Iterable[bytes]) -> Iterator[bytes]:
+    """Split a stream of chunks into lines, without their newlines."""
     begun: list[bytes] = []  # the pieces of the current line, which may span many chunks
     for chunk in chunks:
         begin = 0
