@@ -73,6 +73,7 @@ class RolloutArchive:
             self._trouble.over()
 
     async def _write(self, append: Callable[[], None]) -> None:
+        """Run `append` in a thread after earlier writes, or raise TimeoutError if it is slow."""
         too_slow = TimeoutError(f"the disk took more than {self._limit_s:g} s")
         if self._overdue:
             raise too_slow
@@ -96,6 +97,7 @@ class RolloutArchive:
         return writing
 
     def _end_turn(self, writing: asyncio.Future[None] | None = None) -> None:
+        """Release the write lock after a write has ended or failed to start."""
         if writing is not None and not writing.cancelled():
             writing.exception()  # otherwise asyncio logs the error of an overdue write
         self._overdue = False
@@ -116,6 +118,7 @@ class _Segments:
         self._whole_bytes = 0  # the current file's size up to the end of its last complete line
 
     def append(self, history: History, incarnation: int) -> None:
+        """Write the history as one line, in a new file if the size or incarnation requires it."""
         line = line_of(history, incarnation)
         if incarnation != self._incarnation or self._whole_bytes >= self._segment_bytes:
             self._incarnation, self._number, self._whole_bytes = incarnation, self._number + 1, 0

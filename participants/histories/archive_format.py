@@ -119,6 +119,7 @@ def found_in(line: bytes, source: str, depth: Depth) -> StoredHistory:
 
 
 def _decoded(line: bytes, kind: type[_Figures]) -> _Figures:
+    """Parse the fields of `kind` from a line. Raises ValueError if it is invalid or too new."""
     if _HEAD.match(line):
         with contextlib.suppress(ValueError):  # msgspec rejects -Infinity and lone surrogates
             return msgspec.json.decode(line, type=kind)  # it skips what `kind` does not have
@@ -142,6 +143,7 @@ def _take_prompts(journal: dict[str, Any]) -> list[Patch]:
     prompts, patches = Patcher(), list[Patch]()
 
     def taken(found: re.Match[str]) -> str:
+        """Store the matched prompt ids as a patch, and return an empty list in their place."""
         patches.append(prompts.patch(len(patches) + 1, found[2]))
         return f"{found[1]}]"
 
@@ -164,6 +166,7 @@ def _journal(kept: _WithJournal) -> Record:
 
 
 def _encode_rows(rows: Mapping[str, Row]) -> dict[str, Any]:
+    """Return a line's `rows` and `chunks` fields, which store shared token prefixes once."""
     tree, chunks, records = PrefixTree(), dict[str, Chunk](), []
     for key, row in rows.items():
         columns, packed = encoding.split_row(pack_row(row, tree))
@@ -173,6 +176,7 @@ def _encode_rows(rows: Mapping[str, Row]) -> dict[str, Any]:
 
 
 def _decode_rows(kept: _WithRows) -> Iterator[tuple[str, Row]]:
+    """Yield each token row of a parsed line with its key, with its token ids restored."""
     prompts, chunks = Patcher(), encoding.decode_chunks(kept.chunks)
     for number, row in enumerate(kept.rows, start=1):
         if row.prompt:

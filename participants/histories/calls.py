@@ -65,14 +65,17 @@ class Times:
         self.last_s = self._at_s[-1] if self._known else None
 
     def at_s(self, entry: Entry) -> float | None:
+        """Return when the call was made, in seconds since the rollout began, if known."""
         return self._at_s[bisect_left(self._issued, entry.number)] if self._known else None
 
     def took_s(self, entry: Entry) -> float | None:
+        """Return the seconds until the loop received the call's response, if known."""
         at_s, heard_s = self.at_s(entry), self._heard_s.get(entry.number)
         return None if at_s is None or heard_s is None else round(heard_s - at_s, 6)
 
 
 def call_of(entry: Entry, body: str | None, times: Times) -> Call:
+    """Convert a journal entry and its request body to a readable `Call`."""
     kind, outcome = _kind(entry), entry.outcome
     status, result, good = None, None, outcome is not None and outcome.good
     if isinstance(outcome, Failure):
@@ -91,6 +94,7 @@ def call_of(entry: Entry, body: str | None, times: Times) -> Call:
 
 
 def _kind(entry: Entry) -> Kind:
+    """Classify a journal entry as a model call, shell command, recorded step or tool call."""
     if entry.call is not None:
         return "model"
     if (entry.server, entry.method) == (SHELL, "RUN"):

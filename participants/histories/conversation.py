@@ -99,12 +99,13 @@ def tokens(history: History) -> Tokens:
 
 
 def _tokens(entry: Entry) -> Tokens:
+    """Return a turn's token counts, which are 0 if its response was supplied to a fork."""
     if entry.given:
         return Tokens(prompt=0, generated=0)
-    return replies.tokens_in(_body(entry))
+    return replies.tokens_in(_response_body(entry))
 
 
-def _body(entry: Entry) -> bytes:
+def _response_body(entry: Entry) -> bytes:
     return entry.outcome.body if isinstance(entry.outcome, Reply) else b""
 
 
@@ -120,14 +121,14 @@ def conversation(history: History) -> Conversation:
         rollout_id=history.rollout_id, run=history.run,
         task=value_of(journal.task) if journal.task else None,
         end=history.end, result=history.result, error=history.error,
-        began=_began(journal), took_s=reader.times.last_s,
+        began=_start_time_iso(journal), took_s=reader.times.last_s,
         tokens=replies.total(turn["tokens"] for turn in reader.turns), notes=reader.notes,
         forks=[Branch(parent=fork.parent, turns=fork.turns) for fork in journal.forks],
         setup=reader.setup, turns=reader.turns,
     )  # fmt: skip
 
 
-def _began(journal: Record) -> str | None:
+def _start_time_iso(journal: Record) -> str | None:
     with contextlib.suppress(ValueError, OverflowError, OSError):
         if wall_us := journal.beginning.wall_us:
             return datetime.fromtimestamp(wall_us / 1e6, UTC).isoformat(timespec="seconds")
@@ -144,6 +145,7 @@ class _Reader:
         self._last = {entry.digest: entry.number for entry in journal.entries if entry.call}
 
     def read(self) -> None:
+        """Fill `setup`, `turns` and `notes` from the journal."""
         entries = self._journal.entries
         if not entries:
             self.notes.append(NO_JOURNAL)
@@ -169,6 +171,7 @@ class _Reader:
             yield from [None] * (len(journal.entries) - count)
 
     def _call(self, entry: Entry, body: Any) -> Call:
+        """Convert an entry that is not a turn, with its request body, to a readable `Call`."""
         call = call_of(entry, body if isinstance(body, str) else None, self.times)
         if entry.call is not None and (prompt := _prompt(entry, _request(body))) is not None:
             call["request"] = None
@@ -177,8 +180,13 @@ class _Reader:
         return call
 
     def _turn(self, entry: Entry, body: Any) -> Turn:
-        number, request, whole = len(self.turns) + 1, _request(body), replies.whole(_body(entry))
-        reply = replies.said_in(whole, _body(entry))
+        """Convert a finished model call to the next `Turn`, with only its new messages."""
+        number, request, whole = (
+            len(self.turns) + 1,
+            _request(body),
+            replies.whole(_response_body(entry)),
+        )
+        reply = replies.said_in(whole, _response_body(entry))
         if (prompt := _prompt(entry, request)) is not None:
             news = self._news(prompt)
             self._conversations.add(number, prompt, news, reply, mapping(whole).get("id"))
@@ -196,6 +204,7 @@ class _Reader:
         )  # fmt: skip
 
     def _news(self, prompt: Prompt) -> PromptDiff:
+        """Return what is new in the prompt, marking text that repeats a call's result."""
         news = self._conversations.news(prompt)
         since = [turn["calls"] for turn in self.turns[(news.continues or len(self.turns)) - 1 :]]
         calls = [call for calls in since or [self.setup] for call in calls]
@@ -211,21 +220,23 @@ def _asked(journal: Record) -> Iterator[dict[str, Any] | None]:
         if entry.call is None:
             yield None
             continue
-        name, items = format_of(_path(entry)).prompt, talk.items(entry.number)
+        name, items = format_of(_route_without_query(entry)).prompt, talk.items(entry.number)
         asked = items if name in ("messages", "input") else text_of(items)
         tools = [{"name": tool} for tool in talk.tools(entry.number)]
         yield {**talk.head(entry.number), name: asked, "tools": tools}
 
 
 def _request(body: Any) -> dict[str, Any]:
+    """Return a request body, given as JSON text or a mapping, as a dict, or else {}."""
     return dict(mapping(value_of(body) if isinstance(body, str) else body))
 
 
 def _prompt(entry: Entry, request: dict[str, Any]) -> Prompt | None:
-    return Prompt.of(_path(entry), request)
+    """Extract the prompt from a model call's request, or return None if it has none."""
+    return Prompt.of(_route_without_query(entry), request)
 
 
-def _path(entry: Entry) -> str:
+def _route_without_query(entry: Entry) -> str:
     return entry.route.partition("?")[0]
 
 
@@ -240,15 +251,15 @@ def _repeat(text: str, calls: Sequence[Call]) -> Repeat | None:
             return Repeat(call=number, start=0, end=len(text))
         found += [
             Repeat(call=number, start=at, end=at + len(part))
-            for part in map(str.strip, (result, *_texts(value)))
+            for part in map(str.strip, (result, *_nested_strings(value)))
             if len(part) >= SHORTEST_REPEAT and (at := text.find(part)) >= 0
         ]
     return max(found, key=lambda repeat: repeat["end"] - repeat["start"], default=None)
 
 
-def _texts(value: Any) -> Iterator[str]:
+def _nested_strings(value: Any) -> Iterator[str]:
     if isinstance(value, str):
         yield value
     elif isinstance(value, dict | list):
         for member in value.values() if isinstance(value, dict) else value:
-            yield from _texts(member)
+            yield from _nested_strings(member)

@@ -190,6 +190,7 @@ def _replies(
     request, path = mapping(json_of((body or "").encode())), entry.route.partition("?")[0]
 
     def reply(action: Action) -> tuple[str, str]:
+        """Return the content type and body of a model response that carries this action."""
         calls = action if isinstance(action, list | tuple) else [action]
         if not (isinstance(action, str | Mapping) or all(type(one) is ToolCall for one in calls)):
             raise ValueError(f"an action is a text, ToolCalls or a whole reply, not {action!r:.80}")
@@ -200,6 +201,7 @@ def _replies(
 
 
 def _inherited(entry: Entry, rollout_id: str) -> Entry:
+    """Return a parent's journal entry as the fork `rollout_id` stores it."""
     row = entry.row and _shared_key(entry.row, rollout_id)
     # A session that was only read (revision 0) does not exist, so a snapshot must not look for it.
     return evolve(entry, attempt_index=0, row=row, revision=entry.revision or None)

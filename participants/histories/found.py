@@ -51,6 +51,7 @@ class StoredHistory:
 
     @property
     def head(self) -> Head:
+        """The rollout id, incarnation and run number that identify this run."""
         return Head(self.history.rollout_id, self.incarnation, self.history.run)
 
     @property

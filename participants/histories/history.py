@@ -83,6 +83,7 @@ class History:
 
 
 def turns_of(journal: Record) -> list[Entry]:
+    """Return the finished model calls, including responses that were supplied to forks."""
     return [entry for entry in journal.entries if entry.committed or entry.given]
 
 

@@ -21,9 +21,14 @@ TIMEOUT_S = 60.0
 class Forks(Protocol):
     """The methods of the NemoGym actor that forking uses. They raise `Refused` or `Unavailable`."""
 
-    async def lookup(self, rollout_id: str, timeout_s: float) -> Copy: ...
-    async def sessions(self, rollout_id: str, timeout_s: float) -> dict[str, Any]: ...
-    async def offer(self, request: RunRequest, timeout_s: float) -> None: ...
+    async def lookup(self, rollout_id: str, timeout_s: float) -> Copy:
+        """Return a copy of a rollout's journal, or of its result if it has finished."""
+
+    async def sessions(self, rollout_id: str, timeout_s: float) -> dict[str, Any]:
+        """Fetch the state of a rollout's tool sessions, by service."""
+
+    async def offer(self, request: RunRequest, timeout_s: float) -> None:
+        """Announce a fork to its tool servers, with its parent's sessions."""
 
 
 async def history_of(gym: Forks, plane: DataPlane, rollout_id: str) -> History:

@@ -55,9 +55,10 @@ def message(
     tool_calls: Iterable[ToolCall] = (),
     answers: Any = None,
 ) -> Message:
+    """Build a `Message`. `answers` is the id of the tool call that it is the result of."""
     return Message(
         role=role, text=text, reasoning=reasoning, tool_calls=list(tool_calls),
-        answers=_id(answers), repeats=None,
+        answers=_str_or_none(answers), repeats=None,
     )  # fmt: skip
 
 
@@ -83,6 +84,7 @@ def messages_of(item: Any) -> list[Message]:
 
 
 def joined(role: str, parts: list[Message], answers: Any = None) -> Message:
+    """Merge the parts' text, reasoning and tool calls into one message."""
     text = "\n".join(part["text"] for part in parts if part["text"])
     reasoning = "\n".join(part["reasoning"] for part in parts if part["reasoning"])
     calls = (call for part in parts for call in part["tool_calls"])
@@ -106,16 +108,19 @@ def _of_part(part: Any, role: str) -> Message:
 
 
 def _tool_call(call: Mapping[str, Any]) -> ToolCall:
+    """Convert a tool call in any model API's format to a `ToolCall`."""
     named = mapping(call.get("function") or call.get("custom")) or call
     arguments = next((named[key] for key in ("arguments", "input", "action") if key in named), None)
     return ToolCall(
-        id=_id(call.get("call_id") or call.get("id")),
+        id=_str_or_none(call.get("call_id") or call.get("id")),
         name=text_of(named.get("name") or call.get("type")),
-        arguments=without_base64(arguments if isinstance(arguments, str) else _json(arguments)),
+        arguments=without_base64(
+            arguments if isinstance(arguments, str) else _json_or_empty(arguments)
+        ),
     )
 
 
-def _id(value: Any) -> str | None:
+def _str_or_none(value: Any) -> str | None:
     return None if value is None else str(value)
 
 
@@ -130,7 +135,7 @@ def text_of(content: Any) -> str:
         if isinstance(part.get(key), str):
             return text_of(part[key])
     medium = next((name for name in _MEDIA if name in str(part.get("type"))), None)
-    return without_base64(_json(content)) if medium is None else _medium(medium, part)
+    return without_base64(_json_or_empty(content)) if medium is None else _medium(medium, part)
 
 
 def _medium(name: str, part: Mapping[str, Any]) -> str:
@@ -143,11 +148,12 @@ def _medium(name: str, part: Mapping[str, Any]) -> str:
     return f"[{name}: {fact[:200]}]" if fact else f"[{name}]"
 
 
-def _json(value: Any) -> str:
+def _json_or_empty(value: Any) -> str:
     return "" if value is None else json.dumps(value, ensure_ascii=False)
 
 
 def without_base64(text: str) -> str:
+    """Replace data URLs and long runs of base64 with short placeholders."""
     text = _DATA_URL.sub(lambda url: f"[{url[1]}, {len(url[2]):,} characters of base64]", text)
     return _LONG_RUN.sub(_named, text)
 

@@ -91,6 +91,7 @@ class Conversations:
         self._keys: dict[str, int] = {}
 
     def news(self, prompt: Prompt) -> PromptDiff:
+        """Return what the prompt adds to the earlier turn that it most resembles."""
         return self._in_items(prompt) if prompt.items else self._in_text(prompt.text)
 
     def add(
@@ -105,27 +106,34 @@ class Conversations:
         self._turns = [_Turn(number, prompt, news.keys, reply, reply_id), *others]
 
     def _in_items(self, prompt: Prompt) -> PromptDiff:
+        """Diff a prompt that is a list of messages against the most similar earlier turn."""
         keys = self._keys_of(prompt.items)
         for turn in self._turns if prompt.after else ():
             if turn.reply_id == prompt.after:
-                same = turn.keys[:1] == keys[:1] and _first(prompt.items[0])["role"] == "system"
-                return PromptDiff(_messages(prompt.items[same:]), turn.number, 0, True, keys)
+                same = (
+                    turn.keys[:1] == keys[:1]
+                    and _first_message(prompt.items[0])["role"] == "system"
+                )
+                return PromptDiff(
+                    _flatten_to_messages(prompt.items[same:]), turn.number, 0, True, keys
+                )
         # Ignore the last item, so that a repeated observation does not match its earlier turn.
         items, counts = prompt.items, Counter(keys[:-1])
         places = reversed(range(len(items)))
-        last = next((at for at in places if _first(items[at])["role"] == ASSISTANT), -1)
+        last = next((at for at in places if _first_message(items[at])["role"] == ASSISTANT), -1)
 
         def likeness(turn: _Turn) -> tuple[int, bool]:
-            answered = last >= 0 and _is_echo(_first(items[last]), turn.reply)
+            """Return how many items the turn shares, and whether its response is included."""
+            answered = last >= 0 and _is_echo(_first_message(items[last]), turn.reply)
             return (Counter(turn.keys) & counts).total(), answered
 
         base = max(self._turns, key=likeness, default=None)
         if base is None or not likeness(base)[0]:
-            return PromptDiff(_messages(items), keys=keys)
+            return PromptDiff(_flatten_to_messages(items), keys=keys)
         kept, answered = _kept(base.keys, keys), likeness(base)[1]
         # What the model has to answer is always new, even if an older message is identical.
         old = kept - {*range(last + 1 if answered else len(items) - 1, len(items))}
-        new = _messages(item for at, item in enumerate(items) if at not in old)
+        new = _flatten_to_messages(item for at, item in enumerate(items) if at not in old)
         unheard = [one for one in new if not _is_echo(one, base.reply)]
         return PromptDiff(unheard, base.number, len(base.keys) - len(kept), answered, keys)
 
@@ -140,6 +148,8 @@ class Conversations:
         return [*known, *(self._keys.setdefault(text, len(self._keys)) for text in said)]
 
     def _in_text(self, text: str) -> PromptDiff:
+        """Diff a text prompt against the earlier turn with the longest common prefix."""
+
         def shared(turn: _Turn) -> tuple[int, int]:
             """Return how many characters match the turn's prompt, and then its response."""
             old = turn.prompt.text
@@ -158,11 +168,11 @@ class Conversations:
         return PromptDiff(new, base.number, len(base.prompt.text[kept:].splitlines()), bool(echoed))
 
 
-def _messages(items: Iterable[Any]) -> list[Message]:
+def _flatten_to_messages(items: Iterable[Any]) -> list[Message]:
     return [one for item in items for one in messages_of(item)]
 
 
-def _first(item: Any) -> Message:
+def _first_message(item: Any) -> Message:
     return messages_of(item)[0]
 
 
@@ -193,8 +203,10 @@ def _is_echo(one: Message, reply: Sequence[Message]) -> bool:
 
 
 def _parts(text: str) -> list[str]:
+    """Return the stripped text, both with and without its leading `<think>` block."""
     return [part.strip() for part in (text, text.rpartition("</think>")[2])]
 
 
 def _calls(one: Message) -> list[tuple[str, Any]]:
+    """Return the name and the parsed arguments of each tool call in the message."""
     return [(call["name"], value_of(call["arguments"] or "{}")) for call in one["tool_calls"]]

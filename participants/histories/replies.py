@@ -55,6 +55,7 @@ class Tokens(TypedDict):
 
 
 def body_text(body: bytes) -> str:
+    """Decode a body for display, with placeholders for binary data and base64."""
     try:
         return without_base64(body.decode())
     except UnicodeDecodeError:
@@ -101,6 +102,7 @@ def _folded(events: list[dict[str, Any]]) -> Any:
 
 
 def _of_deltas(deltas: Sequence[Any]) -> dict[str, Any]:
+    """Merge a chat stream's deltas into the tool calls, reasoning and refusal of a message."""
     calls = []
     for pieces in fields.by_index(mappings(fields.joined(deltas, "tool_calls"))):
         functions = fields.at(pieces, "function")
@@ -111,6 +113,7 @@ def _of_deltas(deltas: Sequence[Any]) -> dict[str, Any]:
 
 
 def _block(events: Sequence[Any]) -> dict[str, Any]:
+    """Merge the events of one content block in an Anthropic stream into that block."""
     deltas, block = fields.at(events, "delta"), dict(mapping(fields.last(events, "content_block")))
     for name, piece in (("text", "text"), ("thinking", "thinking"), ("input", "partial_json")):
         if text := fields.text(deltas, piece):
@@ -137,6 +140,7 @@ def said_in(reply: Any, body: bytes) -> list[Message]:
 
 
 def _of_choice(choice: Mapping[str, Any]) -> Message:
+    """Convert one choice of a model response to an assistant message."""
     if not choice.keys() & {"message", "text", tgi.TEXT}:
         return message(ASSISTANT, ids_text(choice.get("token_ids") or choice.get("output_ids")))
     said = joined(ASSISTANT, messages_of({**mapping(choice.get("message")), "role": ASSISTANT}))
@@ -150,6 +154,7 @@ def ids_text(ids: Any) -> str:
 
 
 def _answers(reply: Any) -> list[dict[str, Any]]:
+    """Return a response as a list of dicts, whether it is one object or a batch."""
     return mappings(reply if isinstance(reply, list) else [reply])
 
 
@@ -182,6 +187,7 @@ def tokens_in(body: bytes) -> Tokens:
 
 
 def _of_answer(answer: Mapping[str, Any]) -> Tokens:
+    """Return one response object's token counts, from its usage or else its token ids."""
     counted = _counted(answer.get("usage") or answer.get("meta_info") or answer.get("details"))
     read = next((read for name, read in _OUTPUTS.items() if name in answer), generate.outputs)
     with contextlib.suppress(TypeError):
@@ -194,6 +200,7 @@ def _of_answer(answer: Mapping[str, Any]) -> Tokens:
 
 
 def _counted(usage: Any) -> Tokens:
+    """Read the prompt and generated token counts from any model API's usage object."""
     counts = {name: n for name, n in mapping(usage).items() if type(n) is int and 0 <= n < 1 << 40}
     prompt = [counts[name] for name in _PROMPT if name in counts]
     return Tokens(
@@ -211,5 +218,6 @@ def total(counts: Iterable[Tokens]) -> Tokens:
 
 
 def _sum(counts: Iterable[int | None]) -> int | None:
+    """Add up the counts, or return None if any of them is None."""
     each = list(counts)
     return None if None in each else sum(filter(None, each))

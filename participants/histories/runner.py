@@ -97,6 +97,7 @@ class Runner:
         stem = _OF_A_FORK.sub("", history.rollout_id)
 
         async def play(index: int) -> History:
+            """Run fork number `index` under a new id, and return its history."""
             name = f"{stem}.f{secrets.token_hex(5)}"
             request = self._request(name, point.task, point.past(name, index))
             return await self._play(request, point.copies(name, history.rows))
@@ -109,6 +110,7 @@ class Runner:
         return [fork.result() for fork in forks]
 
     def _request(self, name: str, task: Mapping[str, Any], past: Any) -> RunRequest:
+        """Build the request to run rollout `name`. `past` is what a fork inherits, or None."""
         pause = enclosing_pause()
         return RunRequest(
             rollout_id=name, attempt_index=0, incarnation=self.incarnation, lineage=0,
@@ -117,6 +119,7 @@ class Runner:
         )  # fmt: skip
 
     async def _play(self, request: RunRequest, shared: Mapping[str, Row]) -> History:
+        """Run, clean up and archive a rollout. `shared` has the token rows of its parent."""
         name, server = request.rollout_id, await self._server_for(request.rollout_id)
         reply = None
         try:
@@ -131,6 +134,7 @@ class Runner:
         return with_plain_rows(history)
 
     async def _server_for(self, rollout_id: str) -> str:
+        """Pick the agent replica for a rollout. Raises ValueError unless one agent matches."""
         servers = await self._gym.agents()
         replicas = [name for name in servers if self._agent in (None, service_of(name))]
         if len(set(map(service_of, replicas))) != 1:
