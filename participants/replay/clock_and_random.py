@@ -19,6 +19,7 @@ TICK_US = 10_000
 
 
 def wall_us() -> int:
+    """Return the real wall-clock time in microseconds since the epoch."""
     return time_ns() // 1000
 
 
@@ -90,6 +91,7 @@ class ClockAndRandom:
             self._tick(self._looks, *now)
 
     def _tick(self, look: int, at_us: int, wall_us: int) -> None:
+        """Jump the clocks to these times, and record the jump under read number `look`."""
         self._ticks.append((look, at_us, wall_us))
         self.set(at_us, wall_us)
 

@@ -38,6 +38,7 @@ class Size(NamedTuple):
 
 
 def size_now() -> Size:
+    """Return this process's number of allocated blocks and its resident memory."""
     try:
         with open("/proc/self/statm", "rb") as statm:
             pages = int(statm.read().split()[1])
@@ -68,6 +69,7 @@ class Collector:
             gc_control.put_off(self)
 
     def _remove(self, run: asyncio.Task[Any]) -> None:
+        """Count a run as ended, and let Python schedule collections again if few are left."""
         self._live.discard(run)
         self._ended += 1
         if len(self._live) < MANY:
@@ -82,10 +84,12 @@ class Collector:
             self._kept, self._ended = size_now(), 0
 
     def _may_collect(self) -> bool:
+        """Return whether GC is enabled, many runs are live, and nothing else defers it."""
         switched_on = gc.isenabled() and gc.get_threshold()[0] > 0
         return switched_on and len(self._live) >= MANY and not gc_control.put_off_for_others(self)
 
     def _is_due(self) -> bool:
+        """Return whether enough runs have ended, or memory has grown enough, to collect."""
         live, now = len(self._live), size_now()
         self._kept = kept = Size(*map(min, self._kept, now))
         return (

@@ -37,9 +37,11 @@ class BodyDigests:
         return plain
 
     def _sha256(self, body: bytes) -> str:
+        """Return the body's SHA-256, reusing the work for blocks shared with the last body."""
         last, states, view = self._last, self._states, memoryview(body)
 
         def differs(blocks: int) -> bool:
+            """Return whether the first `blocks` blocks differ from those of the last body."""
             return not body.startswith(last[: blocks * BLOCK_BYTES])
 
         shared = bisect_left(range(1, len(states)), True, key=differs)

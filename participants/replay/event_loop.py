@@ -49,6 +49,7 @@ def _own_io(name: str, what: str) -> Any:
     """Wrap an event loop I/O method so that it still works, but marks its run as unsaveable."""
 
     async def method(self: Any, *args: Any, **kwargs: Any) -> Any:
+        """Mark the calling run as unsaveable, then call the event loop's real I/O method."""
         scheduler = CURRENT.get()
         if scheduler is not None:
             scheduler.cannot_repeat(what.format(args[1:3]), "Do that inside a `quiesce.gym.step`.")
@@ -65,6 +66,7 @@ class ParkingMixin(asyncio.BaseEventLoop):
         return Beginning.now(int(self.real_time() * 1e6), wall_us())
 
     def run_clock(self, begin: Beginning) -> RunClock:
+        """Create the pausable clock of a run that starts with these clock values."""
         return RunClock(self, begin)
 
     def next_to_hear(self, arrived: Sequence[PendingEvent], _: Scheduler) -> PendingEvent | None:
@@ -75,15 +77,19 @@ class ParkingMixin(asyncio.BaseEventLoop):
         return arrived[0]
 
     def is_this_thread(self) -> bool:
+        """Return whether the caller is on the thread that runs this event loop."""
         return asyncio._get_running_loop() is self
 
     def real_time(self) -> float:
+        """Return the real monotonic time, even when called from a run with its own clock."""
         return Context().run(super().time)
 
     def real_call_soon(self, callback: Any, *args: Any) -> asyncio.Handle:
+        """Schedule a callback that belongs to no run, and so is not recorded or held back."""
         return super().call_soon(callback, *args, context=Context())
 
     def real_call_at(self, when: float, callback: Any, *args: Any) -> asyncio.TimerHandle:
+        """Set a timer on the real clock that belongs to no run, and so is never paused."""
         return super().call_at(when, callback, *args, context=Context())
 
     async def pause(self, scheduler: Scheduler) -> None:
@@ -109,10 +115,12 @@ class ParkingMixin(asyncio.BaseEventLoop):
                 ready.append(handle)
 
     def time(self) -> float:
+        """Return the calling run's own time, or the real time outside a run."""
         scheduler = CURRENT.get()
         return super().time() if scheduler is None else scheduler.time()
 
     def create_future(self) -> asyncio.Future[Any]:
+        """Create a future, numbered within a run so that it hashes the same in a replay."""
         scheduler = CURRENT.get()
         if scheduler is None:
             return super().create_future()
@@ -125,6 +133,7 @@ class ParkingMixin(asyncio.BaseEventLoop):
         return future
 
     def create_task(self, coro: Any, **options: Any) -> asyncio.Task[Any]:
+        """Create a task, numbered within a run so that it hashes the same in a replay."""
         context = options.get("context")
         scheduler = CURRENT.get() if context is None else context.get(CURRENT)
         if scheduler is None or self.get_task_factory() is not None:
@@ -134,6 +143,7 @@ class ParkingMixin(asyncio.BaseEventLoop):
     def call_at(  # type: ignore[override]  # the callback arguments are untyped
         self, when: float, callback: Any, *args: Any, context: Context | None = None
     ) -> asyncio.TimerHandle:
+        """Set a timer. Within a run, it follows the run's pausable clock and is recorded."""
         scheduler = CURRENT.get()
         if scheduler is None:
             return super().call_at(when, callback, *args, context=context)
@@ -142,6 +152,7 @@ class ParkingMixin(asyncio.BaseEventLoop):
     def call_soon(  # type: ignore[override]
         self, callback: Any, *args: Any, context: Context | None = None
     ) -> asyncio.Handle:
+        """Schedule a callback. One that wakes a run from outside is queued as an event."""
         scheduler = CURRENT.get() if context is None else context.get(CURRENT)
         if scheduler is None or scheduler.schedules(callback):
             return super().call_soon(callback, *args, context=context)
@@ -152,6 +163,7 @@ class ParkingMixin(asyncio.BaseEventLoop):
     def call_soon_threadsafe(  # type: ignore[override]
         self, callback: Any, *args: Any, context: Context | None = None
     ) -> asyncio.Handle:
+        """Schedule a callback. One from a run's worker thread is queued as an event."""
         scheduler = CURRENT.get()
         if scheduler is None:
             return super().call_soon_threadsafe(callback, *args, context=context)
@@ -164,6 +176,7 @@ class ParkingMixin(asyncio.BaseEventLoop):
     def run_in_executor(  # type: ignore[override]
         self, executor: Any, func: Any, *args: Any
     ) -> Any:
+        """Run a function in an executor. A run's thread work is tracked for replay."""
         scheduler = CURRENT.get()
         if scheduler is None or not isinstance(executor, ThreadPoolExecutor | None):
             return super().run_in_executor(executor, func, *args)

@@ -29,6 +29,7 @@ class Excerpt(Struct, frozen=True, gc=False):
     end: int
 
     def read(self) -> bytes:
+        """Return the bytes of the earlier reply that this excerpt refers to."""
         if isinstance(self.reply, PatchedReply):
             return b"".join(_chunks([self]))
         return self.reply.body[self.start : self.end]
@@ -73,14 +74,17 @@ class PatchedReply(Reply):
 
 
 def body_bytes(reply: Reply) -> int:
+    """Return the size of the reply's body, without assembling it."""
     return reply.size_bytes if isinstance(reply, PatchedReply) else len(reply.body)
 
 
 def _piece_bytes(piece: Piece) -> int:
+    """Return the size in bytes of literal data or of an excerpt."""
     return len(piece) if isinstance(piece, bytes) else piece.end - piece.start
 
 
 def _pieces(reply: Reply) -> tuple[Piece, ...]:
+    """Return the literal bytes and excerpts that make up the reply's body."""
     return reply.pieces if isinstance(reply, PatchedReply) else (reply.body,)
 
 

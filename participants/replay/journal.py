@@ -119,6 +119,7 @@ class Event:
 
     @property
     def key(self) -> tuple[str, int]:
+        """The (kind, number) pair that matches this event to its counterpart in a replay."""
         return self.kind, self.number
 
 
@@ -165,6 +166,7 @@ class Beginning:
 
     @classmethod
     def now(cls, at_us: int, wall_us: int) -> Beginning:
+        """Return the starting values of a new run: these times and a fresh random seed."""
         return cls(os.urandom(SEED_BYTES).hex(), at_us, wall_us)
 
 
@@ -262,6 +264,7 @@ class Record(History[Entry]):
     earlier: tuple[Entry, ...] = field(default=(), eq=False, repr=False)
 
     def since(self, before: Self) -> Self | None:
+        """Return the part added since `before`, or None if `before` is a different history."""
         part = super().since(before)
         if part is None:
             return None
@@ -269,6 +272,7 @@ class Record(History[Entry]):
         return evolve(part, task=task, earlier=self.entries[: part.kept[0]])
 
     def then(self, part: Self) -> Self:
+        """Return this journal followed by `part`, reversing `since`."""
         whole, task = super().then(part), self.task or part.task
         return evolve(
             whole,
@@ -363,6 +367,7 @@ class Journal:
         return entry
 
     def entry(self, number: int) -> Entry:
+        """Return the entry of the call with this number, counted from 1."""
         return self._entries[number - 1]
 
     def settle(
@@ -389,6 +394,7 @@ class Journal:
         self._put(known)
 
     def _patcher_of(self, server: str) -> ReplyPatcher:
+        """Return the encoder that stores this server's replies as deltas, creating it once."""
         if server not in self._patchers:
             earlier = _replies_of(entry for entry in self._entries if entry.server == server)
             self._patchers[server] = ReplyPatcher(list(earlier))
@@ -399,6 +405,7 @@ class Journal:
         self._put(evolve(self.entry(entry.number), abandoned=True))
 
     def note_address(self, address: Address) -> None:
+        """Record a service's address, so that a replay recognises the calls to it."""
         self.addresses += (address,)
         self.version = next(_VERSIONS)
 
@@ -416,6 +423,7 @@ class Journal:
         self.note_resumption("went_back")
 
     def _put(self, entry: Entry) -> None:
+        """Replace the entry with the same number, and note its session revision."""
         untrack(entry, entry.outcome)
         self._entries[entry.number - 1] = entry
         self.version = next(_VERSIONS)
@@ -501,6 +509,7 @@ class Journal:
 
 
 def _replies_of(entries: Iterable[Entry]) -> Iterator[tuple[int, Reply]]:
+    """Yield (call number, reply) for each entry that received a reply."""
     return ((entry.number, entry.outcome) for entry in entries if isinstance(entry.outcome, Reply))
 
 

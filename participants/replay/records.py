@@ -79,6 +79,7 @@ def _entry_record(entry: Entry, entries: Sequence[Entry]) -> dict[str, Any]:
 
 
 def _outcome_record(outcome: Reply | Failure, entries: Sequence[Entry]) -> dict[str, Any]:
+    """Serialize a reply or failure. A reply's excerpts may refer to `entries`."""
     if isinstance(outcome, Failure):
         return {"error": outcome.kind, "message": outcome.message}
     record: dict[str, Any] = {"status": outcome.status, "headers": outcome.headers}
@@ -154,11 +155,13 @@ class _Outcomes:
                 raise ValueError(f"the reply to call {min(waiting)} quotes a circle of replies")
 
     def get(self, number: int) -> Reply | Failure | None:
+        """Return the reply or failure of call `number`, or None if it has none."""
         if 0 < number <= len(self._earlier):
             return self._earlier[number - 1].outcome
         return self._made.get(number)
 
     def excerpt(self, number: int, start: int, end: int) -> Excerpt:
+        """Return a reference to bytes of a call's reply, or raise ValueError if they are gone."""
         reply = self.get(number)
         if not (isinstance(reply, Reply) and 0 <= start < end <= body_bytes(reply)):
             raise ValueError(f"bytes {start} to {end} of the reply to call {number} are missing")
@@ -166,6 +169,7 @@ class _Outcomes:
 
 
 def _quotes(piece: str | _Range, numbers: Container[int]) -> bool:
+    """Return whether the piece refers to the reply of one of these calls."""
     return isinstance(piece, tuple) and piece[0] in numbers
 
 

@@ -46,6 +46,7 @@ def rewound(record: Record, number: int) -> Record:
     server = record.entries[number - 1].server
 
     def then(entry: Entry) -> Entry:
+        """Return the entry, without its outcome if the loop must wait for it again."""
         is_open = entry.server == server and entry.number >= number
         return evolve(entry, outcome=None, revision=None) if is_open else entry
 

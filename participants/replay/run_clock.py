@@ -18,10 +18,13 @@ class TimerScheduler(Protocol):
     loop: Any
     clock: RunClock
 
-    def time(self) -> float: ...
+    def time(self) -> float:
+        """Return the run's own monotonic time, in seconds."""
+
     def arrive(
         self, kind: str, number: int, hand_over: Callable[[], None], void: Callable[[], bool]
-    ) -> None: ...
+    ) -> None:
+        """Queue an event. `hand_over` delivers it, and `void` says if it is no longer needed."""
 
 
 class Timer(asyncio.TimerHandle):
@@ -69,6 +72,7 @@ class Timer(asyncio.TimerHandle):
             self._real = loop.real_call_at(loop.real_time() + self._left_s, self._is_due)
 
     def _is_due(self) -> None:
+        """Queue the timer's callback with the scheduler, now that its time has elapsed."""
         self._real, self._due = None, True
         self._scheduler.arrive(TIMER, self.number, self.ring, self.cancelled)
 
@@ -89,6 +93,7 @@ class RunClock:
         self._went_on_us: int | None = None  # real time of the last start; None while stopped
 
     def elapsed_us(self) -> int:
+        """Return the run's monotonic time, which excludes the time for which it was stopped."""
         if self._went_on_us is None:
             return self._at_us
         return self._at_us + self._now_us() - self._went_on_us
@@ -106,6 +111,7 @@ class RunClock:
         return self._with_calendar(max(self.elapsed_us(), after_us))
 
     def _with_calendar(self, at_us: int) -> tuple[int, int]:
+        """Return this monotonic time together with the matching wall-clock time."""
         return at_us, at_us + self._calendar_ahead_us
 
     def put(self, event: Event) -> None:
@@ -138,4 +144,5 @@ class RunClock:
         return number
 
     def _now_us(self) -> int:
+        """Return the real monotonic time, in microseconds."""
         return int(self._loop.real_time() * 1e6)

@@ -158,6 +158,7 @@ class Scheduler(RunState):
         )
 
     def _rests(self) -> None:
+        """Handle the run becoming idle: deliver its next event, then call `on_idle`."""
         self._hand_over_next()
         self._on_idle()
         COLLECTOR.tick()
@@ -261,6 +262,7 @@ class Scheduler(RunState):
         return event.kind == WAKE_UP
 
     def _did_not_come(self, event: Event) -> None:
+        """Report a replay mismatch if this saved wake-up is still awaited at its timeout."""
         if self.journal.next_event() is event and not self.over:
             self._on_mismatch(
                 f"nobody woke its task {event.number} within {WAKE_UP_WAIT_S:g} s, "
@@ -268,6 +270,7 @@ class Scheduler(RunState):
             )
 
     def _hand_over(self, arrival: PendingEvent, event: Event | None) -> None:
+        """Deliver a pending event to the run, setting its clock to the time in `event`."""
         if event is not None:
             self._main.set(event.at_us, event.wall_us)
         for line in list(self._clocks_and_random.values()) if self.journal.forks else ():
@@ -304,6 +307,7 @@ class Scheduler(RunState):
             self.loop.create_task(self._after_release(), context=Context())
 
     async def _after_release(self) -> None:
+        """Wait until the pause for a snapshot ends, then resume delivering events."""
         await self._gate.until(lambda: not self._gate.still)
         self._waiting = False
         self.stir()
@@ -332,7 +336,7 @@ class Scheduler(RunState):
     def arrive(
         self, kind: str, number: int, hand_over: Callable[[], None], void: Callable[[], bool]
     ) -> None:
-        """Queue an `PendingEvent` for delivery, or deliver it now if the run is over."""
+        """Queue an event for `hand_over` to deliver, or deliver it now if the run is over."""
         if self.over:
             hand_over()
         else:
@@ -356,6 +360,7 @@ class Scheduler(RunState):
             return
 
         def hand_over() -> None:
+            """Resolve the call's future with its outcome, unless it is already done."""
             self._replies.pop(number, None)
             if reply.done():
                 return
@@ -399,5 +404,6 @@ class Scheduler(RunState):
 
 
 def _is_cancelled(callback: Any) -> bool:
+    """Return whether the callback is a method of a task that is being cancelled."""
     task = getattr(callback, "__self__", None)
     return isinstance(task, asyncio.Task) and task.cancelling() > 0

@@ -53,6 +53,7 @@ def step(work: Callable[P, T]) -> Callable[P, T]:
 
     @functools.wraps(work)
     async def asynchronous(*args: P.args, **kwargs: P.kwargs) -> Any:
+        """Return the step's recorded result, or await `work` and record its result."""
         run = _run_here()
         bound: Any = functools.partial(work, *args, **kwargs)
         if run is None:
@@ -62,6 +63,7 @@ def step(work: Callable[P, T]) -> Callable[P, T]:
 
     @functools.wraps(work)
     def blocking(*args: P.args, **kwargs: P.kwargs) -> Any:
+        """Return the step's recorded result, or call `work` and record its result."""
         run = _run_here()
         bound: Any = functools.partial(work, *args, **kwargs)
         if run is None:
@@ -95,6 +97,7 @@ def outside() -> Context:
 
 
 async def _outcome(bound: Callable[[], Any]) -> Reply | Failure:
+    """Await a step's function, and return a `Reply` with its JSON result, or a `Failure`."""
     try:
         return _reply(await bound())
     except Exception as error:  # noqa: BLE001  # every error is passed on to the loop
@@ -102,6 +105,7 @@ async def _outcome(bound: Callable[[], Any]) -> Reply | Failure:
 
 
 def _ran(bound: Callable[[], Any]) -> Reply | Failure:
+    """Call a step's function, and return a `Reply` with its JSON result, or a `Failure`."""
     try:
         return _reply(bound())
     except Exception as error:  # noqa: BLE001  # every error is passed on to the loop
@@ -109,14 +113,17 @@ def _ran(bound: Callable[[], Any]) -> Reply | Failure:
 
 
 def _reply(result: Any) -> Reply:
+    """Wrap a step's result as a 200 reply with a JSON body, the form that the journal stores."""
     return Reply(200, (), dumps(result, "result").encode())
 
 
 def _failure(error: Exception) -> Failure:
+    """Convert an exception to the class name and message that the journal stores."""
     return Failure(type(error).__name__, str(error))
 
 
 def _result(outcome: Reply | Failure) -> Any:
+    """Return a step's decoded JSON result, or raise `StepFailed` for a failure."""
     if isinstance(outcome, Failure):
         raise StepFailed(f"{outcome.kind}: {outcome.message}")
     return json.loads(outcome.body)

@@ -30,6 +30,7 @@ class Patcher:
         self._bases: dict[int, str] = {}  # by number, the oldest first
 
     def patch(self, number: int, text: str) -> Patch:
+        """Encode text `number` as a delta to the most similar recent text, and remember it."""
         patch: Patch = (0, text)
         saved_chars = 0
         for base, old in sorted(self._bases.items(), key=lambda item: -len(item[1])):
@@ -63,6 +64,7 @@ class Patcher:
 
 
 def _new_chars(patch: Patch) -> int:
+    """Return how many characters the patch stores literally."""
     return sum([len(piece) for piece in patch if isinstance(piece, str)])
 
 
@@ -91,10 +93,12 @@ def _middle(old: str, offset: int, new: str, splits: int) -> Iterator[int | str]
 
 
 def _common_head(one: str, other: str) -> int:
+    """Return the length of the common prefix, or 0 if it is too short to matter."""
     return _longest(min(len(one), len(other)), lambda a, b: one[a:b] == other[a:b])
 
 
 def _common_tail(one: str, other: str) -> int:
+    """Return the length of the common suffix, or 0 if it is too short to matter."""
     return _longest(
         min(len(one), len(other)),
         lambda a, b: one[-b : -a or None] == other[-b : -a or None],
@@ -155,6 +159,7 @@ def find_repeats(
 
 
 def _probes(text: bytes, start: int, end: int, anchor: bytes) -> Iterator[int]:
+    """Yield the offsets in `text[start:end]` at which to look for a repeat of earlier text."""
     last = end - PROBE_CHARS
     if anchor and start <= (at := text.find(anchor, start, end)) <= last:
         yield at
@@ -197,4 +202,5 @@ def _extended(
 
 
 def _is_inside_character(text: bytes, at: int) -> bool:
+    """Return whether the byte at this offset is a UTF-8 continuation byte."""
     return at < len(text) and text[at] & 0xC0 == 0x80

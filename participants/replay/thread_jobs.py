@@ -55,12 +55,19 @@ class JobScheduler(Protocol):
     loop: Any
     journal: Journal
 
-    def stir(self) -> None: ...
-    def cannot_repeat(self, what: str) -> None: ...
-    def clock_and_random_of(self, name: str) -> ClockAndRandom: ...
+    def stir(self) -> None:
+        """Mark the run as active, so that it checks again whether it is idle."""
+
+    def cannot_repeat(self, what: str) -> None:
+        """Mark the run as unsaveable, because it did `what`, which cannot be replayed."""
+
+    def clock_and_random_of(self, name: str) -> ClockAndRandom:
+        """Create the replayable clock and random generators of the named job."""
+
     def arrive(
         self, kind: str, number: int, hand_over: Callable[[], None], void: Callable[[], bool]
-    ) -> None: ...
+    ) -> None:
+        """Queue an event. `hand_over` delivers it, and `void` says if it is no longer needed."""
 
 
 class ThreadJobs:
@@ -130,6 +137,7 @@ class ThreadJobs:
         job = self._new(_name_of(work), parent)
 
         def adopted(*args: Any, **kwargs: Any) -> Any:
+            """Run the work as this job, then mark it done and notify the run's scheduler."""
             try:
                 return _do(job, work, *args, **kwargs)
             finally:
@@ -140,6 +148,7 @@ class ThreadJobs:
         return adopted
 
     def _new(self, function: str, parent: ThreadJob | None = None) -> ThreadJob:
+        """Create and register a job for this function, under a name that a replay reproduces."""
         where = f"{parent.name}{BEGAN}{function}" if parent else f"{JOB_OF}{function}"
         self._names[where] += 1
         name = f"{where} {self._names[where]}"
@@ -154,6 +163,7 @@ class ThreadJobs:
         """Queue an event that copies the result of the executor's future `inner` to `outer`."""
 
         def hand_over() -> None:
+            """Mark the job done, and copy its result, error or cancellation to `outer`."""
             job.done = True
             if outer.done():
                 return
@@ -179,6 +189,7 @@ class ThreadJobs:
         return handle
 
     def _sent(self, job: ThreadJob | None, handle: asyncio.Handle) -> None:
+        """Queue a thread's callback as an event. An unknown thread makes the run unsaveable."""
         if job is None:
             self._run.cannot_repeat("is called by a thread of which nobody knows who started it")
         number = 0 if job is None else job.number
@@ -186,10 +197,12 @@ class ThreadJobs:
 
 
 def _number_of(name: str) -> int:
+    """Return a job's number, which is a stable hash of its name."""
     return int.from_bytes(hashlib.sha256(name.encode()).digest()[:6])
 
 
 def _do(job: ThreadJob, work: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+    """Call `work` with `job` set as this thread's current job."""
     before, HERE.job = HERE.job, job
     try:
         return work(*args, **kwargs)
@@ -206,5 +219,6 @@ def _name_of(work: Any) -> str:
 
 
 def run_now(handle: asyncio.Handle) -> None:
+    """Run the handle's callback immediately, unless it was cancelled."""
     if not handle.cancelled():
         handle._run()  # uses the handle's context, and reports errors to the loop's handler

@@ -30,7 +30,10 @@ def install() -> None:
 
 
 def _connect(real: Any) -> Any:
+    """Wrap `BaseConnector.connect` so that a run's requests to the job's servers are recorded."""
+
     async def connect(self: BaseConnector, req: Any, *args: Any, **kwargs: Any) -> Connection:
+        """Return a fake connection holding the run's response, or else a real connection."""
         scheduler, guard, url = calling_run(), GUARD.get(), httpx.URL(str(req.url))
         try:
             if scheduler is not None and scheduler.transport.knows(url):
@@ -52,6 +55,7 @@ def _connect(real: Any) -> Any:
 
 
 async def _request(req: Any, url: httpx.URL) -> httpx.Request:
+    """Convert an aiohttp request to an `httpx.Request`, reading its whole body."""
     body = await req.body.as_bytes() if req.body else b""
     return httpx.Request(req.method, url, headers=list(req.headers.items()), content=body)
 
@@ -84,6 +88,7 @@ class _Answered(Connection):
 
 class _Protocol(ResponseHandler):
     async def read(self) -> Any:
+        """Read the response head, and make its body reader yield to other runs at intervals."""
         message, content = await super().read()
         if type(content) is StreamReader:
             content.__class__ = _Unhurried
@@ -99,6 +104,7 @@ class _Unhurried(StreamReader):
     __slots__ = ()
 
     async def _read(self, reading: Awaitable[T]) -> T:
+        """Await a read, then yield to other runs if it crossed an `AT_A_TIME_BYTES` boundary."""
         begin = self.total_bytes - self._size
         said = await reading
         if begin // AT_A_TIME_BYTES != (self.total_bytes - self._size) // AT_A_TIME_BYTES:

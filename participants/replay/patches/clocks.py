@@ -63,6 +63,7 @@ def _collection_begins(phase: str, _: Any) -> None:
 
 
 def _collection_ends(phase: str, _: Any) -> None:
+    """Give this thread its run's clock and randomness back after a garbage collection."""
     if phase == "stop":
         _collecting.discard(threading.get_ident())
 
@@ -92,6 +93,7 @@ def install() -> None:
 
 
 def _standard() -> Iterator[tuple[Any, str, Wrap]]:
+    """Yield (owner, name, wrapper factory) for each standard library function to patch."""
     for name, look in _CLOCKS.items():
         yield time, name, _of_the_run(look)
     for name in ("gmtime", "localtime", "ctime"):
@@ -114,7 +116,10 @@ def _of_the_run(inside: Callable[..., Any]) -> Wrap:
     """
 
     def wrap(real: Any) -> Any:
+        """Return the replacement for `real`, which calls `inside` within a run."""
+
         def function(*args: Any, **kwargs: Any) -> Any:
+            """Call `inside` with the run's clock and randomness, or `real` outside a run."""
             own = here()
             return real(*args, **kwargs) if own is None else inside(own, *args, **kwargs)
 
@@ -132,10 +137,12 @@ def _of_now(real: Any) -> Any:
 
 
 def _strftime(real: Any) -> Any:
+    """Make `time.strftime` default to the patched `time.localtime()`."""
     return lambda form, /, *when: real(form, *(when or (time.localtime(),)))
 
 
 def _patch_datetime() -> None:
+    """Make `now`, `utcnow` and `today` read the calling run's clock."""
     methods: tuple[tuple[type, str, Callable[..., Any]], ...] = (
         (datetime.datetime, "now", _now),
         (datetime.datetime, "utcnow", _utcnow),
@@ -149,18 +156,22 @@ def _patch_datetime() -> None:
 
 
 def _unbound(method: Any) -> Any:
+    """Turn a class method descriptor into a plain function that takes the class first."""
     return lambda cls, *args, **kwargs: method.__get__(None, cls)(*args, **kwargs)
 
 
 def _now(own: ClockAndRandom, cls: Any, tz: Any = None) -> Any:
+    """Implement `datetime.now` on the run's clock."""
     return cls.fromtimestamp(own.calendar_us() / US, tz)
 
 
 def _utcnow(own: ClockAndRandom, cls: Any) -> Any:
+    """Implement `datetime.utcnow` on the run's clock."""
     return cls.fromtimestamp(own.calendar_us() / US, datetime.UTC).replace(tzinfo=None)
 
 
 def _today(own: ClockAndRandom, cls: Any) -> Any:
+    """Implement `date.today` on the run's clock."""
     return cls.fromtimestamp(own.calendar_us() / US)
 
 
@@ -188,6 +199,7 @@ def _drawn_from(
 
 
 def _method(generator: Callable[[ClockAndRandom], Any], name: str) -> Callable[..., Any]:
+    """Return a function that calls the method `name` on a run's own random generator."""
     return lambda own, *args, **kwargs: getattr(generator(own), name)(*args, **kwargs)
 
 
@@ -202,6 +214,7 @@ def _seed(real: Any) -> Any:
 
 
 def _uuid1(own: ClockAndRandom, node: int | None = None, clock_seq: int | None = None) -> uuid.UUID:
+    """Implement `uuid.uuid1` with the run's clock and randomness."""
     if clock_seq is None:
         clock_seq = own.random.getrandbits(14)
     if node is None:  # random, because the replay may run on another machine

@@ -40,6 +40,7 @@ def _chosen(library: Any, real: Any) -> Any:
     """Make a client choose the run's transport for the URLs of configured servers."""
 
     def transport_for_url(self: Any, url: Any) -> Any:
+        """Return the run's transport for a server of the job, or else the client's own."""
         transport, scheduler, guard = real(self, url), calling_run(), GUARD.get()
         if scheduler is not None:
             if transport is scheduler.transport:
@@ -76,6 +77,7 @@ class _Guarded:
         return self.transport.handle_request(request)
 
     def _check(self, request: Any) -> None:
+        """Raise the library's transport error if the request is a forbidden control message."""
         try:
             self.guard.check(_translated(request))
         except httpx.TransportError as error:
@@ -106,6 +108,7 @@ class _RunTransport:
         return asyncio.run_coroutine_threadsafe(answer, self.scheduler.loop).result()
 
     async def _through(self, request: Any, *, in_pieces: bool) -> Any:
+        """Send a request via the run's transport. `in_pieces` chunks a long event stream."""
         try:
             answer = await self.scheduler.transport.handle_async_request(_translated(request))
         except httpx.TransportError as error:
@@ -120,6 +123,7 @@ class _RunTransport:
 
 
 def _translated(request: Any) -> httpx.Request:
+    """Convert a request of httpx or httpx2 to an `httpx.Request`."""
     return httpx.Request(
         request.method,
         str(request.url),
@@ -130,12 +134,15 @@ def _translated(request: Any) -> httpx.Request:
 
 
 def _error_of(library: Any, error: httpx.TransportError, request: Any) -> Any:
+    """Convert an httpx error to the class of the same name in `library`."""
     kind = getattr(library, type(error).__name__, library.TransportError)
     return kind(str(error), request=request)
 
 
 @functools.cache
 def _long_stream(library: Any) -> Any:
+    """Return a stream class for `library` that lets other runs proceed between chunks."""
+
     class LongStream(library.AsyncByteStream):  # type: ignore[misc]  # the library's own class
         """A long streamed reply that is read in chunks, letting other runs proceed in between."""
 

@@ -42,7 +42,10 @@ def _extract_cookies(real: Any) -> Any:
 
 
 def _init(real: Any) -> Any:
+    """Wrap the stream's `__init__` to break its reference cycle with a closed response."""
+
     def init(self: Any, *args: Any, **kwargs: Any) -> None:
+        """Initialize the stream, then drop its reference to the response if that is closed."""
         real(self, *args, **kwargs)
         _unbind_if_closed(self)  # a reply that is not streamed is closed from the start
 
@@ -50,7 +53,10 @@ def _init(real: Any) -> Any:
 
 
 def _aclose(real: Any) -> Any:
+    """Wrap the stream's `aclose` to break its reference cycle with the response."""
+
     async def aclose(self: Any) -> None:
+        """Close the stream, then drop its reference to the response."""
         await real(self)
         _unbind_if_closed(self)
 
@@ -58,6 +64,7 @@ def _aclose(real: Any) -> Any:
 
 
 def _unbind_if_closed(stream: Any) -> None:
+    """Within a run, drop the stream's reference to its closed response, to break the cycle."""
     response = getattr(stream, "_response", None)
     if isinstance(response, httpx.Response) and response.is_closed and calling_run() is not None:
         stream._response = SimpleNamespace()

@@ -29,7 +29,10 @@ def install() -> None:
 
 
 def _seen(real: Any) -> Any:
+    """Wrap a socket method so that a run that uses it on the network is marked as unsaveable."""
+
     def method(self: socket.socket, *args: Any) -> Any:
+        """Mark the calling run as unsaveable if this is an IP socket, then call `real`."""
         scheduler = CURRENT.get()
         if scheduler is not None and self.family in _NETWORKS:
             peer = _peer(self, args)

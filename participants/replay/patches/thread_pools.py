@@ -22,6 +22,8 @@ def install() -> None:
 
 
 def _submit(real: Any) -> Any:
+    """Wrap `ThreadPoolExecutor.submit` so that the work is attributed to its caller."""
+
     def submit(self: ThreadPoolExecutor, fn: Any, /, *args: Any, **kwargs: Any) -> Any:
         work = real(self, _of_the_run(fn), *args, **kwargs)
         if (in_pools := IN_POOLS.get()) is not None:
@@ -33,6 +35,8 @@ def _submit(real: Any) -> Any:
 
 
 def _run_sync(real: Any) -> Any:
+    """Wrap `anyio.to_thread.run_sync` so that the work is attributed to the calling run."""
+
     async def run_sync(func: Any, *args: Any, **options: Any) -> Any:
         return await real(_of_the_run(func), *args, **options)
 
@@ -47,6 +51,7 @@ def _of_the_run(work: Any) -> Any:
     job, guard = scheduler.jobs.adopt(work), GUARD.get()
 
     def in_its_name(*args: Any, **kwargs: Any) -> Any:
+        """Call the job with the submitting run set as this thread's current run."""
         before, unguarded = CURRENT.set(scheduler), GUARD.set(guard)
         try:
             return job(*args, **kwargs)
