@@ -38,6 +38,7 @@ class LostCallTracker:
     # -- snapshots -----------------------------------------------------------------------------
 
     def cut(self, histories: Iterable[History], anchor: Anchor | None) -> None:
+        """Note the call counts of the snapshot being taken, and warn if its step looks wrong."""
         self._at_cut = _call_counts(histories)
         if anchor is not None and self._checkpoint not in (None, anchor.step):
             self._warn_once(
@@ -47,12 +48,15 @@ class LostCallTracker:
             )
 
     def published(self) -> None:
+        """Count the calls of the snapshot that was just published as saved."""
         self._in_snapshot = self._at_cut
 
     def logged(self, histories: Iterable[History]) -> None:
+        """Count all calls of these histories as saved, because the write-ahead log has them."""
         self._in_snapshot = self._at_cut = _call_counts(histories)
 
     def restored(self, histories: Iterable[History]) -> None:
+        """Reset the tracker after a restore, counting these histories' calls as saved."""
         self._in_snapshot, self._discarded, self._checkpoint = _call_counts(histories), {}, None
 
     def unsaved_calls(self, histories: Mapping[str, History]) -> int:
@@ -71,6 +75,7 @@ class LostCallTracker:
             self._discarded |= counts
 
     def consumed(self, step: int, groups: Iterable[str]) -> None:
+        """Warn if a step that is already checkpointed trains on groups that began later."""
         covered = self._checkpoint is not None and step <= self._checkpoint
         if covered and not self._begun_since_checkpoint.isdisjoint(groups):
             self._warn_once(
@@ -82,6 +87,7 @@ class LostCallTracker:
     # -- a rollout -----------------------------------------------------------------------------
 
     def begun(self, name: str) -> None:
+        """Note that a rollout begins, and report it if its saved calls were discarded."""
         if self._checkpoint is not None:
             self._begun_since_checkpoint.add(group_of(name))
         if calls := self._discarded.pop(name, 0):
@@ -93,10 +99,12 @@ class LostCallTracker:
             )
 
     def started_over(self, history: History, cause: str) -> None:
+        """Report the history's calls as lost, because its rollout restarts from its prompt."""
         self._in_snapshot.pop(history.name, None)
         self.on_start_over(cause, len(history.calls))
 
     def forgotten(self, groups: Iterable[str]) -> None:
+        """Stop tracking groups that the trainer will not play again."""
         self._begun_since_checkpoint.difference_update(groups)
 
     def _warn_once(self, message: str, *arguments: object) -> None:
@@ -106,4 +114,5 @@ class LostCallTracker:
 
 
 def _call_counts(histories: Iterable[History]) -> dict[str, int]:
+    """Return the number of recorded calls by rollout name."""
     return {history.name: len(history.calls) for history in histories}

@@ -75,6 +75,7 @@ def has_views(instances: list[Any]) -> bool:
 
 
 def _ids_within(reply: Any) -> set[int]:
+    """Return the `id` of the reply and of the objects nested in it, to a limited depth."""
     found, level = set(), [reply]
     for _ in range(_REPLY_DEPTH + 1):
         found |= set(map(id, level))
@@ -83,6 +84,7 @@ def _ids_within(reply: Any) -> set[int]:
 
 
 def _fields(thing: Any) -> Iterable[Any]:
+    """Return a container's values or an instance's attribute values, for searching a reply."""
     if isinstance(thing, dict):
         return thing.values()
     if isinstance(thing, tuple | list):
@@ -125,6 +127,7 @@ def _count_references(roots: list[Any], holder: object) -> Counter[int]:
 
 
 def _references_of_an_unshared_value() -> int:
+    """Return what `sys.getrefcount` reports for a value that only one dict refers to."""
     parts: dict[str, object] = {"name": []}
     return sys.getrefcount(parts["name"])
 

@@ -45,6 +45,7 @@ class Schedule:
 
 
 def group_of(name: str) -> str:
+    """Return the group in a rollout name of the form "group/member"."""
     return name.rpartition("/")[0]
 
 
@@ -72,7 +73,7 @@ class CatchUp:
         if not known and self.consumed:
             self._give_up(f"the trainer plays {name}, which the snapshot lacks")
         elif not self.over.is_set():
-            self._wait_anew()
+            self._restart_timeout()
 
     async def until_due(self, name: str) -> None:
         """Wait until it is this finished rollout's turn to be returned to the trainer."""
@@ -89,6 +90,7 @@ class CatchUp:
         self._advance()
 
     def release_groups(self, groups: Container[str]) -> None:
+        """Stop waiting for these groups to be trained on, and for their rollouts."""
         names = (*self.finished, *self.unfinished)
         self.consumed = {g: step for g, step in self.consumed.items() if g not in groups}
         self._step = min(self.consumed.values(), default=inf)
@@ -104,35 +106,38 @@ class CatchUp:
             self.release(list(self.finished))
 
     def _step_of(self, name: str) -> float:
+        """Return the step that trained on this rollout's group, or infinity if none did."""
         return self.consumed.get(group_of(name), inf)
 
-    def _due(self) -> str | None:
+    def _next_due_rollout(self) -> str | None:
         """Return the next finished rollout, if the trainer has repeated the steps before it."""
         head = next(iter(self.finished), None)
         return head if head is not None and self._step_of(head) <= self._step else None
 
     def _advance(self) -> None:
-        if due := self._due():
+        """Let the next finished rollout return, or end the catch-up if nothing is left."""
+        if due := self._next_due_rollout():
             self._turns[due].set()
         if not self.finished and not self.consumed:
             self.unfinished.clear()
             self.over.set()
         before, self._left = self._left, (len(self.finished), self._step)
         if self._timer is not None and self._left != before:
-            self._wait_anew()
+            self._restart_timeout()
 
-    def _wait_anew(self) -> None:
+    def _restart_timeout(self) -> None:
         """Restart the timer that abandons the catch-up."""
         if self._timer is not None:
             self._timer.cancel()
         if not self.over.is_set():
             limit_s, awaited = self._timeout_s, f"consumed({self._step}, ...)"
-            if due := self._due():
+            if due := self._next_due_rollout():
                 limit_s, awaited = min(limit_s, ROLLOUT_TIMEOUT_S), f"rollout {due}"
             why = f"waited {limit_s:g} s for {awaited}"
             self._timer = asyncio.get_running_loop().call_later(limit_s, self._give_up, why)
 
     def _give_up(self, why: str) -> None:
+        """Log a warning, and let all rollouts proceed without waiting for their saved order."""
         log.warning(
             "Stopped waiting for the trainer to repeat its saved steps: %s. Saved turns are still "
             "used, but repeated steps may get other batches. Check that the trainer resumed from "

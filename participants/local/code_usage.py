@@ -30,6 +30,7 @@ class Variable:
     owner: Any = field(eq=False)
 
     def value(self) -> Any:
+        """Return the variable's current value, or None if it is unset."""
         if isinstance(self.owner, CellType):
             with suppress(ValueError):  # it has no value yet
                 return self.owner.cell_contents
@@ -64,6 +65,7 @@ class Usage:
                 self._read_function(*entry)
 
     def _follow_class(self, kind: type, methods: Iterable[str] | None = None) -> None:
+        """Queue these methods (default: all) of a class and its non-library bases to analyse."""
         for base in kind.__mro__:
             if not libraries.is_library(base):
                 members = dict(vars(base))
@@ -75,6 +77,7 @@ class Usage:
                         self._pending.append((function, kind))
 
     def _read_function(self, function: FunctionType, kind: type | None) -> None:
+        """Record the outside names that a function uses. `kind` is its class, for a method."""
         code = function.__code__
         instance = code.co_varnames[0] if kind and code.co_argcount else None
         cells = dict(zip(code.co_freevars, function.__closure__ or (), strict=True))
@@ -93,6 +96,7 @@ class Usage:
                 self._use(function.__globals__, [root, *rest], access, function)
 
     def _use_member(self, kind: type, name: list[str], access: Access) -> None:
+        """Record an access to a class's attribute, and queue it for analysis if it is code."""
         self._follow_class(kind, name[:1])
         if access == "read" and kind is self._kind:
             self.attributes.add(name[0])
@@ -103,6 +107,7 @@ class Usage:
                 self._use_data(Variable(name[0], id(owner), owner), name, access)
 
     def _use(self, owner: Any, name: list[str], access: Access, user: FunctionType) -> None:
+        """Record an access by the function `user` to a global or closure variable in `owner`."""
         variable = Variable(name[0], id(owner), owner)
         value, package = variable.value(), libraries.package_of(user)
         function = _function_of(value)
@@ -136,12 +141,14 @@ class Usage:
         self._use_module(".".join([module, *own, *name[1:]]), access)
 
     def _use_module(self, dotted: str, access: Access) -> None:
+        """Record a dotted name if it seeds a random generator or reads from another process."""
         if dotted.rpartition(".")[2] in _SEEDING:
             self.seeds.add(dotted)
         elif access == "read" and libraries.is_within(dotted, libraries.EXTERNAL):
             self.external.add(dotted)
 
     def _use_data(self, variable: Variable, name: list[str], access: Access) -> None:
+        """Record that a variable is read, assigned, or used to seed a random generator."""
         if name[1:] and name[-1] in _SEEDING and access == "effect":
             self.seeds.add(".".join(name))
         if access == "read":
@@ -155,6 +162,7 @@ usage_of: Callable[[type, tuple[str, ...] | None], Usage] = lru_cache(1024)(Usag
 
 
 def _function_of(member: Any) -> FunctionType | None:
+    """Return the plain function behind a method, property or decorator, or None."""
     if isinstance(member, property):
         member = member.fget
     elif isinstance(member, cached_property):

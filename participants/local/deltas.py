@@ -39,6 +39,7 @@ def encode(new: bytes, old: bytes) -> bytes:
 
 
 def decode(delta: bytes, old: bytes) -> bytes:
+    """Return the bytes that result from applying a delta from `encode` to `old`."""
     pieces = msgspec.msgpack.decode(delta)
     return b"".join(piece if isinstance(piece, bytes) else old[slice(*piece)] for piece in pieces)
 

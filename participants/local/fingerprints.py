@@ -92,6 +92,7 @@ class Fingerprint:
         return self._parts(thing)
 
     def _parts(self, thing: Any) -> list[Any]:
+        """Return the values to hash for an object that is not a scalar or a plain container."""
         kind = type(thing)
         if isinstance(thing, Enum):
             return [thing.name]
@@ -116,6 +117,7 @@ class Fingerprint:
         return parts if libraries.is_library(kind) else [*parts, own]
 
     def _members(self, container: Any) -> list[Any]:
+        """Hash a container's length, and return the members that still have to be hashed."""
         self._add(len(container))
         if not self._spend(len(container) // _SCALARS_PER_OBJECT):
             return []
@@ -139,6 +141,7 @@ class Fingerprint:
         return [array.tobytes() if is_flat else array.tolist(), sorted_attributes(array)]
 
     def _add(self, plain: Any) -> None:
+        """Feed a value of built-in types into the hash."""
         self._hash.update(marshal.dumps(plain, _MARSHAL_VERSION))
 
     def _spend(self, objects: int) -> bool:
@@ -150,6 +153,7 @@ class Fingerprint:
         return True
 
     def _cannot_read(self, thing: Any) -> list[Any]:
+        """Note that the digest does not cover this object, and return no parts to visit."""
         self.unreadable = self.unreadable or _described(thing)
         return []
 
@@ -163,4 +167,5 @@ def _captured(routine: Any) -> list[Any]:
 
 
 def _described(thing: Any) -> str:
+    """Name the object's class for a message, such as "a socket.socket"."""
     return f"a {libraries.module_of(type(thing))}.{type(thing).__qualname__}"

@@ -43,6 +43,7 @@ class Session:
     rerun: str = ""
 
     def followed_by(self, later: Session) -> Session:
+        """Return this session with the replies and states of `later` appended."""
         rerun = self.rerun or later.rerun
         states = () if rerun else self.states + later.states
         return Session(
@@ -50,6 +51,7 @@ class Session:
         )
 
     def since(self, before: Session) -> Session:
+        """Return only the replies and states that were added after `before`."""
         return Session(
             self.replies[len(before.replies) :],
             self.arguments[len(before.arguments) :],
@@ -127,9 +129,11 @@ class History:
         return f"{self.group}/{self.member}"
 
     def emptied(self, reason: str) -> History:
+        """Return an empty history for the same rollout, noting why it starts over."""
         return History(self.group, self.member, self.task, started_over=reason)
 
     def labelled(self, labels: Mapping[str, Label]) -> History:
+        """Return a copy with these per-call labels (policy version, restores) added."""
         return evolve(self, labels={**self.labels, **labels})
 
     def asking(self, call: str, label: Label) -> History:
@@ -165,6 +169,7 @@ class History:
         return gained if before.followed_by(gained) == self else None
 
     def followed_by(self, later: History) -> History:
+        """Return this history extended with `later`, a result of `since`."""
         continued = {
             name: self.sessions.get(name, Session()).followed_by(session)
             for name, session in later.sessions.items()
@@ -179,4 +184,5 @@ class History:
 
 
 def _new_items(now: Mapping[str, T], before: Mapping[str, T]) -> dict[str, T]:
+    """Return the items of `now` that are missing from `before` or are another object there."""
     return {key: value for key, value in now.items() if before.get(key) is not value}

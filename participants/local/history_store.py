@@ -64,6 +64,7 @@ class HistoryStore:
         self._catch_up = CatchUp(schedule, self._catch_up_timeout_s)
 
     def _put(self, history: History) -> None:
+        """Store a history, and mark it to be written to the write-ahead log."""
         self._histories[history.name] = history
         self._note_rollouts([history.name])
 
@@ -96,14 +97,17 @@ class HistoryStore:
         return Unlogged() if self._log is None else self._log.changing()
 
     def _note_rollouts(self, names: Iterable[str]) -> None:
+        """Mark these rollouts as changed, so that the next write-ahead log entry has them."""
         for name in names:
             changed = self._changing().rollouts
             changed[name] = changed.pop(name, None)
 
     def _note_schedule(self) -> None:
+        """Make the next write-ahead log entry include the trainer's progress."""
         self._changing().has_schedule, self._has_unlogged_failure = True, False
 
     async def _until_logged(self) -> None:
+        """Wait for the pending writes to the write-ahead log, if there is one."""
         if self._log is not None:
             await self._log.written()
 
@@ -288,11 +292,13 @@ class HistoryStore:
         return {event: self._events[event] for event in get_args(Event)}
 
     def _reach(self, step: int) -> None:
+        """Raise the trainer's last known step to `step`, or raise ValueError if not an int."""
         if type(step) is not int:
             raise ValueError(f"step must be an int, not {step!r}")
         self._step = max(self._step, step)
 
     def _drop(self, names: set[str]) -> None:
+        """Delete these rollouts' histories, and stop waiting for them to be replayed."""
         for name in names:
             del self._histories[name]
             self._finished.pop(name, None)
@@ -302,6 +308,7 @@ class HistoryStore:
 
     # -- called by `play`, with the changes since its last call --------------------------------
 
+    # Register a starting rollout, and return its saved history or else an empty one.
     async def begin(self, empty: History) -> History:
         name = empty.name
         if name in self._playing or name in self._finished:
@@ -329,6 +336,7 @@ class HistoryStore:
             self._note_schedule()
         return self._histories[name]
 
+    # Apply a rollout's new replies and session states to its history.
     async def add(self, name: str, changes: Sequence[Change]) -> None:
         self._events.update(change.event for change in changes if isinstance(change, Counted))
         if changes and name in self._histories:  # it may have been forgotten meanwhile
@@ -366,16 +374,19 @@ class HistoryStore:
             raise
         return True
 
+    # Wait until neither a pause nor the catch-up after a restore blocks this rollout.
     async def until_open(self, name: str) -> None:
         if self._catch_up.holds(name):
             await self._catch_up.over.wait()
         await self._open.wait()
 
+    # Apply the changes, mark the call as no longer in flight, and wait for the log.
     async def answered(self, name: str, changes: Sequence[Change], call: str = "") -> None:
         await self.add(name, changes)
         self._count(name, call, -1)
         await self._until_logged()
 
+    # Empty the history of a rollout whose replay did not match it.
     async def start_over(self, name: str, changes: Sequence[Change], reason: str = "") -> None:
         await self.add(name, changes)
         self._events["started_over"] += 1
@@ -383,6 +394,7 @@ class HistoryStore:
             self.accounts.started_over(self._histories[name], "replay_mismatch")
             self._put(self._histories[name].emptied(reason))
 
+    # Mark a rollout as finished, once it is its turn. `returned` lists its answered calls.
     async def end(self, name: str, changes: Sequence[Change], returned: Sequence[str] = ()) -> None:
         await self.add(name, changes)
         await self._catch_up.until_due(name)
@@ -410,17 +422,20 @@ class HistoryStore:
         self._leave(name)
 
     def _leave(self, name: str) -> None:
+        """Mark a rollout as no longer running, and wake the tasks that wait for it."""
         self._playing.pop(name, None)
         self._answered.set()
         self._catch_up.release([name])
 
     def _count(self, name: str, call: str, change: int) -> None:
+        """Add `change` to this call's in-flight count, and wake a pause that waits for it."""
         if name in self._playing:
             self._playing[name] += Counter({call: change})
         self._answered.set()
 
 
 def _checked(groups: Iterable[str]) -> set[str]:
+    """Return the group names as a set. Raise ValueError unless they are a collection of strings."""
     names = set(groups)
     if isinstance(groups, str) or not all(isinstance(name, str) for name in names):
         raise ValueError(f"groups must be a list of the names given to play(), not {groups!r}")

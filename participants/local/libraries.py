@@ -47,6 +47,7 @@ _POINTER_BYTES = struct.calcsize("P")
 
 
 def _cached(test: Callable[[Any], bool]) -> Callable[[Any], bool]:
+    """Memoize a predicate on classes, in a cache of bounded size."""
     return lru_cache(4096)(test)  # bounded, because some programs create a class per rollout
 
 
@@ -61,10 +62,12 @@ def module_of(thing: Any) -> str:
 
 
 def is_within(module: str, packages: tuple[str, ...]) -> bool:
+    """Return whether the module is one of these packages or a submodule of one."""
     return any(module == package or module.startswith(f"{package}.") for package in packages)
 
 
 def package_of(thing: Any) -> str:
+    """Return the top-level package that defines a module, class, function or instance."""
     return module_of(thing).partition(".")[0]
 
 
@@ -86,6 +89,7 @@ def is_constant(value: Any) -> bool:
 
 @_cached
 def is_stateless(kind: type) -> bool:
+    """Return whether the class is a known lock, logger or client, with no state to save."""
     return any(base.__name__ in STATELESS.get(package_of(base), ()) for base in kind.__mro__)
 
 

@@ -76,11 +76,13 @@ class _State:
         self._set(start.schedule)
 
     def _set(self, schedule: Schedule) -> None:
+        """Replace the record of consumed, finished and unfinished rollouts with `schedule`."""
         self.schedule, self._consumed = schedule, dict(schedule.consumed)
         self._finished = dict.fromkeys(schedule.finished)
         self._unfinished = set(schedule.unfinished)
 
     def apply(self, entry: Entry) -> None:
+        """Update the histories and the schedule with one log entry."""
         for group in entry.forgotten:
             self._consumed.pop(group, None)
         self._drop(entry.dropped)
@@ -93,12 +95,14 @@ class _State:
             self._set(entry.schedule)
 
     def _drop(self, names: Iterable[str]) -> None:
+        """Remove these rollouts from the histories and the schedule."""
         for name in names:
             self._histories.pop(name, None)
             self._finished.pop(name, None)
             self._unfinished.discard(name)
 
     def cut(self, position: bytes) -> Cut:
+        """Return what a snapshot taken now, at this log position, would contain."""
         waiting = sorted(self._unfinished - self._finished.keys())
         schedule = evolve(
             self.schedule,

@@ -31,6 +31,7 @@ _NAME = re.compile(r"([0-9]{6,12})-([0-9]{6,12})_([0-9a-f]{64})\.log")
 
 
 def _position_after(access: LogAccess, position: bytes, payload: bytes) -> bytes:
+    """Return the log position after a record: the HMAC of the previous one and the payload."""
     return hmac.digest(access.key, position + payload, "sha256")
 
 
@@ -53,6 +54,7 @@ class LogFile:
         return len(payload).to_bytes(LENGTH_BYTES) + payload + self.position
 
     def write(self, record: bytes) -> None:
+        """Append a record from `frame` without fsync, creating the file if needed."""
         if self._fd is None:
             with durable.opened(durable.open_below(self._access.root, FOLDER, make_from=0)) as fd:
                 self._fd = durable.create_file(self._name, fd)
@@ -115,6 +117,7 @@ def remove_older(root: Path, fence: Fence) -> None:
 
 
 def _listed(root: Path) -> list[_Listed]:
+    """Return the log files under this snapshot root, oldest first."""
     names = []
     with contextlib.suppress(FileNotFoundError):
         names = durable.names_in(root.joinpath(*FOLDER))
@@ -123,9 +126,11 @@ def _listed(root: Path) -> list[_Listed]:
 
 
 def _content(root: Path, name: str) -> bytes:
+    """Return the bytes of the log file with this name."""
     with durable.opened(durable.open_below(root, FOLDER)) as folder:
         return b"".join(durable.chunks_of(name, folder))
 
 
 def _order(fence: Fence) -> tuple[int, int]:
+    """Return a key that sorts fences from oldest to newest."""
     return fence.incarnation, fence.sequence

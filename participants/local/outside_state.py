@@ -31,6 +31,7 @@ class OutsideState:
         self._reason = ""
 
     def watch_classes(self, classes: Iterable[type]) -> None:
+        """Start watching the globals and other outside state that these classes' code uses."""
         for kind in set(classes) - self._classes:
             self._classes.add(kind)
             if not libraries.is_library(kind) and not libraries.is_stateless(kind):
@@ -88,6 +89,7 @@ class OutsideState:
         return usage.attributes
 
     def _watch_variable(self, variable: Variable) -> None:
+        """Store a digest of the variable's value, so that a later change can be detected."""
         if variable not in self._digests and not _is_random_generator(variable.value()):
             found = _fingerprint(variable)
             self._digests[variable] = found.digest
@@ -95,6 +97,7 @@ class OutsideState:
 
 
 def _fingerprint(variable: Variable) -> Fingerprint:
+    """Return a size-limited digest of the variable's current value."""
     return Fingerprint(variable.value(), max_objects=MAX_OBJECTS)
 
 
@@ -107,6 +110,7 @@ def _is_random_generator(value: Any) -> bool:
 
 
 def _modification_times(paths: Iterable[str]) -> Iterator[tuple[str, float]]:
+    """Yield (path, mtime) for these paths and the files below them, up to `MAX_FILES`."""
     pending = list(islice(paths, MAX_FILES))
     for path in pending:
         with suppress(OSError, ValueError):

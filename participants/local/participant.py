@@ -69,6 +69,7 @@ class LocalRollouts(HistoryStore, Participant):
         self._log_access: LogAccess | None = None  # set if there may be log files to delete
         self._is_released, self._stored = True, records.StoredHistories()
 
+    # Just after a restore, first switch to the state that the log has for this checkpoint.
     def saved(self, step: int) -> None:
         later, self._later = self._later, None
         if later is not None and self._is_untouched and type(step) is int:
@@ -90,11 +91,13 @@ class LocalRollouts(HistoryStore, Participant):
             )
         return await super().begin(empty)
 
+    # Block new recorded calls for a pause. A save blocks nothing.
     async def prepare(self, attempt: Attempt) -> None:
         self._is_released = False
         if isinstance(attempt, Pause):
             self._open.clear()
 
+    # For a pause, wait for the recorded calls in flight, or only note them with "freeze".
     async def drain(self, attempt: Attempt) -> None:
         if not isinstance(attempt, Pause):
             return
@@ -112,10 +115,12 @@ class LocalRollouts(HistoryStore, Participant):
             self._answered.clear()
             await self._answered.wait()
 
+    # Label later calls with the pause's policy version.
     async def new_weights(self, pause: Pause) -> None:
         assert pause.policy_version is not None, "the engine calls this hook with a version"
         self._set_version(pause.policy_version)
 
+    # Write all histories and the schedule into the snapshot, and start a new log file.
     async def cut(self, attempt: Attempt) -> Facts:
         histories, schedule = dict(self._histories), self._schedule()
         position = {LOG_POSITION: self._log.rotate(attempt.fence).hex()} if self._log else {}
@@ -126,6 +131,7 @@ class LocalRollouts(HistoryStore, Participant):
         sizes = {"rollouts": len(histories), "finished": len(schedule.finished)}
         return sizes | self.counts() | position
 
+    # Count the snapshot's calls as saved, and delete the log files that it replaces.
     async def after_publish(self, attempt: Attempt) -> None:
         self.accounts.published()
         if not self._is_released:
@@ -138,6 +144,7 @@ class LocalRollouts(HistoryStore, Participant):
             await self._until_logged()  # a write in flight may still create an older file
             await to_daemon(log_files.remove_older, self._log_access.root, attempt.fence)
 
+    # Apply the state that a restore has read, if any, and admit recorded calls again.
     async def resume(self, attempt: Attempt | Restore) -> None:
         if isinstance(attempt, Restore) and self._staged is not None:
             staged, self._staged = self._staged, None
@@ -166,6 +173,7 @@ class LocalRollouts(HistoryStore, Participant):
             log.info("unfinished rollouts go on when steps %s have been repeated", steps)
 
     def _start_log(self, recovered: _Recovered, cut: Cut) -> None:
+        """Close the write-ahead log and, if it is enabled, continue it from `cut.position`."""
         if self._log is not None:
             self._log.close()
         self._log, self._logged = None, {}
@@ -173,6 +181,7 @@ class LocalRollouts(HistoryStore, Participant):
             self._log = WriteAhead(recovered.access, recovered.fence, cut.position, self._entry)
             self._logged = {history.name: history for history in cut.histories}
 
+    # Block recorded calls for a restore. Refuse if a rollout is running.
     async def fence(self, restore: Restore) -> None:
         if self._playing:
             detail = f"{min(self._playing)} is being played: restore before the first play()"
@@ -182,17 +191,21 @@ class LocalRollouts(HistoryStore, Participant):
         if restore.snapshot is None:  # the engine then skips `restore`, but there may be a log
             await self.restore(restore)
 
+    # Read the snapshot and the log. Nothing is applied until `resume`.
     async def restore(self, restore: Restore) -> Facts:
         self._staged = await restore.in_thread(partial(_recover, restore))
         return {"rollouts": len(self._staged.cuts[0].histories)}
 
+    # Block recorded calls for a restore that another process began.
     async def take_over(self, restore: Restore) -> None:
         await self.fence(restore)
 
+    # Read the snapshot if this process has not done so yet.
     async def reconcile(self, restore: Restore) -> None:
         if self._staged is None:  # the restore was staged in another process (R8)
             await self.restore(restore)
 
+    # Discard what `restore` has read, and admit recorded calls again.
     async def rollback(self, restore: Restore) -> None:  # noqa: ARG002
         self._staged = None
         self._open.set()
@@ -211,6 +224,7 @@ class LocalRollouts(HistoryStore, Participant):
 
 
 def _recover(restore: Restore) -> _Recovered:
+    """Read the histories from the snapshot, and apply the write-ahead log entries after it."""
     snapshot = restore.snapshot
     stored, schedule = records.StoredHistories(), Schedule(sets_versions=False)
     if snapshot is not None:
@@ -226,6 +240,7 @@ def _recover(restore: Restore) -> _Recovered:
 
 
 def _read(saved: SavedPart) -> tuple[records.StoredHistories, Schedule]:
+    """Read a snapshot's histories and schedule. Raise `SnapshotRejected` if they are invalid."""
     try:
         return records.read(saved)
     except ValueError as error:

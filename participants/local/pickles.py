@@ -26,6 +26,7 @@ class _Pickler(pickle.Pickler):
 
     # Unlike `persistent_id`, this is not called for every token id.
     def reducer_override(self, thing: Any) -> Any:
+        """Pickle outside objects by name, and exceptions so that loading skips `__init__`."""
         if id(thing) in self._names:
             return _outside, (self._names[id(thing)],)
         kind: Any = type(thing)
@@ -43,6 +44,7 @@ class _Unpickler(pickle.Unpickler):
         self._outside = outside
 
     def find_class(self, module: str, name: str) -> Any:
+        """Look up a global, resolving references by name to the live outside objects."""
         # Snapshots contain this name, so it must stay even if the function moves.
         if (module, name) == ("quiesce.participants.local.pickles", "_outside"):
             return self._outside.__getitem__
@@ -61,6 +63,7 @@ def dumps(value: Any, outside: Named, seen: list[Any] | None = None) -> bytes:
 
 
 def loads(data: bytes, outside: Named) -> Any:
+    """Unpickle data from `dumps`, resolving references by name to the objects in `outside`."""
     return _Unpickler(data, outside).load()
 
 
@@ -91,6 +94,7 @@ class Holder:
 
     @property
     def kind(self) -> str:
+        """The class name of the object that holds the state."""
         return type(self.thing).__qualname__
 
     def outside(self) -> Named:
@@ -124,6 +128,7 @@ class Holder:
         return dict(self.thing) if isinstance(self.thing, dict) else attributes(self.thing)
 
     def set_parts(self, parts: dict[str, Any]) -> None:
+        """Replace all items of the dict, or all attributes of the object, with `parts`."""
         if isinstance(self.thing, dict):
             self.thing.clear()
             self.thing.update(parts)
@@ -134,6 +139,7 @@ class Holder:
             object.__setattr__(self.thing, name, value)
 
     def left_out(self) -> dict[str, Any]:
+        """Return the current values of the attributes that are excluded from the pickle."""
         parts = self.parts() if self.leave_out else {}
         return {name: parts[name] for name in self.leave_out if name in parts}
 
@@ -152,6 +158,7 @@ class Holder:
         return sorted_attributes(thing, self.leave_out) if is_custom else None
 
     def _set_state(self, state: Any) -> None:
+        """Load an unpickled state into the object, keeping its excluded attributes."""
         thing, kept = self.thing, self.left_out()
         if hasattr(thing, "__setstate__"):
             thing.__setstate__(state)
@@ -179,6 +186,7 @@ class Holder:
         }
 
     def _state(self) -> Any:
+        """Return the state to pickle, without the attributes named in `leave_out`."""
         state = self.thing if isinstance(self.thing, dict) else self.thing.__getstate__()
         if not hasattr(self.thing, "__setstate__"):
             own, slots = state if isinstance(state, tuple) else (state, {})
@@ -189,6 +197,7 @@ class Holder:
 
 
 def _pickles(value: Any, outside: Named) -> bool:
+    """Return whether the value can be pickled."""
     try:
         dumps(value, outside)
     except Exception:  # noqa: BLE001  user classes may raise anything

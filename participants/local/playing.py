@@ -40,25 +40,27 @@ class Playing:
         self.over = False
 
     async def tell(self, method: str, *arguments: Any) -> Any:
-        """Call a method of the keeper, passing along the run's pending changes."""
+        """Call a method of the `HistoryStore`, passing it the run's unsent history changes."""
         async with self._in_order:
             waiting = self.run.changes
             changes = [waiting.popleft() for _ in range(len(waiting))]
             return await self.call(method, [] if self.over else changes, *arguments)
 
     def tell_soon(self) -> None:
-        """Schedule the pending changes to be sent to the keeper. Safe to call from any thread.
+        """Schedule the unsent changes to be sent to the `HistoryStore`. Safe from any thread.
 
         Usually the loop's next call has already sent them by then.
         """
 
         async def tell() -> None:
+            """Send the unsent history changes to the `HistoryStore`, if there are any."""
             if self.run.changes:
                 await self.tell("add")
 
         asyncio.run_coroutine_threadsafe(tell(), self._loop)
 
     def call(self, method: str, *arguments: Any) -> Awaitable[Any]:
+        """Call a method of the `HistoryStore`, with this rollout's name as first argument."""
         return _call(self._keeper, method, self.name, *arguments)
 
     def claim(self, holder: object) -> None:
@@ -84,10 +86,11 @@ class Playing:
             )
 
     async def play(self, loop: Callable[[], Awaitable[T]]) -> T:
+        """Run the agent loop with recording on, and report its end to the `HistoryStore`."""
         token = BRANCH.set("")
         try:
             with current(self):
-                result = await _follow(self.run, loop)
+                result = await _run_checking_divergence(self.run, loop)
             await self.tell("end", [call for call, got in self.run.returned.items() if got])
             return result
         finally:
@@ -110,6 +113,7 @@ class EnclosingCall:
         self.used = ""
 
     def note_use(self, instance: object) -> None:
+        """Note that the call used an environment instance, unless it also created it."""
         if id(instance) not in self.created:
             self.used = type(instance).__qualname__
 
@@ -127,6 +131,7 @@ OWNERS: dict[int, tuple[object, Playing]] = {}
 
 @contextmanager
 def current(playing: Playing | None) -> Iterator[None]:
+    """Make `playing` the run that records calls inside the block. None turns recording off."""
     token = CURRENT.set(playing)
     try:
         yield
@@ -147,7 +152,7 @@ def playing_here(holder: object = None) -> Playing | None:
 
 
 def _call(keeper: Any, method: str, *arguments: Any) -> Awaitable[Any]:
-    """Call a method of a local keeper, or of a Ray actor that is one."""
+    """Call a method of a `HistoryStore`, which may be local or a Ray actor."""
     function = getattr(keeper, method)
     answer: Awaitable[Any] = getattr(function, "remote", function)(*arguments)
     return answer
@@ -196,6 +201,7 @@ async def play(
 async def _start_over(
     rollouts: Any, first: Playing, empty: History, loop: Callable[[], Awaitable[T]]
 ) -> T:
+    """Drop a diverged run's history and run the loop again. Raise ValueError if it diverges too."""
     log.warning("%s starts over: %s", first.name, first.run.diverged)
     not_reset = [one.holder.thing for one in first.run.sessions.values() if not one.reset()]
     events = [change for change in first.run.changes if isinstance(change, Counted)]
@@ -206,7 +212,7 @@ async def _start_over(
     raise ValueError(f"{first.name} cannot start over: {second.run.diverged}")
 
 
-async def _follow(run: Run, loop: Callable[[], Awaitable[T]]) -> T:
+async def _run_checking_divergence(run: Run, loop: Callable[[], Awaitable[T]]) -> T:
     """Run the loop, and raise `StartOver` if it diverged, even if the loop caught that."""
     try:
         result = await loop()
@@ -252,14 +258,16 @@ async def recorded(
         RuntimeError: `repeat_if` has rejected the first reply and 60 repeats, made a second apart.
     """
     if (playing := playing_here()) is None:
-        return await _repeated(call, repeat_if, None)
+        return await _call_until_accepted(call, repeat_if, None)
     run = playing.run
     key = run.numbered(digest([BRANCH.get(), request], "request"))
     BRANCH.set(key)
     run.returned[key] = False
     outcome = run.replayed(key)
     if outcome is None or (repeat_if and not outcome.raised and repeat_if(outcome.value)):
-        reply = await _repeated(partial(_made, playing, key, call, repeat_if), repeat_if, run)
+        reply = await _call_until_accepted(
+            partial(_call_and_record, playing, key, call, repeat_if), repeat_if, run
+        )
     else:
         await asyncio.sleep(0)  # a long replay must not block the trainer's event loop
         reply = outcome.result()
@@ -267,7 +275,7 @@ async def recorded(
     return reply
 
 
-async def _repeated(
+async def _call_until_accepted(
     call: Callable[[], Awaitable[T]], repeat_if: Callable[[T], bool] | None, run: Run | None
 ) -> T:
     for _ in range(1 + MAX_REPEATS):
@@ -284,13 +292,13 @@ async def _repeated(
     )
 
 
-async def _made(
+async def _call_and_record(
     playing: Playing,
     key: str,
     call: Callable[[], Awaitable[T]],
     repeat_if: Callable[[T], bool] | None,
 ) -> T:
-    """Make a recorded call once the keeper admits it, and record its outcome."""
+    """Make a recorded call once no pause blocks it, and record its result or exception."""
     run, enclosing = playing.run, EnclosingCall()
     while not playing.over:
         if await playing.tell("ask", key):
@@ -323,6 +331,7 @@ async def _made(
 
 
 def digest(value: Any, what: str) -> str:
+    """Return a hash of the value as JSON. `what` names the value in error messages."""
     encode = partial(msgspec.json.encode, value, enc_hook=lambda other: as_json(other, what))
     try:
         data = encode(order="sorted")

@@ -48,6 +48,7 @@ class StoredHistories:
         self._restored: RestoredRecords | None = None
 
     def write(self, part: PartWriter, histories: Mapping[str, History], schedule: Schedule) -> None:
+        """Write the schedule, and the histories' additions since the last snapshot."""
         self._parts = {name: self._divided(history) for name, history in histories.items()}
         self.histories, restored, self._restored = histories, self._restored, None
         by_key = {one.key: one for parts in self._parts.values() for one in parts}
@@ -66,6 +67,7 @@ class StoredHistories:
         return [_Part(0, history)]
 
     def _read(self, saved: SavedPart) -> None:
+        """Load a snapshot's history parts and join them. Raise ValueError if one is missing."""
         located = [(msgspec.convert(record, _Part), at) for record, at in saved.located(PARTS)]
         for part, _ in sorted(located, key=lambda pair: pair[0].number):
             parts = self._parts.setdefault(part.history.name, [])

@@ -46,6 +46,7 @@ class ReplyCodec:
         self._bases: dict[str, str] = {}
 
     def encode(self, pickled: bytes, value: Any) -> Reply:
+        """Return the pickle of `value` as a delta to a recent reply, or whole if no smaller."""
         reply = Reply(pickled)
         if len(pickled) >= MIN_BYTES:
             quarter = len(pickled) // 4
@@ -89,6 +90,7 @@ class ReplyCodec:
             del recent[next(iter(recent))]
 
     def _cached(self, reply_id: str) -> bytes | None:
+        """Return the pickle of a recent reply, or None if it is not cached."""
         return next((one[reply_id] for one in self._recent.values() if reply_id in one), None)
 
 

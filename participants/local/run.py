@@ -40,6 +40,7 @@ class Outcome:
     raised: bool = False
 
     def result(self) -> Any:
+        """Return the call's value, or raise its exception."""
         if self.raised:
             raise self.value
         return self.value
@@ -91,6 +92,7 @@ class Run:
         return outcome
 
     def record(self, call: str, outcome: Outcome) -> None:
+        """Queue a call's outcome for the history, or warn if it cannot be pickled."""
         self.is_live = True
         try:
             pickled = outcome.pickled({})
@@ -115,6 +117,7 @@ class Run:
         self.sessions[id(state.holder.thing)] = LiveSession(self, name, state, saved)
 
     def diverge(self, why: str) -> NoReturn:
+        """Note why the run no longer matches its saved history, and raise `StartOver`."""
         self.diverged = self.diverged or why
         raise StartOver
 
@@ -185,6 +188,7 @@ class LiveSession:
         return None
 
     def _replay(self, call: SessionCall) -> Outcome | None:
+        """Return the next saved outcome, or None if the call must be made again for its state."""
         self._last_reply = deltas.decode(self._left.popleft()[1], self._last_reply)
         self._calls += 1
         if not self.rerun:
@@ -267,6 +271,7 @@ class LiveSession:
             self._run.changes.append(Moved(self.name, taken))
 
     def note_changed_argument(self, name: str) -> None:
+        """Stop saving the state (unless declared complete), as a method mutated an argument."""
         if not self._state.is_declared_complete:
             self._distrust(f"a method changes its argument {name!r}")
 
@@ -308,6 +313,7 @@ class LiveSession:
         return Session(tuple(replies), arguments, states, self.rerun)
 
     def _exported(self, last_reply: Any) -> tuple[State, ...]:
+        """Return the current state as a delta, or an empty tuple if it cannot be saved."""
         try:
             self._check_that_nothing_is_shared()
             export = self._state.export(last_reply)
@@ -343,6 +349,7 @@ class LiveSession:
         )
 
     def _method(self, call: SessionCall) -> str:
+        """Return "Class.method" for use in a message."""
         return f"{self.holder.kind}.{call.signature.partition(':')[0]}"
 
 
@@ -355,6 +362,7 @@ _warned: set[str] = set()
 
 
 def warn_once(what: str, why: object) -> None:
+    """Log "what: why" as a warning, once per process for each `what`."""
     if what not in _warned:
         _warned.add(what)
         log.warning("%s: %s", what, why)

@@ -84,12 +84,14 @@ def checkpointed(
             wrap(subclass)
 
     def decorate(kind: Any) -> Any:
+        """Wrap the named methods of the class, and of its present and future subclasses."""
         for name in methods:
             if not inspect.isfunction(inspect.getattr_static(kind, name, None)):
                 raise ValueError(f"{kind.__qualname__} has no plain method {name!r} to checkpoint")
         own = vars(kind).get("__init_subclass__")
 
         def on_subclass(subclass: Any, /, **options: Any) -> None:
+            """Run the original `__init_subclass__`, then wrap the new subclass's methods."""
             hook = own.__get__(None, subclass) if own else super(kind, subclass).__init_subclass__
             hook(**options)
             wrap(subclass)
@@ -168,6 +170,7 @@ class _Call:
             self.playing.tell_soon()
 
     def result(self) -> Any:
+        """Return the call's saved or new value, or raise its exception."""
         assert self.outcome is not None, "it was saved, or has been made"
         return self.outcome.result()
 
@@ -229,6 +232,7 @@ class _Method:
         return _Call(playing, session, call, given, session.replayed(call))
 
     def arguments(self, args: Any, kwargs: Any, holder: object) -> _Arguments:
+        """Return the call's arguments by name, without `self`, `holder` and excluded ones."""
         _, *by_position = self.signature.bind_partial(*args).arguments.items()
         values = {
             name: value
@@ -243,6 +247,7 @@ def _is_compared_by_value(kind: Any) -> bool:
 
 
 def _json(value: Any) -> str | None:
+    """Return the value as JSON with sorted keys, or None if it is not serializable."""
     try:
         return json.dumps(value, sort_keys=True)
     except (TypeError, ValueError):
@@ -254,6 +259,7 @@ def _saving(function: Function, method: _Method) -> Function:
 
     @wraps(function)
     async def asynchronous(*args: Any, **kwargs: Any) -> Any:
+        """Return the saved outcome of the call, or await the method and record its outcome."""
         if (call := method.call(args, kwargs)) is None:
             return await function(*args, **kwargs)
         if call.outcome is None:
@@ -263,6 +269,7 @@ def _saving(function: Function, method: _Method) -> Function:
 
     @wraps(function)
     def blocking(*args: Any, **kwargs: Any) -> Any:
+        """Return the saved outcome of the call, or call the method and record its outcome."""
         if (call := method.call(args, kwargs)) is None:
             return function(*args, **kwargs)
         if call.outcome is None:
@@ -282,6 +289,7 @@ def _claiming(init: Function, method: _Method) -> Function:
 
     @wraps(init)
     def __init__(*args: Any, **kwargs: Any) -> None:  # noqa: N807
+        """Run the real constructor and, inside `play`, start recording the new instance."""
         if (playing := playing_here()) is None:
             if enclosing := ENCLOSING_CALL.get():
                 enclosing.created.add(id(args[0]))

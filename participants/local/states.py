@@ -136,6 +136,7 @@ class SessionState:
         return reply
 
     def _verify(self, export: Export, outside: OutsideState) -> None:
+        """Raise `Untrusted` if the state just loaded may differ from the one that was saved."""
         if export.fingerprint == "":
             return
         seen: list[Any] = []
@@ -159,6 +160,7 @@ class SessionState:
         return outside.find_possible_change(self._paths(seen))
 
     def _current_fingerprint(self) -> str:
+        """Pickle the current state, and return the digest of what that pickle may omit."""
         seen: list[Any] = []
         self.holder.export(seen)
         return self._fingerprint(seen)

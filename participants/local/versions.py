@@ -53,6 +53,7 @@ class PolicyVersions:
         self._is_confirmed = False  # the trainer has set a version since the restore
 
     def set(self, version: int) -> None:
+        """Record the version of the weights that the model now serves."""
         self.current, self.is_set, self._is_confirmed = version, True, True
 
     def doubt(self) -> None:
@@ -64,6 +65,7 @@ class PolicyVersions:
             self.current, self.is_set = UNKNOWN_VERSION, self.is_set or None
 
     def note_step(self, step: int) -> None:
+        """Record the current version as this step's, if one was set since the restore."""
         if self._is_confirmed:
             self.by_step[step] = self.current
 
@@ -72,10 +74,12 @@ class PolicyVersions:
         return self.by_step.get(self._last_noted(step), 0)
 
     def forget_before(self, step: int) -> None:
+        """Drop the versions of earlier steps, except the one still in effect at `step`."""
         oldest = self._last_noted(step)
         self.by_step = {at: version for at, version in self.by_step.items() if at >= oldest}
 
     def provenance(self, history: History, calls: Sequence[str]) -> Provenance:
+        """Return the policy versions, rollback flags and restore points of these calls."""
         labels = [history.labels.get(call, Label()) for call in calls]
         return Provenance(
             tuple(label.policy_version if self.is_set else 0 for label in labels),
@@ -85,6 +89,7 @@ class PolicyVersions:
         )
 
     def _last_noted(self, step: int) -> int:
+        """Return the latest step up to `step` with a recorded version, or else `step`."""
         return max((at for at in self.by_step if at <= step), default=step)
 
 

@@ -120,6 +120,7 @@ class WriteAhead:
                 self._fail(self._file, error)
 
     async def _write_all(self) -> None:
+        """Write batches of changes until none is left, waking each batch's waiters."""
         while self._records or (self._unlogged and self._file):
             self._frame()
             records, self._records = self._records, []
@@ -133,10 +134,12 @@ class WriteAhead:
             _wake(self._waiting_in_flight)
 
     def _after_writing(self, task: asyncio.Task[None]) -> None:
+        """Wake all remaining waiters when the writer task ends, even if it failed."""
         if task is self._writing:
             _wake(self._waiting_in_flight, self._waiting)
 
     async def _write(self, records: list[tuple[LogFile, bytes]]) -> None:
+        """Append the records to their files in a thread, and schedule an fsync."""
         started_s = self._loop.time()
         for file, record in records:
             try:
@@ -151,6 +154,7 @@ class WriteAhead:
             self._syncing = self._loop.create_task(self._sync_all())
 
     async def _sync_all(self) -> None:
+        """Fsync the written files at intervals, until none is left unsynced."""
         while self._unsynced:
             await asyncio.sleep(SYNC_INTERVAL_S)
             files, self._unsynced = self._unsynced, set()
@@ -161,12 +165,14 @@ class WriteAhead:
                     self._fail(file, error)
 
     def _stop_waiting(self) -> None:
+        """Warn that a write is slow, and let the rollouts continue without waiting for it."""
         error = TimeoutError(f"a write has taken over {PATIENCE_S:g} s")
         self._delays.met("The write-ahead log is behind", error, "Rollouts do not wait for it.")
         self._is_lagging = True
         _wake(self._waiting_in_flight, self._waiting)
 
     def _fail(self, file: LogFile, error: Exception) -> None:
+        """Report a write error and, if `file` is current, stop logging until the next save."""
         then = "Rollouts continue. Until the next snapshot, a crash loses their new turns."
         self._failures.met("Could not write the write-ahead log", error, then)
         if file is self._file:
@@ -178,6 +184,7 @@ def _is_running(task: asyncio.Task[None] | None) -> bool:
 
 
 def _wake(*queues: list[asyncio.Future[None]]) -> None:
+    """Resolve every future in these lists, and empty the lists."""
     for queue in queues:
         for waiter in queue:
             if not waiter.done():
