@@ -121,12 +121,14 @@ class _Program:
         self.unwritten: tuple[State, Contents] | None = None
 
     async def wait(self) -> Exit:
+        """Wait until the program exits. Raise SandboxError if the sandbox is stopped first."""
         await asyncio.wait([self.main])
         if self.main.cancelled():
             raise SandboxError("the sandbox was stopped")
         return self.main.result()
 
     async def run(self, command: Sequence[str]) -> Exit:
+        """Run another command in the workspace, first writing any pending restored files."""
         # A restore does not repeat this command, so its changes must not count as setup.
         self._changes_are_setup = False
         if self.unwritten:
@@ -134,6 +136,7 @@ class _Program:
         return await self._run(command, self._env, {}, "")
 
     async def save(self, contents: Contents) -> State:
+        """Return the state of the files and processes, or raise IncompleteState."""
         if self.unwritten:
             await self.put(*self.unwritten)
         if self._in_setup:  # the first save comes with the first model call
@@ -150,11 +153,13 @@ class _Program:
         return evolve(state, value={**state.value, "processes": expected})
 
     async def split(self, contents: Contents) -> tuple[State, State] | None:
+        """Split the last saved state into the program's and the task's files, or return None."""
         if self._processes.has_services:  # they would notice their files changing
             return None
         return await to_daemon(self._workspace.split, contents)
 
     async def put(self, state: State, contents: Contents) -> None:
+        """Reset the sandbox's files to a saved state, checking its processes for a full one."""
         if state.value.get("task_only"):
             await self._workspace.put_task(state, contents, await self._processes.running())
             return
@@ -166,6 +171,7 @@ class _Program:
     async def _run(
         self, command: Sequence[str], env: Mapping[str, str], files: Mapping[str, str], runner: str
     ) -> Exit:
+        """Write `files` to the home folder, then run a command in the sandbox until it exits."""
         ended, output = await ask(
             self._opened.send, _Ended, operation="run", command=list(command), runner=runner,
             cwd=self._opened.layout.tops[0].path, env=dict(env), files=dict(files),
@@ -199,6 +205,7 @@ class ToolSandbox(ABC):
     async def _close(self, folder: Path) -> None:
         """Destroy the sandbox, even if its `_open` failed or ran in a process that has died."""
 
+    # Create a sandbox, and start the program on the saved files or else on the image.
     async def start(self, launch: Launch, state: State | None, contents: Contents) -> Program:
         if not self._swept:
             self._swept = True
@@ -228,9 +235,11 @@ class ToolSandbox(ABC):
         """
         return await self._program(name).split(contents)
 
+    # Reset the named sandbox's files to a saved state.
     async def put(self, name: str, state: State, contents: Contents) -> None:
         await self._program(name).put(state, contents)
 
+    # End the named sandbox's processes and delete it.
     async def stop(self, name: str) -> None:
         if (started := self._started.pop(name, None)) is not None:
             await asyncio.gather(started.opening, return_exceptions=True)
@@ -245,12 +254,14 @@ class ToolSandbox(ABC):
         """Do nothing, because these states are deleted with their snapshots."""
 
     def _program(self, name: str) -> _Program:
+        """Return the program in the named sandbox, or raise SandboxError if none runs."""
         started = self._started.get(name)
         if started is None or started.program is None:
             raise SandboxError(f"the sandbox {name} does not run")
         return started.program
 
     async def _remove(self, claim: Claim) -> None:
+        """Destroy a sandbox, then delete and unlock its host folder."""
         try:
             await self._close(claim.path)
             await to_daemon(claim.remove)

@@ -59,6 +59,7 @@ def find() -> str:
 
 @functools.cache
 def _version(path: str) -> tuple[int, ...]:
+    """Run `bwrap --version`, and return (major, minor)."""
     said = subprocess.run([path, "--version"], capture_output=True, text=True, check=False).stdout
     return tuple(map(int, re.findall(r"\d+", said)[:2]))
 

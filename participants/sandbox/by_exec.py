@@ -120,12 +120,13 @@ class ExecSandbox(ToolSandbox):
         self._provider, self._python, self._records = provider, python, record_commands
 
     async def _open(self, launch: Launch, folder: Path) -> Opened:
-        await to_daemon(_note, folder, launch.name)
+        """Create a container, and install quiesce's scripts in it."""
+        await to_daemon(_write_container_id, folder, launch.name)
         try:
             container = await self._provider.create(launch.name, launch.task)
         except Exception as error:
             raise SandboxError(f"the provider cannot create a container: {error}") from error
-        await to_daemon(_note, folder, container)
+        await to_daemon(_write_container_id, folder, container)
         ours = OURS if self._records else TEMPORARY
         script, request = await to_daemon(self._installation, ours)
         said = await self._exec(container, [self._python, "-IS", "-c", script], request)
@@ -135,9 +136,11 @@ class ExecSandbox(ToolSandbox):
         return Opened(send, layout, records_commands=self._records)
 
     def _layout(self, found: _Installed, ours: str) -> Layout:
+        """Decide which folders to save, watch or ignore. `ours` has quiesce's scripts."""
         ignored = [ours, *self._ignored]
 
         def considered(mounts: list[str]) -> list[str]:
+            """Return the mount points that are not below an ignored path."""
             return [at for at in mounts if not any(map(Path(at).is_relative_to, ignored))]
 
         tops = {self._folders[0]: Top(self._folders[0])}
@@ -165,21 +168,24 @@ class ExecSandbox(ToolSandbox):
         return Path(install.__file__).read_text(encoding="utf-8"), json.dumps(request).encode()
 
     async def _exec(self, container: str, command: Sequence[str], stdin: bytes) -> bytes:
+        """Run a command in the container and return its stdout, or raise SandboxError."""
         try:
             return await self._provider.exec(container, command, stdin)
         except Exception as error:
             raise SandboxError(f"{command[0]} failed in the container: {error}") from error
 
     async def _close(self, folder: Path) -> None:
-        if container := await to_daemon(_noted, folder):
+        """Remove the container whose id is recorded in this host folder, if any."""
+        if container := await to_daemon(_read_container_id, folder):
             await self._provider.remove(container)
 
 
-def _note(folder: Path, container: str) -> None:
+def _write_container_id(folder: Path, container: str) -> None:
     """Record the container's id atomically in the sandbox's host folder."""
     (folder / f"{NOTE}.new").write_text(container, encoding="utf-8")
     (folder / f"{NOTE}.new").replace(folder / NOTE)
 
 
-def _noted(folder: Path) -> str:
+def _read_container_id(folder: Path) -> str:
+    """Return the container id recorded in the sandbox's host folder, or ""."""
     return (folder / NOTE).read_text(encoding="utf-8") if (folder / NOTE).exists() else ""

@@ -77,6 +77,7 @@ class Contents:
         return copy
 
     def _open(self) -> None:
+        """Create the unnamed temporary file, unless it is already open."""
         if self._fd < 0:
             with tempfile.TemporaryFile(dir=self._folder) as file:
                 self._fd = os.dup(file.fileno())

@@ -31,6 +31,7 @@ def check(bwrap: str, scratch: Path, *, overlay: bool) -> None:
 
 
 def _check_scratch(folder: Path) -> None:
+    """Raise SandboxError unless the folder allows writing, user xattrs and executing files."""
     try:
         with tempfile.TemporaryFile(dir=folder) as file:
             try:
@@ -54,16 +55,19 @@ def _check_scratch(folder: Path) -> None:
 
 @functools.cache  # only a success is cached
 def _check_namespaces(bwrap: str) -> None:
+    """Raise SandboxError if bubblewrap cannot start a sandbox on this host."""
     _try_out(bwrap)
 
 
 def _check_overlay(bwrap: str, folder: Path) -> None:
+    """Raise SandboxError if bubblewrap cannot mount an overlay from this folder."""
     with tempfile.TemporaryDirectory(dir=folder) as trial:
         lower, upper, work = (tempfile.mkdtemp(dir=trial) for _ in range(3))
         _try_out(bwrap, ("/trial", "--overlay-src", lower, "--overlay", upper, work))
 
 
 def _try_out(bwrap: str, *mounts: bubblewrap.Mount) -> None:
+    """Run `true` in a sandbox with these extra mounts, and raise SandboxError if it fails."""
     command = [*bubblewrap.confined(bwrap, [*bubblewrap.system(), *mounts]), "true"]
     done = subprocess.run(command, env=bubblewrap.ENV, capture_output=True, check=False)
     if done.returncode:
@@ -77,6 +81,7 @@ def failure(bwrap: str, output: str) -> SandboxError:
 
 
 def _cause(bwrap: str, output: str) -> str:
+    """Return the likely cause of bubblewrap's error output and how to fix it, or ""."""
     if "mount proc" in output:
         return (
             f"Parts of /proc are masked here ({', '.join(_masked()[:3])}), so the kernel refuses "
@@ -107,11 +112,13 @@ def _cause(bwrap: str, output: str) -> str:
 
 
 def _masked() -> list[str]:
+    """Return the mount points that hide parts of /proc."""
     points = [line.split()[4] for line in _read("self/mountinfo").splitlines()]
     return [point for point in points if point.startswith("/proc/") and "binfmt_misc" not in point]
 
 
 def _read(name: str) -> str:
+    """Return the text of a file below /proc, or "" if it cannot be read."""
     with contextlib.suppress(OSError):
         return (PROC / name).read_text(errors="replace").strip()
     return ""

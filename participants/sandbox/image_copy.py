@@ -47,6 +47,7 @@ class ImageCopier:
         target.chmod(target.stat().st_mode | stat.S_IRWXU)
 
     def _run(self, image: Path, *command: str | Path) -> bytes:
+        """Run a command that can read the whole image. Return stdout or raise SandboxError."""
         done = subprocess.run([*self._prefix, *command], capture_output=True, check=False)
         if done.returncode:
             why = done.stderr.decode(errors="replace").strip()[-300:]

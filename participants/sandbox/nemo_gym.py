@@ -95,6 +95,7 @@ class NemoGymProvider:
         return None
 
     async def _poll(self, handle: Any, script: str) -> str:
+        """Run a status script in the sandbox and return its stdout, retrying after errors."""
         for _ in range(POLL_FAILURES - 1):
             try:
                 return await self._shell(handle, script)
@@ -103,6 +104,7 @@ class NemoGymProvider:
         return await self._shell(handle, script)
 
     async def _shell(self, handle: Any, script: str, *, detaches: bool = False) -> str:
+        """Run a script and return its stdout. `detaches` lets its background jobs survive."""
         run = self._provider.exec
         # If a provider has this variant, its plain `exec` may kill background processes.
         if detaches:
@@ -124,11 +126,13 @@ class NemoGymProvider:
 
 
 def _write(file: Path, data: bytes) -> None:
+    """Write the bytes to a file that every user can read."""
     file.write_bytes(data)
     file.chmod(0o644)  # the uploaded copy may be owned by root
 
 
 def _read(file: Path) -> bytes:
+    """Return a downloaded file's bytes. Raise SandboxError unless it is a regular file."""
     if file.is_symlink() or not file.is_file():  # `docker cp` copies a link as a link (P11)
         raise SandboxError("the file with its output was replaced")
     return file.read_bytes()

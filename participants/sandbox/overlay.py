@@ -82,6 +82,7 @@ class OverlaySandbox(ToolSandbox):
         self._running: dict[Path, contextlib.AsyncExitStack] = {}
 
     async def _open(self, launch: Launch, folder: Path) -> Opened:
+        """Start a bubblewrap sandbox in `folder`, and relay its allowed ports to the host."""
         door = urlsplit(launch.door)
         if door.hostname != "127.0.0.1" or door.port is None:
             raise SandboxError("OverlaySandbox reaches the door on 127.0.0.1: leave out door_host")
@@ -136,6 +137,7 @@ class OverlaySandbox(ToolSandbox):
         return host, baseline, [stack.enter_context(socket.socket(fileno=fd)) for fd in fds]
 
     async def _close(self, folder: Path) -> None:
+        """Stop the processes and port relays of the sandbox in this folder, if it runs."""
         if (stack := self._running.pop(folder, None)) is not None:
             await stack.aclose()
 
@@ -161,6 +163,7 @@ async def _send(host: socket.socket, request: bytes) -> bytes:
 
 
 def _existing(argument: str, given: Folder) -> Path:
+    """Return the absolute path, or raise a ValueError naming `argument` if it does not exist."""
     path = Path(os.path.abspath(os.path.expanduser(given)))
     if not str(given) or not path.exists():
         raise ValueError(f"{argument}: {str(given)!r} does not exist (looked for {path})")
@@ -168,6 +171,7 @@ def _existing(argument: str, given: Folder) -> Path:
 
 
 def _layer(argument: str, given: Folder, *, copied: bool) -> Path:
+    """Return an image folder's real path, or raise a ValueError naming `argument` if unusable."""
     path = _existing(argument, given).resolve()
     if not path.is_dir():
         raise ValueError(f"{argument}: {path} must be a folder; unpack it first")

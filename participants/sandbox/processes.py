@@ -78,22 +78,27 @@ class Process(Struct, frozen=True):
 
     @property
     def key(self) -> tuple[int, int]:
+        """The pid and start time, which identify the process even if pids are reused."""
         return self.pid, self.started
 
     @property
     def is_ours(self) -> bool:
+        """Whether it runs one of quiesce's own scripts."""
         return TOOL in self.command[:40]
 
     @property
     def calls_the_model(self) -> bool:
+        """Whether it is connected to the model gateway, and is not one of quiesce's scripts."""
         return DOOR in self.sockets and not self.is_ours
 
     @property
     def addresses(self) -> list[str]:
+        """The TCP ports that it listens on, and its named Unix sockets."""
         return [role for role in self.sockets if role not in (DOOR, OTHER)]
 
     @property
     def shown(self) -> str:
+        """Its command line, shortened and quoted for a message."""
         return repr((self.command or self.name)[:80])
 
 
@@ -177,7 +182,9 @@ class _Census:
         self._by_pid = {one.pid: one for one in table.processes}
         ours = [one for one in table.processes if one.is_ours and not self._is_starting(one)]
         tools = [one for one in ours if not self.is_started_here(one)]
-        skipped = {one.pid for one in ours} | {up.pid for one in tools for up in self._above(one)}
+        skipped = {one.pid for one in ours} | {
+            up.pid for one in tools for up in self._ancestors(one)
+        }
         rest = [one for one in table.processes if one.pid not in skipped]
         self.program = self._program(rest, earlier)
         self.others = {
@@ -188,7 +195,7 @@ class _Census:
             and not self._starts_on_demand(one)
         }
 
-    def _above(self, process: Process) -> Iterator[Process]:
+    def _ancestors(self, process: Process) -> Iterator[Process]:
         """Yield the process's ancestors, nearest first."""
         for _ in self._by_pid:  # pids are reused, so the parents may form a cycle
             if process.parent not in self._by_pid:
@@ -207,16 +214,17 @@ class _Census:
     def _program(
         self, rest: Sequence[Process], earlier: _Census | None
     ) -> dict[tuple[int, int], Process]:
+        """Return the agent's own processes: the main one, model callers, and pipe readers."""
         started = [one for one in self.table.processes if self.is_started_here(one)]
         main = min(started, key=lambda one: (one.started, one.pid), default=None)
         mine = [one for one in rest if self.is_started_here(one) and not one.marked]
-        attached = [one for one in mine if main in [one, *self._above(one)]]
+        attached = [one for one in mine if main in [one, *self._ancestors(one)]]
         callers = [one for one in (attached if earlier else mine) if one.calls_the_model]
         found = [one for one in mine if earlier and one.key in earlier.program]
         if not callers and not found:  # a non-dumpable caller's sockets cannot be seen
             callers = [one for one in attached if one.io is None]
         found += [one for one in mine if one is main]
-        found += [up for one in callers for up in (one, *self._above(one)) if up in mine]
+        found += [up for one in callers for up in (one, *self._ancestors(one)) if up in mine]
         for writer in found:  # such as `agent | tee log`
             pipes = [stream for stream in writer.streams[1:] if stream.startswith("pipe:")]
             found += [one for one in mine if one.streams[0] in pipes and one not in found]
@@ -224,27 +232,29 @@ class _Census:
 
     def is_started_here(self, process: Process) -> bool:
         """Return whether the process descends from the one that started the program."""
-        return any(one is self._runner for one in self._above(process))
+        return any(one is self._runner for one in self._ancestors(process))
 
     def _is_helper(self, process: Process) -> bool:
         """Return whether the program started the process itself, outside any recorded command."""
-        return not process.marked and any(up.key in self.program for up in self._above(process))
+        return not process.marked and any(up.key in self.program for up in self._ancestors(process))
 
     def _lineage(self, process: Process) -> list[Process]:
         """Return the process and its ancestors below the program's own processes."""
         lineage = [process]
-        for one in self._above(process):
+        for one in self._ancestors(process):
             if one.key in self.program or one is self._runner or one.pid == 1:
                 break
             lineage.append(one)
         return lineage
 
     def _starts_on_demand(self, process: Process) -> bool:
+        """Return whether it belongs to a language server, which the program starts as needed."""
         words = [word for one in self._lineage(process) for word in one.command.split()[:2]]
         names = [posixpath.basename(word) for word in words]
         return self._is_helper(process) and _matches(names, LANGUAGE_SERVERS)
 
     def is_stateless(self, process: Process) -> bool:
+        """Return whether it or a process that started it matches `stateless_processes`."""
         texts = [text for one in self._lineage(process) for text in (one.name, one.command)]
         return _matches(texts, self._stateless)
 
@@ -266,6 +276,7 @@ class _Census:
 
     @property
     def env(self) -> set[str]:
+        """The variables that the program did not inherit from quiesce, as "name=digest"."""
         return {f"{k}={digest}" for one in self.program.values() for k, digest in one.env.items()}
 
 
@@ -349,9 +360,11 @@ class ProcessWatch:
 
     @property
     def has_services(self) -> bool:
+        """Whether the program left background processes running before its first model call."""
         return _running(self._setup).has_services
 
     async def running(self) -> Running:
+        """Fetch the process table, and return the open files and background process facts."""
         return _running(await self._census())
 
     async def note_restored_files(self) -> None:
@@ -411,6 +424,7 @@ class ProcessWatch:
         return ""
 
     def _expected(self, now: _Census | None) -> _Expected | None:
+        """Return the processes and variables that a restore must find, or None if unknown."""
         if now is None or (setup := self._setup) is None:
             return None
         alive = [one for key, one in setup.others.items() if key in now.others]
@@ -422,6 +436,7 @@ class ProcessWatch:
 
 
 def _matches(texts: Collection[str], patterns: Iterable[str]) -> bool:
+    """Return whether any text matches any of the glob patterns."""
     return any(fnmatchcase(text, pattern) for pattern in patterns for text in texts)
 
 
@@ -448,6 +463,7 @@ def _difference(now: _Census, expected: _Expected) -> str:
 
 
 def _is_idle(before: _Census, now: _Census) -> bool:
+    """Return whether the background processes did nothing between the two process tables."""
     if before.table.accepted != now.table.accepted and _any_listens(now):
         return False
     started = [key for key, one in now.others.items() if now.is_started_here(one)]
@@ -458,6 +474,7 @@ def _is_idle(before: _Census, now: _Census) -> bool:
 
 
 def _any_listens(census: _Census) -> bool:
+    """Return whether a background process has a listening port or a named Unix socket."""
     return any(one.addresses for one in census.others.values())
 
 
@@ -502,6 +519,7 @@ def _has_done_io(before: Process, now: Process) -> bool:
 
 
 def _running(census: _Census | None) -> Running:
+    """Summarize which files are open, and whether the setup left processes or variables."""
     if census is None:
         return IDLE
     open_files = {}

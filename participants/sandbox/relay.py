@@ -44,6 +44,7 @@ async def _accepted(listener: socket.socket) -> socket.socket:
 
 
 async def _carry(inner: socket.socket, address: tuple[str, int]) -> None:
+    """Connect to `address`, and copy bytes both ways between it and `inner` until both end."""
     with contextlib.suppress(OSError), socket.socket() as outer:
         outer.setblocking(False)
         await asyncio.get_running_loop().sock_connect(outer, address)
@@ -53,6 +54,7 @@ async def _carry(inner: socket.socket, address: tuple[str, int]) -> None:
 
 
 async def _pump(source: socket.socket, sink: socket.socket) -> None:
+    """Copy bytes from `source` to `sink` until EOF or an error, then send EOF to `sink`."""
     loop = asyncio.get_running_loop()
     with contextlib.suppress(OSError):
         sink.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)

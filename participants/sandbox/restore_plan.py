@@ -74,9 +74,11 @@ class RestorePlan:
         return {**self.setup, **{path: fingerprint(now[path]) for path in renewed}}
 
     def _is_added(self, path: str, saved: Tree) -> bool:
+        """Return whether the path is new: neither in the saved files nor deleted by that run."""
         return path not in saved and not self._was_removed(path)
 
     def _was_removed(self, path: str) -> bool:
+        """Return whether a path missing from the saved files once existed in the saved run."""
         return path in self.removed or path in (self.setup or ())
 
     def _keeps_new(self, path: str, node: Node) -> bool:

@@ -53,6 +53,7 @@ class Scratch:
         self.path = above / f"quiesce-{kind}-{os.geteuid()}"
 
     def claim(self, name: str) -> Claim:
+        """Create a private subfolder with this name, and return the lock on it."""
         with self._alone():
             (self.path / name).mkdir(0o700)
             return Claim(self.path / name)

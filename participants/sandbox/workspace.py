@@ -257,6 +257,7 @@ class Workspace:
         self._origin.watched, self._watched_after_setup = sorted(self._watched), self._watched
 
     def _plan(self, saved: _Saved, contents: Contents, running: Running) -> RestorePlan:
+        """Build the plan that decides which current files survive a restore of `saved`."""
         return RestorePlan(
             setup=self._origin.setup, removed=saved.removed, running=running, home=self._home,
             door=self._door, contents=contents, is_exact=self._is_exact,
@@ -270,6 +271,7 @@ class Workspace:
         """
 
         def to_make() -> Tree:
+            """Return the nodes to write so that the task's files match the saved state."""
             saved = self._read_state(state, contents)
             now = {path: node for path, node in self._tree().items() if self._is_exact(path)}
             kept = self._plan(saved, contents, running).kept(now, saved.tree)
@@ -297,6 +299,7 @@ class Workspace:
         return self._state(own, contents), self._state(task, contents, task_only=True)
 
     def _halved(self, page: _Page, contents: Contents) -> tuple[_Page, _Page] | None:
+        """Split a page into the program's and the task's files. None if a link joins them."""
         halves: tuple[dict[str, _Seen], dict[str, _Seen]] = {}, {}
         for path, seen in page.seen.items():
             of_task = self._is_exact(path)
@@ -306,6 +309,7 @@ class Workspace:
         return _page("", halves[0], contents), _page("", halves[1], contents)
 
     def _tree(self) -> Tree:
+        """Return every path that differed from the image at the last scan, with its node."""
         return {path: one.node for page in self._pages.values() for path, one in page.seen.items()}
 
     def _is_exact(self, path: str) -> bool:
@@ -316,6 +320,7 @@ class Workspace:
     def _state(
         self, pages: Collection[_Page], contents: Contents, *, task_only: bool = False
     ) -> State:
+        """Build the `State` that lists these pages, storing its metadata in `contents`."""
         origin = contents.add(msgspec.json.encode(self._origin))
         removed = contents.add(msgspec.json.encode([] if task_only else sorted(self._removed)))
         digests = sorted(page.digest for page in pages)
@@ -327,6 +332,7 @@ class Workspace:
         """Decode a state. Raise SandboxError if it is damaged or from another image (P24)."""
 
         def read(digest: str, kind: type[T]) -> T:
+            """Decode the JSON stored under this digest as `kind`."""
             return msgspec.json.decode(contents.get(digest), type=kind)
 
         try:
@@ -398,6 +404,7 @@ class Workspace:
             afterwards |= read.afterwards
 
         def pages() -> dict[str, _Page]:
+            """Attach the chunks just read to their files, and encode the changed pages."""
             for path, seen in unread.items():
                 seen.node = structs.replace(seen.node, chunks=tuple(chunks[path]))
             return {n: _page(scan.pages[n][0], seen, contents) for n, seen in changed.items()}
@@ -410,6 +417,7 @@ class Workspace:
         return await to_daemon(_growth, unread, afterwards)
 
     def _note_removed(self, kept: Collection[str], new: Mapping[str, _Page]) -> None:
+        """Update the set of paths outside the task's folders that existed and are now gone."""
         before = {path for n, page in self._pages.items() if n not in kept for path in page.seen}
         after = {path for page in new.values() for path in page.seen}
         self._removed = {*self._removed, *filterfalse(self._is_exact, before - after)} - after
@@ -467,6 +475,7 @@ def _cleared_in(nodes: Iterable[tuple[str, Node]]) -> list[str]:
 
 
 def _latin(path: str) -> str:
+    """Return the path's UTF-8 bytes as Latin-1, the form in which the sandbox gets paths."""
     return path.encode().decode("latin-1")
 
 
@@ -482,10 +491,12 @@ def _without(tree: Tree, paths: Collection[str]) -> Tree:
 
 
 def _size_bytes(seen: _Seen) -> int:
+    """Return the file's size, not counting chunks that are entirely holes."""
     return seen.node.size if seen.sparse is None else sum(chunk[2] for chunk in _chunks("", seen))
 
 
 def _chunks(path: str, seen: _Seen) -> Iterator[Chunk]:
+    """Yield (path, chunk number, length) for each chunk of a file that may hold data."""
     size = seen.node.size
     for number in range(-(-size // CHUNK_BYTES)) if seen.sparse is None else seen.sparse:
         yield path, number, max(0, min(CHUNK_BYTES, size - number * CHUNK_BYTES))
@@ -497,6 +508,7 @@ def _to_read(path: str, seen: _Seen) -> list[Chunk]:
 
 
 def _growth(read: Mapping[str, _Seen], afterwards: Mapping[str, tuple[int, int]]) -> dict[str, int]:
+    """Return the change in size of each file that was modified while it was read."""
     return {
         path: now[0] - seen.node.size
         for path, seen in read.items()
@@ -505,6 +517,7 @@ def _growth(read: Mapping[str, _Seen], afterwards: Mapping[str, tuple[int, int]]
 
 
 def _batches(sized: Iterable[tuple[T, int]]) -> Iterator[list[T]]:
+    """Group (item, size in bytes) pairs into lists of items small enough for one request."""
     batch, size_bytes = list[T](), 0
     for item, length in sized:
         batch.append(item)
@@ -534,6 +547,7 @@ def _keep(
 
 
 def _page(stamp: str, seen: dict[str, _Seen], contents: Contents) -> _Page:
+    """Store the metadata of a group of changed files in `contents`, and return its `_Page`."""
     digest = contents.add(msgspec.json.encode({path: one.node for path, one in seen.items()}))
     needed = {chunk for one in seen.values() for _, chunk in one.node.chunks}
     size_bytes = sum(map(_size_bytes, seen.values()))

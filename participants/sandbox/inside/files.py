@@ -44,10 +44,12 @@ TEMPORARY = "/tmp/.quiesce"  # our temporary folder, which any user can create; 
 
 
 def text(raw: bytes) -> str:
+    """Decode a path as Latin-1, so that any bytes can be sent in JSON."""
     return raw.decode("latin-1")
 
 
 def raw(path: str) -> bytes:
+    """Convert a Latin-1 path from a request back to its bytes."""
     return path.encode("latin-1")
 
 
@@ -57,6 +59,7 @@ def root_of(top: Message) -> bytes:
 
 
 def stamp(status: os.stat_result) -> tuple[int, ...]:
+    """Return the stat fields that show whether a file has changed."""
     return status.st_ino, status.st_size, status.st_mtime_ns, status.st_ctime_ns, status.st_mode
 
 
@@ -88,6 +91,7 @@ def foreign_names(request: Message) -> Foreign:
 
 
 def entries_of(folder: bytes, foreign: Foreign) -> Entries:
+    """Return the `lstat` of each name in the folder, except those that `foreign` excludes."""
     entries, skipped = {}, foreign.get(folder, ())
     fd = os.open(folder or b"/", os.O_RDONLY | os.O_DIRECTORY)
     try:
@@ -127,13 +131,16 @@ class Baseline:
         self.folders, self.links, self.tops, self.mounts = parts
 
     def stored(self) -> bytes:
+        """Serialize the listing to bytes that the constructor accepts."""
         return marshal.dumps((self.folders, self.links, self.tops, self.mounts))
 
     def add_top(self, top: Message) -> None:
+        """Record the metadata of a saved or watched root folder itself."""
         path = _itself(top)
         self.tops[path] = _mark(path, os.lstat(path))
 
     def add_folder(self, folder: bytes, entries: Entries | None) -> None:
+        """Record a folder's entries and hard links. None marks the folder as unreadable."""
         if entries is None:
             self.folders[folder] = None
             return
@@ -154,6 +161,7 @@ class Baseline:
 
 
 def _hash(entries: Entries) -> int:
+    """Hash the names and stat fields of a folder's entries, to detect changes quickly."""
     return hash((zlib.crc32(b"/".join(entries)), *map(stamp, entries.values())))
 
 
@@ -189,6 +197,7 @@ def scan(request: Message, _: bytes) -> tuple[Message, bytes]:
 
 
 def _pages(changes: list[Change], known: dict[str, str], now_ns: int) -> Message:
+    """Group changes by folder into (digest, details) pages, omitting details already `known`."""
     first: dict[tuple[int, int], bytes] = {}  # the first name found for each hard-linked file
     pages: dict[int, list[Any]] = {}
     for path, status, was in changes:
@@ -236,6 +245,7 @@ def _other_names(changes: list[Change], baseline: Baseline) -> list[Change]:
 
 
 def _above(path: bytes) -> Iterator[bytes]:
+    """Yield the path's ancestors, innermost first, without the root."""
     while path := path.rpartition(b"/")[0]:
         yield path
 
@@ -243,6 +253,7 @@ def _above(path: bytes) -> Iterator[bytes]:
 def _changes(
     top: Message, baseline: Baseline, foreign: Foreign, cleared: set[bytes]
 ) -> Iterator[Change]:
+    """Yield each path in one saved or watched folder that differs from the image."""
     path = _itself(top)
     status = os.lstat(path)
     if _mark(path, status) != baseline.tops.get(path):
@@ -332,6 +343,7 @@ def _changes_in_upper(top: Message, foreign: Foreign) -> Iterator[Change]:
 
 
 def _seen(key: Any, status: os.stat_result | None) -> Message:
+    """Describe one changed path for the host: its metadata, change stamp and non-hole chunks."""
     path, was, same, stamped = key
     seen: Message = {"node": {**_node(path, same, status), "was": was}, "stamp": str(stamped)}
     size = seen["node"].get("size", 0)
@@ -341,6 +353,7 @@ def _seen(key: Any, status: os.stat_result | None) -> Message:
 
 
 def _node(path: bytes, same: bytes, status: os.stat_result | None) -> Message:
+    """Describe a path's type and metadata. `same` is the first name of its inode."""
     if status is None:
         return {"kind": "gone"}
     if same != path:
@@ -358,6 +371,7 @@ def _node(path: bytes, same: bytes, status: os.stat_result | None) -> Message:
 
 
 def _xattrs(path: bytes) -> dict[str, str]:
+    """Return the extended attributes that are saved, with their values in base64."""
     try:
         names = [name for name in os.listxattr(path) if name.startswith(SAVED_XATTRS)]
     except OSError:  # the file system has none
@@ -369,6 +383,7 @@ def _xattrs(path: bytes) -> dict[str, str]:
 
 
 def chunks_with_data(path: bytes, size: int) -> Iterator[int]:
+    """Yield the numbers of a sparse file's chunks that are not entirely holes."""
     offset = 0
     with open(path, "rb", buffering=0) as file:
         while offset < size:
@@ -393,6 +408,7 @@ def read(request: Message, _: bytes) -> tuple[Message, bytes]:
 
 
 def _chunk(path: bytes, number: int, length: int) -> bytes:
+    """Read `length` bytes of chunk `number` of a file, without trailing zeros."""
     fd = os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK)
     try:
         return os.pread(fd, length, number * CHUNK_BYTES).rstrip(b"\0")
@@ -433,6 +449,7 @@ def _empty(path: bytes, node: Message) -> None:
 
 
 def _make(path: bytes, node: Message) -> None:
+    """Replace what is at the path with the node: a zeroed file, folder, link or nothing."""
     kind, is_dir = node["kind"], os.path.isdir(path) and not os.path.islink(path)
     if kind == "socket" and os.path.lexists(path) and stat.S_ISSOCK(os.lstat(path).st_mode):
         return  # a process may listen on it
@@ -472,6 +489,7 @@ def _remove_folder(path: bytes) -> None:
 
 
 def _close(path: bytes, node: Message) -> None:
+    """Set the path's owner, extended attributes, mode and mtime to those of the node."""
     if "owner" not in node:
         return
     status = os.lstat(path)

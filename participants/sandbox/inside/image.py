@@ -98,6 +98,7 @@ def _listed(
 
 
 def _digest(values: Iterator[object]) -> str:
+    """Return a shortened SHA-256 of the values' reprs."""
     digest = hashlib.sha256()
     for value in values:
         digest.update(repr(value).encode())
@@ -115,6 +116,7 @@ def _sizes_digest(listed: list[tuple[bytes, bytes, os.stat_result]]) -> str:
 
 
 def _contents_digest(listed: list[tuple[bytes, bytes, os.stat_result]]) -> str:
+    """Hash names, modes and contents, except caches that differ between copies of an image."""
     return _digest(
         (name, status.st_mode, _content(path, status))
         for name, path, status in listed
@@ -123,6 +125,7 @@ def _contents_digest(listed: list[tuple[bytes, bytes, os.stat_result]]) -> str:
 
 
 def _content(path: bytes, status: os.stat_result) -> object:
+    """Return a comparable value for a path's content: a link's target, or size and digest."""
     if stat.S_ISLNK(status.st_mode):
         return os.readlink(path)
     if not stat.S_ISREG(status.st_mode):
@@ -155,6 +158,7 @@ class _BaseImage:
         self._small: dict[bytes, list[tuple[bytes, os.stat_result]]] = {}
 
     def add(self, folder: bytes, entries: Entries) -> None:
+        """Add a folder's files and links to the digests, except container-specific ones."""
         if _OF_ONE_COPY.match(folder + b"/"):
             return
         for name, status in entries.items():
@@ -169,6 +173,7 @@ class _BaseImage:
                 small.append((path, status))
 
     def digests(self) -> dict[str, str]:
+        """Return a digest for each part such as /usr/lib, by content if the part is small."""
         found = dict(self._by_times)
         for part, listed in self._small.items():
             if len(listed) <= SMALL_FILES and self._bytes[part] <= SMALL_BYTES:
@@ -177,4 +182,5 @@ class _BaseImage:
 
 
 def _number(value: object) -> int:
+    """Return a 128-bit hash of the value's repr, as an integer."""
     return int.from_bytes(hashlib.blake2b(repr(value).encode(), digest_size=16).digest(), "big")

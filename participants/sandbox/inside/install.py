@@ -62,6 +62,7 @@ def write(path: str, text: str) -> None:
 
 
 def main() -> None:
+    """Install the scripts and shell wrappers from stdin, and print the home folder and mounts."""
     request = json.load(sys.stdin)
     shells = {name: text for name, text in request["stand_ins"].items() if shutil.which(name)}
     places = {name: {f"/bin/{name}", shutil.which(name) or ""} for name in shells}

@@ -72,10 +72,12 @@ def _all_described() -> dict[str, Message]:
 
 
 def _text(raw: bytes) -> str:
+    """Decode bytes as Latin-1, which accepts any bytes."""
     return raw.decode("latin-1")
 
 
 def _read(path: str) -> bytes:
+    """Return the file's bytes."""
     with open(path, "rb", buffering=0) as file:
         return file.read()
 
@@ -89,6 +91,7 @@ def _rows(path: str) -> list[list[str]]:
 
 
 def _per_thread(pid: str, name: str) -> dict[str, list[bytes]]:
+    """Return the lines of /proc/<pid>/task/<thread>/<name>, by thread id."""
     found = {}
     for thread in os.listdir(f"/proc/{pid}/task"):
         with contextlib.suppress(FileNotFoundError, ProcessLookupError):
@@ -97,6 +100,7 @@ def _per_thread(pid: str, name: str) -> dict[str, list[bytes]]:
 
 
 def _described(pid: str) -> Message:
+    """Return a process's parent, start time, command, state and thread counters from /proc."""
     name, _, rest = _read(f"/proc/{pid}/stat").partition(b"(")[2].rpartition(b") ")
     fields = rest.split()
     lines = [line for status in _per_thread(pid, "status").values() for line in status]
@@ -115,6 +119,7 @@ def _described(pid: str) -> Message:
 
 
 def _environment(pid: str) -> dict[bytes, bytes]:
+    """Return the environment variables with which the process was started."""
     pairs = (pair.partition(b"=") for pair in _read(f"/proc/{pid}/environ").split(b"\0"))
     return {name: value for name, equals, value in pairs if equals}
 
@@ -127,6 +132,7 @@ def _io(pid: str) -> dict[str, list[int]] | None:
 
 
 def _descriptors(pid: str, sockets: dict[str, str]) -> Message:
+    """Describe a process's open files, sockets, standard streams and wake-up descriptors."""
     targets, files = {}, []
     for fd in os.listdir(f"/proc/{pid}/fd"):
         link = f"/proc/{pid}/fd/{fd}"
@@ -166,5 +172,6 @@ def _accepted() -> int | None:
 
 
 def _ipc() -> list[str]:
+    """Return the kind and id of each System V shared memory segment, queue and semaphore."""
     kinds = ("shm", "msg", "sem")
     return sorted(f"{kind} {row[1]}" for kind in kinds for row in _rows(f"/proc/sysvipc/{kind}"))

@@ -32,6 +32,7 @@ class Door:
     """One HTTP request to the gateway."""
 
     def __init__(self, route: bytes, headers: bytes) -> None:
+        """Connect to the gateway, and send the head of a POST request."""
         authority, _, key = os.environb[b"QUIESCE_DOOR"].partition(b"://")[2].partition(b"/")
         host, _, port = authority.rpartition(b":")
         self._socket = _socket.socket()
@@ -42,23 +43,28 @@ class Door:
         self._answer = open(self._socket.fileno(), "rb", closefd=False)  # noqa: SIM115
 
     def send(self, data: bytes) -> None:
+        """Send raw bytes of the request to the gateway."""
         self._socket.sendall(data)
 
     def frame(self, kind: bytes, data: bytes) -> None:
+        """Send output or an exit code to the gateway, as one HTTP chunk."""
         whole = b"%s %d\n%s" % (kind, len(data), data)
         self.send(b"%x\r\n%s\r\n" % (len(whole), whole))
 
     def status(self) -> int:
+        """Read a response's head, and return its HTTP status, or 0 if the connection closed."""
         line = self._answer.readline()
         while self._answer.readline().strip():
             pass
         return int(line[9:12] or 0)
 
     def body(self) -> bytes:
+        """Read the rest of the gateway's response."""
         return self._answer.read()
 
 
 def main(real: str, argv: list[str]) -> NoReturn:
+    """Send the command to the gateway, then replay, record or just run it as instructed."""
     if _signal.getsignal(_signal.SIGINT) is _signal.default_int_handler:
         _signal.signal(_signal.SIGINT, _signal.SIG_DFL)
     # Fill descriptors 0 to 2, or the gateway's socket could take the place of a closed stdout.
@@ -176,6 +182,7 @@ def copy(sources: dict[int, int], timeout_s: float) -> Iterator[tuple[int, bytes
 
 
 def write(fd: int, data: bytes) -> bool:
+    """Write all of the data to the descriptor, and return whether that succeeded."""
     try:
         while data:
             select.select([], [fd], [])  # the program may have made it non-blocking

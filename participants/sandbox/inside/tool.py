@@ -85,6 +85,7 @@ def _adopt_orphans(name: str) -> None:
 
 
 def _reap(program: subprocess.Popen[bytes]) -> None:
+    """Reap the children that have exited, setting `program.returncode` if it is one of them."""
     while program.returncode is None:
         child = os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)
         if child is None:
@@ -96,6 +97,7 @@ def _reap(program: subprocess.Popen[bytes]) -> None:
 
 
 def _prctl(option: int, argument: int | bytes) -> int:
+    """Call Linux's prctl(2) with one argument, and return its result."""
     import ctypes
 
     return int(ctypes.CDLL(None).prctl(option, argument, 0, 0, 0))
@@ -108,6 +110,7 @@ OPERATIONS = {
 
 
 def answer(source: BinaryIO, sink: BinaryIO) -> None:
+    """Read one request from `source`, run its operation, and write the response to `sink`."""
     request, data = json.loads(source.readline()), source.read()
     try:
         said, data = OPERATIONS[request["operation"]](request, data)
