@@ -20,7 +20,7 @@ def difference(one: Any, other: Any, path: str = "") -> str:
         return ""
     place, one, other = found
     path += "".join(f"[{name!r}]" for name in place)
-    return f"{path or 'it'} is {_short(one)}, not {_short(other)}"
+    return f"{path or 'it'} is {_short_repr(one)}, not {_short_repr(other)}"
 
 
 def first_place(one: Any, other: Any, place: Place = ()) -> tuple[Place, Any, Any] | None:
@@ -42,6 +42,6 @@ def first_difference(
     return next(((at, one, other) for at, (one, other) in pairs if one != other), None)
 
 
-def _short(value: Any) -> str:
+def _short_repr(value: Any) -> str:
     text = repr(value)
     return text if len(text) <= SHOWN_CHARS else f"{text[:SHOWN_CHARS]}..."

@@ -27,6 +27,7 @@ class InProcess(httpx.AsyncBaseTransport):
         sent = asyncio.Event()
 
         async def receive() -> Any:
+            """Return the next chunk of the request as an ASGI message, then block forever."""
             if sent.is_set():
                 await asyncio.Event().wait()
             piece = await anext(pieces, None)
@@ -98,6 +99,7 @@ async def body_of(receive: Any) -> bytes:
 
 
 def scope_of(request: httpx.Request) -> dict[str, Any]:
+    """Build the ASGI scope for an httpx request."""
     return {
         "type": "http",
         "asgi": {"version": "3.0"},

@@ -73,15 +73,18 @@ class Recorder(HistoryStore):
 
     @property
     def history(self) -> History:
+        """The current history of the only rollout."""
         return self._histories[NAME]
 
     async def add(self, name: str, changes: Sequence[Change]) -> None:
+        """Apply the changes one by one, copying the sessions into `cuts` whenever one changes."""
         for change in changes:
             await super().add(name, [change])
             if isinstance(change, Moved):
                 self.cuts.append(dict(self.history.sessions))
 
     async def ask(self, name: str, changes: Sequence[Change], call: str = "") -> bool:
+        """Count a call that is made instead of replayed, and return whether it may proceed."""
         self.new_calls += 1
         return await super().ask(name, changes, call)
 
@@ -102,8 +105,11 @@ class SharedGenerators:
             module.seed = self._noticing(module.seed)
 
     def _noticing(self, seed: Callable[..., None]) -> Callable[..., None]:
+        """Wrap a `seed` function so that calling it sets `are_seeded`."""
+
         @wraps(seed)
         def noticed(*args: Any, **kwargs: Any) -> None:
+            """Note that the rollout seeds a global generator, and seed it."""
             self.are_seeded = True
             seed(*args, **kwargs)
 
@@ -121,6 +127,7 @@ class SharedGenerators:
         begin = LiveSession.begin
 
         def seeded(session: LiveSession, call: SessionCall) -> int:
+            """Begin a session call, seeding the global generators by its position if new."""
             number = begin(session, call)
             if (place := session.place_of_new_call(number)) and not self.are_seeded:
                 for seed in self._seeds:
@@ -131,6 +138,8 @@ class SharedGenerators:
 
 
 def run(loop: Loop, saved: History | None) -> Played:
+    """Play the loop to its end, from `saved` or from scratch, and return the record of the run."""
+
     async def main() -> Played:
         keeper = Recorder(saved)
         result = pickles.dumps(await play(keeper, GROUP, 0, loop), {})
@@ -148,6 +157,7 @@ def in_fork(function: Callable[[], T], limit_s: float) -> T:
     """
 
     def child(pipe: Connection) -> None:
+        """Start a new process group, call the function, and send back its result or error."""
         os.setsid()
         try:
             pipe.send(function())
@@ -214,6 +224,7 @@ class _Placeholders(dict[str, object]):
 
 
 def _difference(what: str, data: bytes, expected: bytes, *, is_reply: bool = False) -> str:
+    """Describe how two pickled values differ, or return "" if they are equal."""
     if data == expected:
         return ""
     ours, theirs = (pickles.loads(one, _Placeholders()) for one in (data, expected))
@@ -227,11 +238,13 @@ def _difference(what: str, data: bytes, expected: bytes, *, is_reply: bool = Fal
 
 
 def main() -> None:
+    """Run the loop from stdin, restore it after each session call, and write the verdicts."""
     path, limit_s = Path(sys.argv[1]), float(sys.argv[2])
     generators = SharedGenerators()  # before the user's module can import the unpatched `seed`
     loop: Loop = pickle.load(sys.stdin.buffer)
 
     def undisturbed() -> tuple[Played, bool]:
+        """Run the loop without a restore. Also return whether it seeded a global generator."""
         generators.control(is_seeded=False)
         return run(loop, None), generators.are_seeded
 
@@ -243,6 +256,7 @@ def main() -> None:
         sys.exit("The loop saves nothing. Use `recorded` and `checkpointed` in it.")
 
     def restored(sessions: dict[str, Session]) -> tuple[str, str]:
+        """Finish the loop from these saved sessions, and return the verdict and its reason."""
         generators.control(is_seeded=is_seeded)
         # All model replies are recorded, so a run that sends a new request has diverged.
         return judge(whole, run(loop, evolve(whole.history, sessions=sessions)))

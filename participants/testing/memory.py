@@ -135,17 +135,21 @@ class MemoryParticipant(Participant):
 
     @property
     def phase(self) -> str:
+        """The current state of its hold, such as open or held."""
         return self._machine.state
 
     @property
     def is_held(self) -> bool:
+        """Whether a save or restore has paused it, or is pausing it."""
         return self.phase != hold.OPEN
 
+    # Return the names of the hooks that were called, in order.
     def hooks(self) -> list[str]:
         return [hook for hook, _ in self.log]
 
     # -- save ----------------------------------------------------------------------------------
 
+    # Begin to pause, and start the timer that ends the pause unless it is renewed.
     async def prepare(self, attempt: Attempt) -> None:
         async with _Call(self, "prepare"):
             self._admit(attempt.fence)
@@ -154,12 +158,14 @@ class MemoryParticipant(Participant):
             self._moved = False
             self._rearm(attempt.lease_s)
 
+    # Finish pausing, so that `work` is rejected from now on.
     async def drain(self, attempt: Attempt) -> None:
         async with _Call(self, "drain"):
             self._expect(attempt.fence, hold.CLOSING, hold.HELD)
             if self.phase == hold.CLOSING:
                 self._machine.fire(hold.QUIET)
 
+    # Write the items into the snapshot.
     async def commit(self, attempt: Attempt) -> Mapping[str, int]:
         async with _Call(self, "commit"):
             self._expect(attempt.fence, hold.HELD, hold.COMMITTED)
@@ -172,6 +178,7 @@ class MemoryParticipant(Participant):
                 self._machine.fire(hold.COMMIT)
             return {"items": len(self.items)}
 
+    # Restart the timer that ends the pause, or refuse if the items changed during it.
     async def renew(self, attempt: Attempt | Restore) -> None:
         async with _Call(self, "renew"):
             self._expect(attempt.fence, *(set(hold.HOLD.states) - {hold.OPEN}))
@@ -179,6 +186,7 @@ class MemoryParticipant(Participant):
                 raise Refused("moved", f"{self.name} changed under the hold")
             self._rearm(attempt.lease_s)
 
+    # End the pause. After a restore, first replace the items with the restored ones.
     async def resume(self, attempt: Attempt | Restore) -> None:
         async with _Call(self, "resume"):
             self._close(attempt.fence)
@@ -188,6 +196,7 @@ class MemoryParticipant(Participant):
 
     # -- restore -------------------------------------------------------------------------------
 
+    # Pause for a restore, and reject the messages of older attempts from now on.
     async def fence(self, restore: Restore) -> None:
         async with _Call(self, "fence"):
             self._admit(restore.fence)
@@ -197,6 +206,7 @@ class MemoryParticipant(Participant):
             self._moved = False
             self._rearm(restore.lease_s)
 
+    # Read the saved items into `staged`. They take effect in `resume`.
     async def restore(self, restore: Restore) -> Mapping[str, int]:
         async with _Call(self, "restore"):
             self._expect(restore.fence, hold.FENCED, hold.STAGED)
@@ -205,6 +215,7 @@ class MemoryParticipant(Participant):
                 self._machine.fire(hold.STAGE)
             return {"items": len(self.staged)}
 
+    # Discard the items that `restore` read, and end the pause.
     async def rollback(self, restore: Restore) -> None:
         async with _Call(self, "rollback"):
             self._close(restore.fence)
@@ -227,6 +238,7 @@ class MemoryParticipant(Participant):
         self.active_fence = fence
 
     def _expect(self, fence: Fence, *phases: str) -> None:
+        """Raise `Refused` unless this fence is the active one and the phase is one of these."""
         if fence != self.active_fence or self.phase not in phases:
             raise Refused("invalid_phase", f"{self.name} is {self.phase} for {self.active_fence}")
 
@@ -258,6 +270,7 @@ class MemoryParticipant(Participant):
         self._cancel_lease()
 
     def _rearm(self, lease_s: float) -> None:
+        """Restart the timer that ends the pause after `lease_s` seconds."""
         self._cancel_lease()
         self._lease = asyncio.get_running_loop().call_later(lease_s, self._lapse)
 
@@ -273,6 +286,7 @@ class MemoryParticipant(Participant):
             self._lease = None
 
     def _next_fault(self, hook: str) -> Fault | None:
+        """Remove and return the next fault queued for this hook, or None."""
         faults = self._faults.get(hook)
         return faults.pop(0) if faults else None
 
@@ -285,6 +299,7 @@ class _Call:
         self.fault: Fault | None = None
 
     async def __aenter__(self) -> None:
+        """Log the hook call, then raise, hang or delay as its injected fault demands."""
         loop = asyncio.get_running_loop()
         self.owner.log.append((self.hook, loop.time()))
         self.fault = self.owner._next_fault(self.hook)
@@ -302,9 +317,11 @@ class _Call:
             await asyncio.sleep(self.fault.delay_s)
 
     async def __aexit__(self, *_: object) -> None:
+        """Raise `Unavailable` if the injected fault is a lost response."""
         if self.fault is not None and self.fault.kind == "lost":
             raise Unavailable(f"the answer of {self.owner.name}.{self.hook} was lost")
 
 
 def _order(fence: Fence) -> tuple[int, int]:
+    """Return a key that sorts fences from oldest to newest."""
     return fence.incarnation, fence.sequence

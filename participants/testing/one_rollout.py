@@ -66,6 +66,7 @@ class OneRollout:
         return saved
 
     async def restore(self, saved: Reports, fence: Fence = SAVED) -> None:
+        """Restore all servers from the snapshot saved under `fence`, and resume them."""
         files = tuple(file for report in saved.values() for file in report.files)
         await self.actor.fence(wire.FenceOff(fence=RESTORED, lease_s=60.0, **TIMED))
         stage = wire.Stage(

@@ -106,12 +106,14 @@ class _Server(ProgramServer):
     files: Mapping[str, str] = {}
 
     async def _result(self, finished: Finished) -> Any:
+        """Record the checksums of the workspace's files, then return the reward or exit code."""
         lines = (await finished.run(LIST_FILES)).output.splitlines()
         self.files = {line.split(" ", 2)[-1]: line for line in lines}
         # Without a reward, compare only the exit code, because the output has times and ids in it.
         return await super()._result(finished) if self._reward else {"code": finished.code}
 
     async def until_copied(self) -> None:
+        """Wait until no running program's files are still being copied."""
         for run in self._running():
             await run.until_copied()
 
@@ -140,6 +142,7 @@ class _Life(OneRollout):
         super().__init__(check.folder, check.task, self.server, [policy])
 
     async def _answer(self, request: dict[str, Any], number: int) -> Any:
+        """Record a model request, take a snapshot if enabled, and return the scripted reply."""
         if not number:  # not a turn, but for example a model list or a token count
             return {"object": "list", "data": [], "input_tokens": 1}
         path = next((known.path for known in FORMATS if known.prompt in request), "")
@@ -155,6 +158,7 @@ class _Life(OneRollout):
         return await answer if inspect.isawaitable(answer) else answer
 
     async def finish(self, limit_s: float, work: Any) -> wire.RunReply:
+        """Await the run within the time limit, close the server, and return the run's reply."""
         try:
             reply: wire.RunReply = await asyncio.wait_for(work, limit_s)
         finally:
@@ -173,6 +177,7 @@ class _Check:
     _second: _Life | None = field(default=None, init=False)
 
     async def every_cut(self, limit_s: float) -> list[Cut]:
+        """Save at every model call of one run, then restore each snapshot and judge it."""
         whole = _Life(self, saves=True)
         reply = await whole.finish(limit_s, whole.run(0, expect="fresh"))
         problem = whole.script.problem or reply.error
@@ -207,6 +212,7 @@ class _Check:
     async def _other_calls(
         self, whole: _Life, again: _Life, restored: wire.RunReply, limit_s: float
     ) -> str:
+        """Describe how the restored run's model requests differ from `whole`'s, or return ""."""
         if restored.turns != whole.turns:
             return f"it took {restored.turns} turns, not {whole.turns}"
         # The request in flight is saved too, unless the run fell back to an earlier save point.
@@ -217,6 +223,7 @@ class _Check:
         return first_unexpected(again.asked, whole.asked, second.asked, saved)
 
     async def _other_files(self, whole: _Life, again: _Life, limit_s: float) -> str:
+        """Name the final files that differ only because of the restore, or return ""."""
         if differ := _differing(whole, again):
             differ -= _differing(whole, await self._second_run(limit_s))
         return f"other files at the end: {', '.join(sorted(differ)[:5])}" if differ else ""
@@ -233,4 +240,5 @@ def _good(number: int, life: _Life) -> Cut:
 
 
 def _differing(one: _Life, other: _Life) -> set[str]:
+    """Return the workspace paths whose final checksums differ between the two runs."""
     return {path for path, _ in one.server.files.items() ^ other.server.files.items()}

@@ -40,11 +40,13 @@ def first_unexpected(restored: Requests, whole: Requests, second: Requests, save
 
 
 def _parts(request: Request) -> Parts:
+    """Return the lines of the tools and system prompt, then of each message, masking timings."""
     parts = [request.tools, request.head], *map(settled, request.items)
     return [_INCIDENTAL.sub("#", "\n".join(texts_in(part))).split("\n") for part in parts]
 
 
 def _difference(parts: Parts, expected: Parts, other: Parts, fixed: Collection[str]) -> str:
+    """Describe the first line that differs from `expected` and should not vary, or return ""."""
     if len(parts) != len(expected):
         return f"{len(parts) - 1} messages, not {len(expected) - 1}"
     for index, (lines, wanted) in enumerate(zip(parts, expected, strict=True)):

@@ -31,6 +31,7 @@ class SteadyRequest:
         )
 
     def clock_and_random_here(self) -> ClockAndRandom:
+        """Return the clock and randomness that the patched `time` and `random` should use."""
         return self._clock_and_random
 
 
@@ -38,6 +39,7 @@ def steady(make: Callable[[Path, str], ResourceServer]) -> Callable[[Path, str],
     """Wrap a server factory so that each request's number determines its clock and randomness."""
 
     def made(root: Path, token: str) -> ResourceServer:
+        """Create the server, with its app wrapped to use a fixed clock and randomness."""
         server = make(root, token)
         server.app = _steady(server.app)  # type: ignore[assignment]
         return server
@@ -46,7 +48,10 @@ def steady(make: Callable[[Path, str], ResourceServer]) -> Callable[[Path, str],
 
 
 def _steady(app: App) -> App:
+    """Wrap an ASGI app so that each request's number determines its clock and randomness."""
+
     async def seen(scope: Any, receive: Any, send: Any) -> None:
+        """Call the app with the clock and randomness fixed by the request's number, if any."""
         request = dict(scope.get("headers", ())).get(wire.REQUEST.encode())
         if request is None:
             await app(scope, receive, send)

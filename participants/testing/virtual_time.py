@@ -42,6 +42,7 @@ class VirtualTimeLoop(asyncio.SelectorEventLoop):
         super().__init__()
 
     def time(self) -> float:
+        """Return the simulated time, in seconds since the loop was created."""
         return self._now_s
 
     def run_in_executor(  # type: ignore[override]
@@ -50,6 +51,7 @@ class VirtualTimeLoop(asyncio.SelectorEventLoop):
         func: Callable[..., T],
         *args: Any,
     ) -> asyncio.Future[T]:
+        """Call the function right now on this thread, and return a completed future."""
         done: asyncio.Future[T] = self.create_future()
         try:
             done.set_result(func(*args))
@@ -58,6 +60,7 @@ class VirtualTimeLoop(asyncio.SelectorEventLoop):
         return done
 
     def _run_once(self) -> None:
+        """Run one loop iteration, first jumping to the next timer if nothing is ready."""
         # These are asyncio's private ready queue and timer heap (3.8 to 3.13). A test checks them.
         ready, timers = self._ready, self._scheduled  # type: ignore[attr-defined]
         while timers and timers[0]._cancelled:
@@ -84,6 +87,7 @@ class VirtualTimeLoop(asyncio.SelectorEventLoop):
         super()._run_once()  # type: ignore[misc]
 
     def _advance(self, until_s: float) -> None:
+        """Move the simulated time forward to `until_s`, if that is later."""
         if until_s > self._now_s:
             self._now_s, self._turns = until_s, 0
 

@@ -21,8 +21,10 @@ class BarrierConformance:
         """Return a new barrier."""
         raise NotImplementedError
 
+    # Run `main` on a new barrier within a time limit, and check that it is left unlocked.
     def run(self, main: Callable[[Barrier], Awaitable[None]]) -> None:
         async def whole() -> None:
+            """Run the test on a new barrier, and check that it is left unlocked."""
             async with asyncio.timeout(LIMIT_S):
                 barrier = self.make()
                 await main(barrier)
@@ -95,6 +97,7 @@ async def _mutate(
     said: list[str] | None = None,
     what: str = "",
 ) -> None:
+    """Hold the barrier as a writer, await `inside`, and append `what` to `said`."""
     async with barrier.mutation("put"):
         if inside is not None:
             await inside()
@@ -103,10 +106,12 @@ async def _mutate(
 
 
 async def _cut(barrier: Barrier, said: list[str]) -> None:
+    """Hold the barrier exclusively, as a save does, and append "cut" to `said`."""
     async with barrier.cut():
         said.append("cut")
 
 
 async def _settle() -> None:
+    """Yield to the event loop until every task that can proceed has done so."""
     for _ in range(ROUNDS):
         await asyncio.sleep(0)

@@ -76,6 +76,7 @@ class Bench:
     # -- the engine ----------------------------------------------------------------------------
 
     async def save(self) -> SaveOutcome:
+        """Attempt a save, retrying while a thread of the previous save is still running."""
         while True:
             try:
                 outcome = await self.engine.save()
@@ -113,12 +114,15 @@ class Bench:
     # -- the participant -----------------------------------------------------------------------
 
     async def work(self, number: int) -> None:
+        """Change the participant's state as a rollout would, differently for each number."""
         await self.plugin.work(self.participant, number)
 
     async def observe(self) -> Any:
+        """Return the participant's state that a restore must bring back."""
         return await self.plugin.observe(self.participant)
 
     async def is_held(self) -> bool:
+        """Return whether the participant is paused and blocking work."""
         return await self.plugin.is_held(self.participant)
 
     async def must_go_on(self, number: int) -> None:
@@ -133,6 +137,7 @@ class Bench:
         rules.GOES_ON.must(await self.observe() != before)
 
     async def must_show(self, rule: rules.Rule, wanted: Any) -> None:
+        """Report a violation of `rule` unless the participant's state equals `wanted`."""
         got = await self.observe()
         rule.must(got == wanted, rules.differ(got, wanted))
 
@@ -148,6 +153,7 @@ class Bench:
         """Start some work, and give it time to change the state if the hold does not block it."""
 
         async def attempted() -> None:
+            """Do the work, ignoring a refusal by the paused participant."""
             try:
                 await self.work(number)
             except Refused:
@@ -168,6 +174,7 @@ class Benches:
         self._participant: Any = None
 
     async def start(self, **config: Any) -> Bench:
+        """Create a new participant, and return a bench whose engine has these settings."""
         self._participant = await self._plugin.make()
         return self._bench(**config)
 
@@ -196,11 +203,13 @@ class Benches:
             await self._plugin.close(self._participant)
 
     def _bench(self, **how: Any) -> Bench:
+        """Create a bench with a new engine for the current participant."""
         bench = Bench(self._plugin, self._participant, self._store(), **how)
         self._engine = bench.engine
         return bench
 
     def _store(self) -> Store:
+        """Return a new store on the test's snapshot root, on disk or in memory."""
         return FolderStore(self._plugin.root) if self._disk is None else MemoryStore(self._disk)
 
     async def _close_engine(self) -> None:
@@ -211,6 +220,7 @@ class Benches:
 
 @asynccontextmanager
 async def _benches(plugin: Plugin, on_disk: bool) -> AsyncIterator[Benches]:
+    """Yield a `Benches` for one test, and close its engine and participant afterwards."""
     benches = Benches(plugin, on_disk=on_disk)
     try:
         yield benches
@@ -231,6 +241,7 @@ def run(
     real = on_disk or not plugin.virtual_time
 
     async def whole() -> None:
+        """Run the test with new benches, and close them afterwards."""
         async with _benches(plugin, real) as benches:
             await main(benches)
 
@@ -250,20 +261,24 @@ on_bench, on_disk = run_by(run), run_by(partial(run, on_disk=True))
 
 
 async def refuse() -> None:
+    """Raise `Refused`, to simulate a participant that rejects a step."""
     raise Refused("told_to", "the suite makes this step fail")
 
 
 async def lose() -> None:
+    """Raise `Unavailable`, to simulate a lost message or response."""
     raise Unavailable("the suite loses this message or its answer")
 
 
 def _of_plain_values(outcome: SaveOutcome) -> SaveOutcome:
+    """Return the outcome, but fail the test if the save aborted on a value that is not JSON."""
     bad = isinstance(outcome, Aborted) and outcome.reason is AbortReason.BAD_VALUE
     rules.VALUES.must(not bad, outcome)
     return outcome
 
 
 def _must_fit(participant: Any) -> None:
+    """Fail the test if the engine would reject this participant as invalid."""
     try:
         check(participant)
     except ValueError as error:
@@ -271,5 +286,6 @@ def _must_fit(participant: Any) -> None:
 
 
 def _bug(bug: InvariantError) -> NoReturn:
+    """Fail the test because a hook raised an unexpected kind of exception."""
     rules.ERRORS.must(False, f"{bug}: {bug.__cause__!r}")
     raise bug

@@ -20,6 +20,8 @@ def run_by(
     """
 
     def decorate(test: Callable[..., Awaitable[None]]) -> Callable[..., None]:
+        """Turn an async test into a synchronous one whose second argument `runner` supplies."""
+
         def run_test(self: Any, *arguments: Any, **options: Any) -> None:
             runner(self, lambda given: test(self, given, *arguments, **options))
 

@@ -39,8 +39,10 @@ class CaptureSinkConformance:
         """Return every row that another process would see now, by key."""
         raise NotImplementedError
 
+    # Run `main` on a new sink, within a time limit.
     def run(self, main: Callable[[Any], Awaitable[None]]) -> None:
         async def whole() -> None:
+            """Run the test on a new sink, within the time limit."""
             async with asyncio.timeout(LIMIT_S):
                 await main(await self.make())
 

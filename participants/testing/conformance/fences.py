@@ -67,6 +67,7 @@ class FenceRules(Plugin):
         old, held = bench.relay.seen["resume"], []
 
         async def late() -> None:
+            """Deliver the earlier save's `resume`, and note whether it is still paused."""
             await _late(bench, "resume", old)
             held.append(await bench.is_held())
 
@@ -92,6 +93,7 @@ class FenceRules(Plugin):
         await bench.must_go_on(2)
 
     def _needs_fence(self) -> None:
+        """Skip the test if the participant declares `no_hold` or `no_fence`."""
         skip_because(self.no_hold)
         skip_because(self.no_fence)
 

@@ -31,6 +31,7 @@ class FolderRules(Plugin):
         with _fsyncs() as synced:
 
             async def look() -> None:
+                """Collect the participant's files and folders that have not been fsynced."""
                 (draft,) = self.root.glob("tmp_*")
                 part = draft / bench.participant.name
                 below = [part, *part.rglob("*")] if part.is_dir() else []
@@ -67,6 +68,7 @@ class FolderRules(Plugin):
         bench, asked, part = await benches.start(), list[str](), Attempt.part
 
         def full(attempt: Attempt) -> PartWriter:
+            """Replace `Attempt.part`, raising ENOSPC for the participant under test."""
             if attempt.participant != bench.participant.name:
                 return part(attempt)
             asked.append(attempt.participant)
@@ -105,12 +107,14 @@ class FolderRules(Plugin):
         rules.UNTOUCHED.must(_content(snapshot) == before, "after `inspect`")
 
     async def _snapshot(self, bench: Bench) -> Path:
+        """Do some work, save, and return the new snapshot's folder."""
         self._name: str = bench.participant.name
         await bench.work(1)
         return self.root / (await bench.saved()).snapshot
 
 
 def _writes(bench: Bench) -> str:
+    """Return the name of the hook that writes the participant's files, or skip the test."""
     hook = bench.relay.writes_in
     if not bench.relay.has(hook):
         pytest.skip("it writes nothing: it has neither `commit` nor `cut`")
@@ -136,21 +140,26 @@ class _Synced:
         self._states: set[tuple[int, ...]] = set()
 
     def add(self, fd: Any) -> None:
+        """Record that this descriptor's file was just fsynced."""
         self._states.add(_state(os.fstat(fd)))
 
     def has(self, path: Path) -> bool:
+        """Return whether the file was fsynced and has not changed since."""
         return _state(path.stat()) in self._states
 
 
 def _state(status: os.stat_result) -> tuple[int, ...]:
+    """Return the file's identity, size and mtime, which change if it is written or replaced."""
     return status.st_dev, status.st_ino, status.st_size, status.st_mtime_ns
 
 
 @contextmanager
 def _fsyncs() -> Iterator[_Synced]:
+    """Patch `os.fsync` inside the block, and yield the record of the files that it synced."""
     synced, fsync = _Synced(), os.fsync
 
     def noted(fd: Any) -> None:
+        """Call the real `os.fsync`, and record the file as synced."""
         fsync(fd)
         synced.add(fd)
 

@@ -27,6 +27,7 @@ class HandOverRules(Plugin):
         held = []
 
         async def outlast() -> None:
+            """Sleep for longer than one lease, and note whether it is still paused."""
             await asyncio.sleep(1.5 * other.engine.config.lease_s)
             held.append(await other.is_held())
 
@@ -46,6 +47,7 @@ class HandOverRules(Plugin):
         reached = []
 
         async def fail() -> None:
+            """Note that `reconcile` was reached, and make it fail."""
             reached.append("reconcile")
             await refuse()
 
@@ -73,5 +75,6 @@ class HandOverRules(Plugin):
         return await benches.restart(), wanted
 
     def _needs_hand_over(self) -> None:
+        """Skip the test if the participant declares `no_hold`, `no_lease` or `no_hand_over`."""
         for reason in (self.no_hold, self.no_lease, self.no_hand_over):
             skip_because(reason)

@@ -19,6 +19,7 @@ class HoldRules(Plugin):
         bench, held = await benches.start(), dict[str, bool]()
 
         async def look(when: str) -> None:
+            """Note under `when` whether the participant is paused."""
             held[when] = await bench.is_held()
 
         bench.relay.after[bench.relay.writes_in] = lambda: look("after it wrote its part")
@@ -36,13 +37,16 @@ class HoldRules(Plugin):
         tasks: list[asyncio.Task[None]] = []
 
         async def before() -> None:
+            """Start work just before the state is written, and note the state."""
             tasks.append(await bench.work_under_hold(2))
             seen["written"] = await bench.observe()
 
         async def after() -> None:
+            """Start more work just after the state is written."""
             tasks.append(await bench.work_under_hold(3))
 
         async def released() -> None:
+            """Note the state just before the participant resumes."""
             seen["released"] = await bench.observe()
 
         bench.relay.before[bench.relay.writes_in] = before
@@ -72,9 +76,11 @@ class HoldRules(Plugin):
         tasks: list[asyncio.Task[None]] = []
 
         async def closing() -> None:
+            """Start work just as the participant is asked to pause."""
             tasks.append(asyncio.create_task(_work_on(bench)))
 
         async def closed() -> None:
+            """Note the state just before it is written."""
             seen["written"] = await bench.observe()
 
         bench.relay.before["pause"] = bench.relay.before["prepare"] = closing
@@ -89,6 +95,7 @@ class HoldRules(Plugin):
 
 
 async def _work_on(bench: Bench) -> None:
+    """Change the participant's state five times, ignoring refusals."""
     for number in range(1, 6):
         with contextlib.suppress(Refused):
             await bench.work(number)

@@ -28,6 +28,7 @@ class LeaseRules(Plugin):
         attempt = asyncio.create_task(bench.save())
 
         async def die() -> None:
+            """Cancel the save, as if the trainer had died."""
             attempt.cancel()
 
         bench.relay.after["prepare"] = die
@@ -40,9 +41,11 @@ class LeaseRules(Plugin):
         self._needs_lease()
 
         async def outlasted(bench: Bench) -> SaveOutcome:
+            """Run a save that lasts longer than one lease, and return its outcome."""
             held = []
 
             async def outlast() -> None:
+                """Sleep for longer than one lease, and note whether it is still paused."""
                 await asyncio.sleep(1.5 * bench.engine.config.lease_s)
                 held.append(await bench.is_held())
 
@@ -65,6 +68,7 @@ class LeaseRules(Plugin):
         await bench.work(1)
 
         async def wait() -> None:
+            """Wait until the unrenewed pause expires, then let renewals through again."""
             free.append(await bench.becomes_free())
             bench.relay.drop.clear()
 
@@ -85,6 +89,7 @@ class LeaseRules(Plugin):
         before, free = await bench.observe(), []
 
         async def wait() -> None:
+            """Wait until the unrenewed pause expires, then let renewals through again."""
             free.append(await bench.becomes_free())
             bench.relay.drop.clear()
 
@@ -100,5 +105,6 @@ class LeaseRules(Plugin):
         await bench.must_go_on(2)
 
     def _needs_lease(self) -> None:
+        """Skip the test if the participant declares `no_hold` or `no_lease`."""
         skip_because(self.no_hold)
         skip_because(self.no_lease)

@@ -53,10 +53,12 @@ class Plugin:
 
     @pytest.fixture(autouse=True)
     def _folder(self, tmp_path: Path) -> None:
+        """Set `folder` to a new temporary folder before each test."""
         self.folder = tmp_path
 
     @property
     def root(self) -> Path:
+        """The folder that holds the current test's snapshots."""
         return self.folder / "snapshots"
 
     # -- for subclasses to implement -----------------------------------------------------------
@@ -117,6 +119,7 @@ class Plugin:
         """
 
         async def limited() -> None:
+            """Await the test, and raise TimeoutError after `limit_s`."""
             async with asyncio.timeout(self.limit_s):
                 await main
 

@@ -38,6 +38,7 @@ class Relay(Participant):
         return await self.inner.describe()
 
     def has(self, hook: str) -> bool:
+        """Return whether the participant under test implements this hook."""
         return hook_of(self.inner, hook) is not None
 
     @property
@@ -46,6 +47,7 @@ class Relay(Participant):
         return "cut" if self.has("cut") else "commit"
 
     async def pass_on(self, hook: str, given: Any) -> Any:
+        """Forward a hook call to the participant, applying the faults set for that hook."""
         self.seen[hook] = given
         if hook in self.before:
             await self.before[hook]()
@@ -60,6 +62,7 @@ class Relay(Participant):
 
 
 def relay_to(inner: Participant) -> Relay:
+    """Return a fault-injecting proxy that has exactly the hooks that `inner` implements."""
     hooks = {hook: _passing(hook) for hook in HOOKS if hook_of(inner, hook) is not None}
     made: Relay = type("Relay", (Relay,), hooks)(inner)
     return made
@@ -78,12 +81,16 @@ class Witness(Participant):
         self.at: dict[str, Action] = {}
 
     async def pass_on(self, hook: str, _: Any) -> None:
+        """Run the action that the test registered for this hook, if any."""
         if hook in self.at:
             await self.at[hook]()
 
 
 def _passing(hook: str) -> Callable[[Relay | Witness, Any], Awaitable[Any]]:
+    """Return a hook method that delegates to `self.pass_on`."""
+
     async def pass_on(self: Relay | Witness, given: Any) -> Any:
+        """Delegate this hook's call to `self.pass_on`."""
         return await self.pass_on(hook, given)
 
     return pass_on

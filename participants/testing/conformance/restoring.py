@@ -57,6 +57,7 @@ class RestoreRules(Plugin):
         before, staged = await bench.observe(), []
 
         async def look() -> None:
+            """Note the live state after `restore` and before `resume`."""
             staged.append(await bench.observe())
 
         bench.relay.after["restore"] = look
@@ -121,6 +122,7 @@ class RestoreRules(Plugin):
 
 
 async def _saved(benches: Benches, works: int = 1) -> tuple[Bench, Any]:
+    """Start a participant, change it `works` times and save. Return the bench and the state."""
     bench = await benches.start()
     for number in range(1, works + 1):
         await bench.work(number)
@@ -130,6 +132,7 @@ async def _saved(benches: Benches, works: int = 1) -> tuple[Bench, Any]:
 
 
 async def _fails_then_succeeds(bench: Bench, step: str, who: Who, wanted: Any) -> None:
+    """Check that a restore that fails in `step` is rolled back, and that a retry gives `wanted`."""
     if who == "another":
         bench.witness.at[step] = refuse
     elif bench.relay.has(step):

@@ -43,8 +43,10 @@ class RlStateConformance:
         """Return what a restore finds besides the records that `rl` saved."""
         return FOUND
 
+    # Run `main` on a new `RlState`, within a time limit.
     def run(self, main: Callable[[Any], Awaitable[None]]) -> None:
         async def whole() -> None:
+            """Run the test on a new `RlState`, within the time limit."""
             async with asyncio.timeout(LIMIT_S):
                 await main(await self.make())
 
@@ -77,10 +79,12 @@ class RlStateConformance:
         rl.open_dispatch(frozenset())
         await self.work(rl, 1)
         cut = rl.state()
-        before = _text(cut)
+        before = _records_as_json(cut)
         await self.work(rl, 2)
-        assert _text(cut) == before, "the records of a cut change with the bookkeeping"
-        assert _text(rl.state()) != before, "the bookkeeping changed, its records did not"
+        assert _records_as_json(cut) == before, "the records of a cut change with the bookkeeping"
+        assert _records_as_json(rl.state()) != before, (
+            "the bookkeeping changed, its records did not"
+        )
 
     # -- restoring -----------------------------------------------------------------------------
 
@@ -133,13 +137,14 @@ class RlStateConformance:
             assert self.observe(rl) == before
 
     async def _saved(self, rl: Any) -> tuple[dict[str, list[Any]], Found, object]:
+        """Do some work, and return the saved records, `found(rl)` and the state to expect."""
         rl.open_dispatch(frozenset())
         await self.work(rl, 1)
         await self.work(rl, 2)
         rl.stop_dispatch()
-        records = json.loads(_text(rl.state()))
+        records = json.loads(_records_as_json(rl.state()))
         return records, self.found(rl), self.observe(rl)
 
 
-def _text(cut: RlCut) -> str:
+def _records_as_json(cut: RlCut) -> str:
     return json.dumps({name: list(lines) for name, lines in cut.records.items()})

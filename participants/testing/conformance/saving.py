@@ -121,6 +121,7 @@ async def _failed(bench: Bench, step: str, how: How) -> SaveOutcome | None:
     attempt = asyncio.create_task(bench.save())
 
     async def cancel() -> None:
+        """Cancel the save on the event loop's next iteration."""
         asyncio.get_running_loop().call_soon(attempt.cancel)
 
     if how == "cancelled":
@@ -133,6 +134,7 @@ async def _failed(bench: Bench, step: str, how: How) -> SaveOutcome | None:
 
 
 def _check_outcome(outcome: SaveOutcome | None, how: How) -> None:
+    """Assert that the save was cancelled, or aborted with every participant resumed."""
     if how == "cancelled":
         assert outcome is None, outcome
         return

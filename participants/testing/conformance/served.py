@@ -49,9 +49,11 @@ class Served:
     said: dict[str, httpx.Response] = field(factory=dict)  # the last response by operation
 
     def phase(self) -> str:
+        """Fetch the current phase of the server's pause state machine, such as open or held."""
         return self.capabilities().phase
 
     def capabilities(self) -> wire.Capabilities:
+        """Fetch and parse the server's description of itself."""
         answer = self.http.get(wire.CAPABILITIES)
         return strict.read(wire.Capabilities, answer.json(), "the answer to GET capabilities")
 

@@ -117,9 +117,11 @@ class ServerConformance:
         """
 
     def _messages(self, *in_first_release: str) -> dict[str, hold.Message]:
+        """Return the control messages to test: the named ones, or all with `every_message`."""
         names = hold.MESSAGES if self.every_message else in_first_release
         return {name: hold.MESSAGES[name] for name in names}
 
+    # Start a server on a new root, give it some state, and yield a client for it.
     @contextmanager
     def driven(self, root: Path) -> Iterator[Served]:
         root.mkdir()
@@ -131,6 +133,7 @@ class ServerConformance:
             self.work(http)
             yield Served(http, root)
 
+    # Give each test a client for a newly started server.
     @pytest.fixture
     def served(self, tmp_path: Path) -> Iterator[Served]:
         with self.driven(tmp_path / "root") as served:

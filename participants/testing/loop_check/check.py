@@ -119,6 +119,7 @@ class ServerSet(OneRollout):
         self._apps = contextlib.AsyncExitStack()
 
     async def begin(self) -> Self:
+        """Run the startup of the resource servers' apps, and return this object."""
         for server in self._environments:
             await self._apps.enter_async_context(started(server.app))
         return self
@@ -148,6 +149,7 @@ class ServerSet(OneRollout):
         return ""
 
     async def end(self, running: asyncio.Task[wire.RunReply]) -> None:
+        """Discard the rollout that was just saved, resume the servers, and shut them down."""
         await self.actor.retire([ROLLOUT], incarnation=SAVED.incarnation, timeout_s=30.0)
         await asyncio.gather(running, return_exceptions=True)
         await self.actor.resume_checkpoint(wire.Release(fence=SAVED, **TIMED))
@@ -175,6 +177,7 @@ class LoopCheck:
             return runner.run(self._every_cut(Path(folder)))
 
     async def _every_cut(self, folder: Path) -> LoopReport:
+        """Run the loop uninterrupted, then test a save and restore at each model call."""
         name = getattr(self.loop, "__name__", type(self.loop).__name__)
         model = ScriptedModel(self.model)
         life = await ServerSet(self, folder / "whole", model).begin()
@@ -201,6 +204,7 @@ class LoopCheck:
             return Cut(turn, WRONG, f"it is not saved or restored: {refusal}")
 
     async def _cut_at(self, folder: Path, turn: int, whole: Whole) -> Cut | None:
+        """Save at this model call, restore into new servers, and compare the run with `whole`."""
         model = ScriptedModel(self.model, hold_from=turn)
         first = await ServerSet(self, folder, model).begin()
         running = first.run(0, expect="fresh")
@@ -227,30 +231,31 @@ class LoopCheck:
         again = Whole(reply, second.trace, effects + second.effects)
         if saved[second.agent.name].finished:
             again.trace[:] = trace
-        problem = _not_heard_again(trace, again) or self._not_as(whole, again)
+        problem = _not_heard_again(trace, again) or self._describe_difference(whole, again)
         return Cut(turn, WRONG if problem else EXACT, problem)
 
     def _ended_early(self, turn: int, reply: wire.RunReply) -> Cut | None:
+        """Return "wrong" for a loop that ended before `turn`, or None if it depends on time."""
         if self.depends_on_time:
             return None
         end = f"failed: {reply.error}" if reply.error else f"said {reply.result!r}"
         return Cut(turn, WRONG, f"nobody saved it yet, and it {end}, unlike the first time")
 
-    def _not_as(self, whole: Whole, again: Whole) -> str:
+    def _describe_difference(self, whole: Whole, again: Whole) -> str:
         """Describe how the restored run differs from the uninterrupted one, or return ""."""
         if again.reply.error is not None:
             return f"the restored loop failed: {again.reply.error}"
-        asked = _asked(again.trace)
+        asked = _calls_in(again.trace)
         if self.depends_on_time:
             return _done_unasked(again.effects, asked)
         return (
-            _first_other_call("call", _asked(whole.trace), asked)
+            _first_other_call("call", _calls_in(whole.trace), asked)
             or _first_other_call("effect", whole.effects, again.effects)
             or difference(again.reply.result, whole.reply.result, "result")
         )
 
 
-def _asked(trace: Trace) -> list[TracedCall]:
+def _calls_in(trace: Trace) -> list[TracedCall]:
     return [event for event in trace if isinstance(event, TracedCall)]
 
 
@@ -271,6 +276,7 @@ def _done_unasked(effects: Sequence[TracedCall], asked: Sequence[TracedCall]) ->
 
 
 def _first_other_call(kind: str, before: Sequence[TracedCall], after: Sequence[TracedCall]) -> str:
+    """Describe the first call that differs between the two lists, or return ""."""
     found = first_difference(before, after)
     if found is None:
         return ""
@@ -283,6 +289,6 @@ def _first_other_call(kind: str, before: Sequence[TracedCall], after: Sequence[T
 
 def _refusal(refusal: Refused, trace: Trace, again: Trace) -> str:
     """Describe why the rollout could not continue, naming the call that differed."""
-    made = _asked(again)
-    other = _first_other_call("call", _asked(trace)[: len(made)], made)
+    made = _calls_in(again)
+    other = _first_other_call("call", _calls_in(trace)[: len(made)], made)
     return f"{refusal.code}: {other or refusal.detail}"

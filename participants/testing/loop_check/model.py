@@ -30,6 +30,7 @@ def numbered(policy: App) -> App:
     """Wrap a policy server's app so that its in-process model can read the call's number."""
 
     async def passed_on(scope: Any, receive: Any, send: Any) -> None:
+        """Store the call number from the request's header in `CALL`, then call the app."""
         for name, value in scope.get("headers", ()):
             if name == wire.CALL.encode():
                 CALL.set(call_number(value.decode()))
@@ -54,6 +55,7 @@ class ScriptedModel:
         self.reached, self.open = asyncio.Event(), asyncio.Event()
 
     async def __call__(self, scope: Any, receive: Any, send: Any) -> None:
+        """Serve one model request from the script, waiting for `open` if it is held back."""
         request = json.loads(await body_of(receive) or b"{}")
         number = CALL.get()
         self.asked = max(self.asked, number)
@@ -74,6 +76,7 @@ class ScriptedModel:
         await send({"type": "http.response.body", "body": reply.content, "more_body": False})
 
     def answer(self, request: dict[str, Any], number: int) -> Any:
+        """Return the scripted reply to call `number`, or an error if the script has run out."""
         if callable(self._model):
             return self._model(request, number)
         if number <= len(self._model):

@@ -51,23 +51,29 @@ class ObservedTransport(JournalTransport):
     effects: list[TracedCall]
 
     def _issue(self, server: str, route: bytes, request: httpx.Request, body: bytes) -> Entry:
+        """Append the request to the trace, and return its journal entry."""
         what = f"{request.method} {server}{route.decode('ascii')}"
         self.trace.append(TracedCall(what, _json_or_text(body)))
         return super()._issue(server, route, request, body)
 
     def _issue_step(self, name: str, digest: str) -> Entry:
+        """Append the `@step` call to the trace, and return its journal entry."""
         self.trace.append(TracedCall(f"{STEP} {name}", digest))
         return super()._issue_step(name, digest)
 
     async def _outcome_of(self, entry: Entry, begin: Callable[[], None]) -> Reply | Failure:
+        """Wait for the call's reply or failure, and append it to the trace."""
         outcome = await super()._outcome_of(entry, begin)
-        self.trace.append(TracedOutcome(entry.number, _told(outcome)))
+        self.trace.append(TracedOutcome(entry.number, _format_outcome(outcome)))
         return outcome
 
     async def step(
         self, name: str, digest: str, work: Callable[[], Awaitable[Reply | Failure]]
     ) -> Reply | Failure:
+        """Run or replay an async `@step`, adding it to `effects` only if it really runs."""
+
         async def counted() -> Reply | Failure:
+            """Add the step to `effects`, and run it."""
             self.effects.append(TracedCall(f"{STEP} {name}", digest))
             return await work()
 
@@ -76,7 +82,10 @@ class ObservedTransport(JournalTransport):
     def step_now(
         self, name: str, digest: str, work: Callable[[], Reply | Failure]
     ) -> Reply | Failure:
+        """Run or replay a blocking `@step`, adding it to `effects` only if it really runs."""
+
         def counted() -> Reply | Failure:
+            """Add the step to `effects`, and run it."""
             self.effects.append(TracedCall(f"{STEP} {name}", digest))
             return work()
 
@@ -97,6 +106,7 @@ class ObservedAgent(AgentServer):
         self.effects: list[TracedCall] = []
 
     def _transport_of(self, run: LoopRun, router: ServiceRouter) -> JournalTransport:
+        """Create a transport for the run that writes to this server's trace and effects."""
         transport = ObservedTransport(run, self.gate, router)
         transport.trace, transport.effects = self.trace, self.effects
         return transport
@@ -114,6 +124,7 @@ def counted(server: str, app: App, effects: list[TracedCall]) -> App:
     """
 
     async def passed_on(scope: Any, receive: Any, send: Any) -> None:
+        """Append the request to `effects` unless it is replayed, then call the app."""
         if scope["type"] != "http" or is_made_again():
             await app(scope, receive, send)
             return
@@ -124,6 +135,7 @@ def counted(server: str, app: App, effects: list[TracedCall]) -> App:
         pieces = iter([{"type": "http.request", "body": body, "more_body": False}])
 
         async def again() -> Any:
+            """Return the request body that was already read, then further ASGI messages."""
             message = next(pieces, None)
             return await receive() if message is None else message
 
@@ -132,7 +144,7 @@ def counted(server: str, app: App, effects: list[TracedCall]) -> App:
     return passed_on
 
 
-def _told(outcome: Reply | Failure) -> str:
+def _format_outcome(outcome: Reply | Failure) -> str:
     if isinstance(outcome, Failure):
         return f"{outcome.kind}: {outcome.message}"
     return f"{outcome.status} {outcome.body.decode(errors='replace')}"

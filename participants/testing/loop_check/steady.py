@@ -28,9 +28,11 @@ class SteadyClock(RunClock):
     """
 
     def elapsed_us(self) -> int:
+        """Return the run's stored time, which ignores the passing of real time."""
         return self._at_us
 
     def stamp(self, timer: Timer | None, after_us: int) -> tuple[int, int]:
+        """Return the next event's monotonic and wall times: a step later, or the timer's."""
         at_us = after_us + STEP_US
         if timer is not None:
             at_us = max(at_us, int(timer.when() * 1e6))
@@ -49,6 +51,7 @@ class SteadyMixin(ParkingMixin):
     def next_to_hear(
         self, arrived: Sequence[PendingEvent], scheduler: Scheduler
     ) -> PendingEvent | None:
+        """Choose the event to deliver, or return None to wait briefly for a working thread."""
         at_work = sorted(scheduler.jobs.at_work(), key=lambda job: job.name)
         if not at_work:
             return arrived[0]
@@ -63,9 +66,11 @@ class SteadyMixin(ParkingMixin):
         return arrived[0] if now_s >= self._patient_until_s else None
 
     def beginning(self) -> Beginning:
+        """Return the fixed seed and clock values with which every run starts."""
         return BEGINNING
 
     def run_clock(self, begin: Beginning) -> RunClock:
+        """Create a clock for a run that advances in fixed steps."""
         return SteadyClock(self, begin)
 
 

@@ -120,16 +120,19 @@ def _of_values(cause: str, name: str, then: Act, now: Act) -> Cause:
 
 
 def _words(text: str) -> list[str]:
+    """Split the text into words, treating escaped newlines and tabs as spaces."""
     return re.findall(r"\w+", re.sub(r"\\[nrt]", " ", text))
 
 
 def _end(result: Any, error: str | None) -> Act:
+    """Describe how a run ended, as an `Act` that raises the error or returns the result."""
     if error is not None:
         return Act(RAISES.what, error)
     return Act(RETURNS.what, json.dumps(result, sort_keys=True))
 
 
 def _what(server: str, method: str, route: str, _digest: str = "") -> str:
+    """Format a call for a message, such as "POST tools/step" or "step grade"."""
     return f"{STEP} {route}" if server == STEP else f"{method} {server}{route}"
 
 

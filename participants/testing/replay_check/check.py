@@ -69,6 +69,7 @@ async def replay(
 
 
 def skipped(history: History, reason: str, hint: str) -> Verdict:
+    """Return the verdict for a history that cannot be replayed."""
     name, turns = history.rollout_id, history.turns
     return Verdict(rollout_id=name, outcome=SKIPPED, turns=turns, cause=reason, hint=hint)
 
@@ -113,6 +114,7 @@ def _why_not(history: History) -> tuple[str, str] | None:
 
 
 def _of_stop(verdict: Verdict, history: History, stop: Stop, limit_s: float) -> Verdict:
+    """Fill in the verdict for a replay that was stopped before the loop's end."""
     if stop.outcome == GOES_ON:
         return verdict
     verdict = evolve(_at(verdict, history, stop.agreed), outcome=stop.outcome, where=stop.where)
@@ -129,6 +131,7 @@ def _of_stop(verdict: Verdict, history: History, stop: Stop, limit_s: float) -> 
 
 
 def _of_reply(verdict: Verdict, history: History, reply: RunReply) -> Verdict:
+    """Fill in the verdict for a loop that ended, comparing its result with any saved one."""
     if not history.finished:
         return verdict
     if (reply.result, reply.error) == (history.result, history.error):
@@ -164,4 +167,5 @@ def _at(verdict: Verdict, history: History, agreed: int) -> Verdict:
 
 
 def _turns_in(history: History, calls: int) -> int:
+    """Return how many model turns are among the history's first `calls` calls."""
     return sum(turn.number <= calls for turn in turns_of(history.journal))

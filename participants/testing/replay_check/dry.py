@@ -61,13 +61,18 @@ class DryJobs(ThreadJobs):
         self._saved_names, self.in_threads = names, set[Callable[..., Any]]()
 
     def start(self, submit: Callable[[Any], Any], work: Callable[[], Any]) -> Any:
+        """Submit work to a thread, listing it in `in_threads` while it executes."""
         return super().start(lambda job: submit(self._seen(job)), work)
 
     def adopt(self, work: Callable[..., Any]) -> Callable[..., Any]:
+        """Wrap work for a thread that other code starts, listing it in `in_threads` meanwhile."""
         return self._seen(super().adopt(work))
 
     def _seen(self, work: Callable[..., Any]) -> Callable[..., Any]:
+        """Wrap `work` so that it is listed in `in_threads` while it executes."""
+
         def seen(*args: Any, **kwargs: Any) -> Any:
+            """Call `work`, staying listed in `in_threads` until it ends."""
             self.in_threads.add(seen)
             try:
                 return work(*args, **kwargs)
@@ -77,6 +82,7 @@ class DryJobs(ThreadJobs):
         return seen
 
     def _new(self, function: str, parent: ThreadJob | None = None) -> ThreadJob:
+        """Create a job under the name that the saved journal uses for this function."""
         return super()._new(self._saved_names.of(function), parent)
 
 
@@ -89,7 +95,10 @@ def install(*, sources: bool) -> None:
 
 
 def _short(real: Any) -> Any:
+    """Wrap `time.sleep` so that a replayed run barely sleeps, or unwinds if it was cancelled."""
+
     def sleep(seconds: float) -> Any:
+        """Sleep for at most `NAP_S` in a replayed run, and for the full time elsewhere."""
         scheduler = CURRENT.get()
         if not isinstance(scheduler, DryScheduler):
             return real(seconds)
@@ -128,6 +137,7 @@ def interrupted_after(scheduler: DryScheduler, limit_s: float) -> Iterator[None]
     ended, main = threading.Event(), threading.get_ident()
 
     def watch() -> None:
+        """After the time limit, signal the main thread repeatedly until the block ends."""
         wait_s = limit_s
         while not ended.wait(wait_s + INTERRUPT_EVERY_S):
             scheduler.overdue, wait_s = True, 0.0
@@ -141,6 +151,7 @@ def interrupted_after(scheduler: DryScheduler, limit_s: float) -> Iterator[None]
 
 
 def _interrupt(_: int, frame: FrameType | None) -> None:
+    """Handle the signal by raising `Stopped` in a replayed run that is past its time limit."""
     scheduler = CURRENT.get()
     if isinstance(scheduler, DryScheduler) and scheduler.overdue:
         scheduler.on_overdue(running_at(frame))

@@ -15,18 +15,22 @@ Line = tuple[FrameType, int]
 
 
 def raised_at(error: BaseException) -> str:
+    """Return "file:line in function" for the user's code that raised the error, or ""."""
     return _innermost(reversed(list(traceback.walk_tb(error.__traceback__))))
 
 
 def running_at(frame: FrameType | None) -> str:
+    """Return "file:line in function" for the innermost user code on this stack, or ""."""
     return _innermost(traceback.walk_stack(frame))
 
 
 def waiting_at(coroutine: Any) -> str:
+    """Return "file:line in function" for the user's code at which a coroutine waits, or ""."""
     return _innermost(reversed(list(_awaited(coroutine))))
 
 
 def _awaited(coroutine: Any) -> Iterator[Line]:
+    """Yield the frame and line of the coroutine and of each that it awaits, outermost first."""
     while (frame := getattr(coroutine, "cr_frame", None)) is not None:
         yield frame, frame.f_lineno
         coroutine = coroutine.cr_await
@@ -56,4 +60,5 @@ def _innermost(lines: Iterable[Line]) -> str:
 
 @functools.cache
 def _libraries() -> tuple[str, ...]:
+    """Return the folders of the standard library and of installed packages."""
     return tuple(sysconfig.get_path(name) for name in ("stdlib", "purelib", "platlib"))

@@ -97,10 +97,12 @@ class ReplayRun(LoopRun):
             Context().run(soon, self.cancel, wire.STALE_ATTEMPT, "its replay is over")
 
     def cancel(self, code: str, detail: str) -> Refused:
+        """Cancel the run, recording it as diverged unless it was already stopped."""
         self._note(DIVERGES, detail, "")
         return super().cancel(code, detail)
 
     def _note(self, outcome: Outcome, detail: str, where: str) -> bool:
+        """Record in `stop` why and where the run stops. Return False if it already has."""
         if self.stop is not None or self.over:
             return False
         work, journal = self.work, self.journal
@@ -118,6 +120,7 @@ class ReplayRun(LoopRun):
         return True
 
     def _came_to_rest(self) -> None:
+        """Once the replay is idle, stop an unfinished rollout or fire a finished one's timer."""
         scheduler = self.scheduler
         if self.over or self.work is None or self.work.done() or not scheduler.replayed.is_set():
             return
@@ -127,6 +130,7 @@ class ReplayRun(LoopRun):
             self._skip_to_next_timer()
 
     def _skip_to_next_timer(self) -> None:
+        """Advance the run's clock to its earliest timer, and fire that without waiting."""
         clock = self.scheduler.clock
         timer = min(clock.timers.values(), key=lambda timer: timer.when())
         clock.stop()
@@ -142,6 +146,7 @@ class NoCalls(OutgoingCalls):
     """Sends nothing. Calls and steps without a recorded outcome block until the run is over."""
 
     def _detach(self, entry: Entry, _: Callable[[], Awaitable[Told]], context: Context) -> None:
+        """Start a task that waits forever, in place of the one that would make the call."""
         super()._detach(entry, asyncio.Future, context)
 
 
@@ -153,11 +158,15 @@ class ReplayTransport(JournalTransport):
         self.calls = NoCalls(run, gate, router)
 
     def _find(self, request: httpx.Request) -> tuple[str, bytes]:
+        """Return the request's server and route, or raise `Stopped` if the run has stopped."""
         self._unwind_if_over()
         return super()._find(request)
 
     def _issue(self, server: str, route: bytes, request: httpx.Request, body: bytes) -> Entry:
+        """Match an HTTP request against the journal, and return its entry."""
+
         def asked() -> IssuedCall:
+            """Describe this request for the report of a mismatch."""
             path = without_credentials(route.decode("ascii"))
             return IssuedCall(
                 (server, request.method, path, body_digest(body)), recorded_body(body)
@@ -166,11 +175,13 @@ class ReplayTransport(JournalTransport):
         return self._watched(asked, partial(super()._issue, server, route, request, body))
 
     def _issue_step(self, name: str, digest: str) -> Entry:
+        """Match a `@step` call against the journal by its saved name, and return its entry."""
         name = self._run.names.of(name)
         asked = partial(IssuedCall, (STEP, "DO", name, digest), None)
         return self._watched(asked, partial(super()._issue_step, name, digest))
 
     def _watched(self, asked: Callable[[], IssuedCall], issue: Callable[[], Entry]) -> Entry:
+        """Call `issue`, and stop the run if a finished rollout makes an extra call."""
         self._unwind_if_over()
         run = self._run
         run.asking = asked
@@ -183,13 +194,17 @@ class ReplayTransport(JournalTransport):
             run.asking = None
 
     def step_now(self, name: str, digest: str, _: Callable[[], Reply | Failure]) -> Reply | Failure:
+        """Return a blocking `@step`'s recorded outcome, or stop the run if it has none."""
+
         def no_work() -> Reply | Failure:
+            """Stop the replay as successful, instead of running the unrecorded step."""
             self._run.halt(GOES_ON)
             raise dry.Stopped
 
         return super().step_now(name, digest, no_work)
 
     def _unwind_if_over(self) -> None:
+        """Raise `Stopped` into the loop's code if the run has stopped or ended."""
         if self._run.stop is not None or self._run.over:
             raise dry.Stopped
 
@@ -220,6 +235,7 @@ class ReplayServer(AgentServer):
         self.raised: BaseException | None = None
 
     async def replay(self, limit_s: float) -> Stop | wire.RunReply:
+        """Replay the history, and return why it was stopped, or the reply if the loop ended."""
         running = asyncio.create_task(self.run(self._restored()))
         await asyncio.sleep(0)  # let the task create the run, whose loop has not started yet
         if running.done():
@@ -248,6 +264,7 @@ class ReplayServer(AgentServer):
         )  # fmt: skip
 
     def _new_run(self, request: wire.RunRequest, _: SavedRun | None) -> LoopRun:
+        """Create the run that replays the history, with sleeps shortened."""
         dry.install(sources=self._sources)
         self._run = ReplayRun(
             request, self._history.journal, self.gate, self._known.stir, sources=self._sources
@@ -256,9 +273,11 @@ class ReplayServer(AgentServer):
         return self._run
 
     def _transport_of(self, _: LoopRun, router: ServiceRouter) -> JournalTransport:
+        """Create a transport that answers from the journal and sends nothing."""
         return ReplayTransport(self._run, self.gate, router)
 
     async def _watched(self, task: dict[str, Any], http: httpx.AsyncClient) -> Any:
+        """Run the user's loop, and store in `raised` what it raises before it is stopped."""
         try:
             return await self._theirs(task, http)
         except (Exception, SystemExit, asyncio.CancelledError) as error:

@@ -51,6 +51,7 @@ class _Check:
         self._lives = lives
 
     def run(self, play: Play) -> None:
+        """Play the rollout with and without restores. Raise `Broke` if a response differs."""
         first = self._lives.begin()
         if first.mode == "restart_only":
             raise Broke("it has no codec and no mode: every rollout that uses it starts over")

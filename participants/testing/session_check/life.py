@@ -82,6 +82,7 @@ class ServerProcess:
         self.mode: str = self._receive()
 
     def ask(self, request: httpx.Request) -> Reply:
+        """Send an HTTP request to the server in this process, and return its response."""
         return self._do("ask", request)  # type: ignore[no-any-return]
 
     def export(self) -> list[Any]:
@@ -89,6 +90,7 @@ class ServerProcess:
         return self._do("export")  # type: ignore[no-any-return]
 
     def restore(self, records: list[Any]) -> None:
+        """Load session records from `export` into the server in this process."""
         self._do("restore", records)
 
     def end(self) -> None:
@@ -98,10 +100,12 @@ class ServerProcess:
         self._pipe.close()
 
     def _do(self, what: str, *given: Any) -> Any:
+        """Call the operation named `what` in the server's process, and return its result."""
         self._pipe.send((what, *given))
         return self._receive()
 
     def _receive(self) -> Any:
+        """Return the process's next message. Raise `Broke` on an error, exit or timeout."""
         if not self._pipe.poll(self._limit_s):
             raise Broke(f"the server does not answer within {self._limit_s:g} s")
         try:

@@ -83,6 +83,7 @@ class Rollout(httpx.AsyncBaseTransport):
             return await asyncio.Future[httpx.Response]()
 
     def _answer(self, request: httpx.Request) -> Reply:
+        """Send the request to a server process, and record and check its response."""
         number = len(self.told) + 1
         line = f"{request.method} {request.url.path} {request.content.decode(errors='replace')}"
         what = f"request {number}, {line[:200].rstrip()},"
@@ -96,7 +97,7 @@ class Rollout(httpx.AsyncBaseTransport):
                 "such a session is not saved"
             )
         self._revision = dict(reply.headers).get(wire.REVISION, self._revision)
-        self.told.append(Told(line, reply.status, _said(reply)))
+        self.told.append(Told(line, reply.status, _parse_response(reply)))
         self._compare(number, what)
         return reply
 
@@ -115,6 +116,7 @@ class Rollout(httpx.AsyncBaseTransport):
         return request
 
     def _compare(self, number: int, what: str) -> None:
+        """Raise `Broke` if request `number` or its response differs from the earlier run's."""
         if not self._before:
             return
         before = self._before[number - 1] if number <= len(self._before) else None
@@ -126,7 +128,7 @@ class Rollout(httpx.AsyncBaseTransport):
             raise Broke(f"{what} is answered otherwise {self._when}: {found}")
 
 
-def _said(reply: Reply) -> Any:
+def _parse_response(reply: Reply) -> Any:
     """Parse the response's body, or its stream events without pings, which depend on timing."""
     if is_stream(httpx.Headers(list(reply.headers))):
         return [_read(text) for text in map(sse.text_of, sse.cut(reply.body)) if text]
@@ -134,6 +136,7 @@ def _said(reply: Reply) -> Any:
 
 
 def _read(text: bytes) -> Any:
+    """Parse the bytes as JSON, or else decode them as text."""
     try:
         return json.loads(text)
     except ValueError:

@@ -34,6 +34,7 @@ TOKEN = "of-a-check"
 
 
 def main(address: str, module: str, function: str) -> None:
+    """Import the server factory, and fork a server process for each byte read from stdin."""
     signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # the kernel then reaps the forks
     make: Make | Broke
     try:
@@ -50,6 +51,7 @@ def main(address: str, module: str, function: str) -> None:
 
 
 async def _live(make: Make | Broke, root: Path, pipe: Connection) -> None:
+    """Create the server in this fork, and serve the test's commands until it disconnects."""
     pipe.send(os.getpid())
     try:
         if isinstance(make, Broke):
@@ -65,6 +67,7 @@ async def _live(make: Make | Broke, root: Path, pipe: Connection) -> None:
 
 
 async def _answer(served: _Served, pipe: Connection) -> None:
+    """Receive operations from the pipe forever, and send back each result or error."""
     while True:
         what, *given = await asyncio.to_thread(pipe.recv)
         try:
@@ -81,11 +84,13 @@ class _Served:
         self._server, self._state = server, state
 
     async def ask(self, request: httpx.Request) -> Reply:
+        """Pass an HTTP request directly to the server's app, and return the whole response."""
         scope = scope_of(request) | {"state": dict(self._state)}
         reply, _ = await buffered(self._server.app, scope, request.content)
         return reply
 
     async def export(self) -> list[Any]:
+        """Return the sessions' snapshot records, or raise `Broke` if one cannot be saved."""
         done = self._server.export(None)  # type: ignore[arg-type]  # the argument is unused
         if done.report.restarts:
             raise Broke(f"the session is not saved: {done.report.restarts[0].reason}")
@@ -93,6 +98,7 @@ class _Served:
         return written
 
     async def restore(self, records: list[Any]) -> None:
+        """Load session records from `export` into the server, as a restore would."""
         self._server.stage(self._server.check(lambda _: iter(records)))
         self._server.activate(1)
 
