@@ -86,7 +86,7 @@ class Collector(JobController):
         ]
 
     async def keep(self, request: RunRequest, reply: RunReply) -> None:
-        """Record a rollout's reply, and check for a false start. The pump calls this."""
+        """Record a reply for the pump, and check whether it failed before its first turn."""
         if reply.rollout_id in self._restored:
             self._restored.remove(reply.rollout_id)
             if not reply.is_outage and _false_start(reply) is not None:
@@ -111,7 +111,7 @@ class Collector(JobController):
         await super().drop(group, reason, put_back=put_back)
 
     async def _drop_stale_groups(self) -> None:
-        """Drop the restored groups that have results already, or that had a false start."""
+        """Drop restored groups that have results already, or failed before their first turn."""
         entries = [entry for entry in self.ledger.entries() if not entry.over]
         rows = await self.plane.get_rows(TRAIN, [entry.row_key for entry in entries if entry.held])
         stale = {e.group: FALSE_START for e in entries if FALSE_START in rows.get(e.rollout_id, ())}
@@ -143,9 +143,11 @@ class Collector(JobController):
             self._withheld[entry.group] = message
 
     def _group_name(self, number: int, prompt: int) -> str:  # noqa: ARG002
+        """Name a group after its task's index in the file, such as `p7`."""
         return f"p{prompt}"
 
     async def _write_finished(self, groups: Sequence[str]) -> None:
+        """Write these groups' results to disk, then release their rows from the data plane."""
         step = self.step + 1
         await self.claim(step, groups)
         rows = await self.rows(step)
@@ -155,6 +157,7 @@ class Collector(JobController):
         await self.commit(step, partial(asyncio.sleep, 0))
 
     def _write(self, group: str, rows: Sequence[Row]) -> None:
+        """Append one task's result rows to the results file, unless it has them already."""
         members = self.ledger.group(group)
         index = members[0].prompt
         if index in self._results.finished:
@@ -179,18 +182,20 @@ _COLUMNS = ("reward", "error", "turns", "prompt_tokens", "generated_tokens", "re
 
 
 def _false_start(reply: RunReply) -> str | None:
-    """Return the cause if this rollout was a false start."""
+    """Return the error if a server failure ended the rollout before its first turn."""
     if reply.error is None or reply.turns:
         return None
     return reply.error if reply.is_outage else model_outage(History.of_reply(reply).journal)
 
 
 def _last_model_answer(reply: RunReply) -> Reply | None:
+    """Return the model server's last HTTP response in this rollout, if there is one."""
     entries = reversed(History.of_reply(reply).journal.entries)
     return next((e.outcome for e in entries if e.call and isinstance(e.outcome, Reply)), None)
 
 
 def _cannot_start(problem: str, answer: Reply | None) -> str:
+    """Return the error message for a run in which no rollout can start."""
     if answer is None:
         return f"No rollout can start, because {problem}."
     body = f"{answer.body.decode(errors='replace'):.300}"
@@ -204,6 +209,7 @@ def _cannot_start(problem: str, answer: Reply | None) -> str:
 
 @training_rows.takes_packed_rows
 def _result_row(_: Sequence[Row], reply: RunReply) -> dict[str, Any]:
+    """Build a rollout's row for the results file: reward, error, token counts and result."""
     counts: Mapping[str, Any] = tokens(History.of_reply(reply))
     row = {
         "error": reply.error or "",

@@ -42,6 +42,7 @@ class LineFile:
         return os.pread(self._descriptor, size, offset)
 
     def truncate(self, size: int) -> None:
+        """Shorten the file to `size` bytes, if it is longer."""
         if size < os.fstat(self._descriptor).st_size:
             os.ftruncate(self._descriptor, size)
         self._size = size
@@ -58,6 +59,7 @@ class LineFile:
         self.open()
 
     def sync(self) -> None:
+        """Flush the file to disk with fsync."""
         os.fsync(self._descriptor)
 
     def close(self) -> None:
@@ -66,5 +68,6 @@ class LineFile:
             self._descriptor = -1
 
     def open(self) -> None:
+        """Open the file for reading and appending, creating it if needed."""
         self._descriptor = os.open(self.path, os.O_RDWR | os.O_APPEND | os.O_CREAT, PRIVATE)
         self._size = os.fstat(self._descriptor).st_size

@@ -46,9 +46,11 @@ class Scan:
             self.resume()
 
     def pause(self) -> None:
+        """Make the thread that reads the task file wait until `resume` is called."""
         self._allowed.clear()
 
     def resume(self) -> None:
+        """Let the thread that reads the task file continue after `pause`."""
         self._allowed.set()
 
     def report(self) -> None:
@@ -58,6 +60,7 @@ class Scan:
         self._path.write_text(json.dumps([self.total, self._digest]))
 
     def _read(self) -> None:
+        """Count and hash all tasks, and note whether the file changed since the last start."""
         known, known_digest = 0, ""
         with contextlib.suppress(OSError, ValueError, TypeError):
             known, known_digest = json.loads(self._path.read_text())
@@ -81,21 +84,21 @@ class Scan:
 
 async def show_progress(summary: Summary, scan: Scan) -> None:
     """Show a bar on a terminal, and otherwise a line now and then, until cancelled."""
-    with _bar(summary.tasks, scan.total) as bar:
+    with _open_progress_bar(summary.tasks, scan.total) as bar:
         logged_s = time.monotonic()
         try:
             while True:
-                _update(bar, summary, scan)
+                _update_progress_bar(bar, summary, scan)
                 if not sys.stderr.isatty() and time.monotonic() - logged_s >= LOG_EVERY_S:
                     logged_s = time.monotonic()
                     print(bar, file=sys.stderr, flush=True)
                 await asyncio.sleep(REFRESH_S)
         finally:
-            _update(bar, summary, scan)
+            _update_progress_bar(bar, summary, scan)
 
 
 @contextlib.contextmanager
-def _bar(done: int, total: int | None) -> Iterator[tqdm]:
+def _open_progress_bar(done: int, total: int | None) -> Iterator[tqdm]:
     with contextlib.ExitStack() as stack:
         # Tasks finish in bursts, so the rate is the mean since the start.
         options = {"initial": done, "total": total, "unit": "task", "smoothing": 0}
@@ -107,7 +110,7 @@ def _bar(done: int, total: int | None) -> Iterator[tqdm]:
             yield stack.enter_context(tqdm(**options, file=nowhere, ncols=0))
 
 
-def _update(bar: tqdm, summary: Summary, scan: Scan) -> None:
+def _update_progress_bar(bar: tqdm, summary: Summary, scan: Scan) -> None:
     bar.n, bar.total = summary.tasks, scan.total
     reward = [] if summary.mean_reward is None else [f"reward {summary.mean_reward:.3g}"]
     failed = [f"{summary.failed} failed"] if summary.failed else []

@@ -88,12 +88,14 @@ class ResultsFile:
             self._unscored_start_bytes = 0
 
     def sync(self) -> None:
+        """Flush the results file to disk with fsync."""
         self._file.sync()
 
     def close(self) -> None:
         self._file.close()
 
     def _count(self, data: bytes, results: Sequence[Result]) -> None:
+        """Mark a task as finished, and add its results to the summary."""
         self.finished.add(results[0].task_index)
         self.summary.add(results)
         if self.summary.mean_reward is None:

@@ -76,6 +76,7 @@ class Run:
             await asyncio.gather(scanning, return_exceptions=True)
 
     async def _play(self, scan: Scan, scanning: asyncio.Task[None]) -> None:
+        """Restore the last snapshot, open the results file, and play the remaining tasks."""
         tasks = TaskLog(self._tasks, self.folder)
         collector = Collector(self._runtime, tasks, self._settings.samples)
         engine = await self._runtime.open(collector)
@@ -93,7 +94,7 @@ class Run:
             started = max([results.finished.end, *restored])
             await to_daemon(tasks.open, results.finished, started)
             self._report_start(len(collector.continuing(results)))
-            with self._summed_up(collector):
+            with self._write_summary_on_exit(collector):
                 await self._collect(engine, collector, results, scan, scanning)
             await to_daemon(results.move_a_reward_to_the_start)
         if tasks.error is not None:
@@ -107,6 +108,8 @@ class Run:
         scan: Scan,
         scanning: asyncio.Task[None],
     ) -> None:
+        """Play the tasks while saving snapshots, scanning the task file and showing progress."""
+
         async def finish_scan() -> None:
             scan.resume()
             await scanning
@@ -120,7 +123,7 @@ class Run:
             progress.cancel()
 
     @contextlib.contextmanager
-    def _summed_up(self, collector: Collector) -> Iterator[None]:
+    def _write_summary_on_exit(self, collector: Collector) -> Iterator[None]:
         try:
             yield
         finally:
@@ -129,6 +132,7 @@ class Run:
                 self.summary.write(self.folder, self.costs)
 
     def _check_folder(self) -> None:
+        """Raise JobError if the output folder holds other files or an incompatible run."""
         earlier = Settings.read(self.folder)
         if earlier is None:
             if self.folder.is_dir() and any(map(_is_foreign, self.folder.iterdir())):
@@ -144,11 +148,13 @@ class Run:
             log.warning("Earlier results were made with other settings: %s.", "; ".join(changes))
 
     def _announce_long_read(self) -> None:
+        """Log that earlier results are being checked, if there are enough to take a while."""
         path = self.folder / results_file.FILE
         if path.exists() and (size := path.stat().st_size) >= LONG_READ_BYTES:
             log.info("Checking %d MB of earlier results against the task file.", size // 10**6)
 
     def _report_start(self, continued: int) -> None:
+        """Log how many tasks are finished and how many rollouts continue, if resuming."""
         if self.summary.tasks or continued:
             log.info(
                 "Resuming: %d tasks are finished, and %d rollouts continue from their saved turns.",

@@ -58,10 +58,13 @@ class Settings:
         return specs
 
     def openai_url(self) -> str:
+        """Return the first model's URL, with `/v1` appended if it has no path."""
         url = self.models[0].rstrip("/")
         return url if url.count("/") > 2 else f"{url}/v1"
 
     def api_key(self) -> str | None:
+        """Return the API key. Raises ValueError if the --api-key-env variable is empty."""
+        """Return the API key from the environment. Raises ValueError if --api-key-env is unset."""
         key = os.environ.get(self.api_key_env or DEFAULT_KEY, "").strip()
         if self.api_key_env and not key:
             # The name is not repeated, because people paste the key itself here.
@@ -92,6 +95,7 @@ class Settings:
             raise JobError(f"Cannot read {folder / FILE}: {error}. Use another folder.") from None
 
     def changes_since(self, earlier: Settings) -> list[str]:
+        """Describe each setting that differs from `earlier`, with its old and new value."""
         before, now = asdict(earlier), asdict(self._without_secrets())
         names = [
             name
@@ -109,6 +113,7 @@ class Settings:
         )
 
     def _agent(self) -> Agent:
+        """Return the agent that the options name. Raises ValueError if they conflict."""
         if (self.agent is None) == (self.command is None):
             raise ValueError("Give either --agent MODULE:FUNCTION, or --command with --image.")
         if self.agent is not None:
@@ -125,6 +130,7 @@ class Settings:
         )  # fmt: skip
 
     def _tools(self) -> dict[str, Tool]:
+        """Build a `Tool` for each --tool option. Raises ValueError for an unknown tool name."""
         if unknown := {*self.tool_modes, *self.forkable} - self.tools.keys():
             raise ValueError(f"There is no tool {min(unknown)}. Add it with --tool.")
         tools = {}

@@ -54,6 +54,7 @@ class Summary:
         self._passes = dict.fromkeys(sorted({*powers, samples}), 0.0)
 
     def add(self, results: Sequence[Result]) -> None:
+        """Add the results of all samples of one task to the statistics."""
         self.tasks += 1
         for result in results:
             self.turns += result.turns
@@ -79,19 +80,23 @@ class Summary:
 
     @property
     def mean_reward(self) -> float | None:
+        """The mean of the tasks' mean rewards, or None if no task has a reward."""
         return self._mean if self._scored_tasks else None
 
     @property
     def standard_error(self) -> float | None:
+        """The standard error of `mean_reward`, or None with fewer than two scored tasks."""
         count = self._scored_tasks
         return math.sqrt(self._squares / (count - 1) / count) if count > 1 else None
 
     @property
     def pass_at_k(self) -> dict[int, float]:
+        """The estimated pass@k for each power of two k, and for the number of samples."""
         passes = self._passes if self._scored_tasks else {}
         return {k: total / self.tasks for k, total in passes.items()}
 
     def facts(self, costs: Mapping[str, float]) -> dict[str, Any]:
+        """Return the statistics and `costs` as the content of `summary.json`."""
         return {
             "tasks": self.tasks,
             "rollouts": self.tasks * self.samples,
@@ -113,6 +118,7 @@ class Summary:
         draft.replace(folder / FILE)
 
     def lines(self, costs: Mapping[str, float]) -> Iterator[str]:
+        """Yield the lines of the summary that is printed at the end of a run."""
         rollouts = self.tasks * self.samples
         yield f"tasks        {self.tasks:,} ({rollouts:,} rollouts, {self.failed:,} failed)"
         if self.mean_reward is not None:

@@ -22,6 +22,7 @@ FILE = "started.jsonl"
 
 
 def line_of(task: Task) -> bytes:
+    """Encode a task's fields as one line of JSON."""
     return msgspec.json.encode(task.fields) + b"\n"
 
 
@@ -75,18 +76,21 @@ class TaskLog:
         self._log.close()
 
     def have_groups(self, indexes: Iterable[int]) -> None:
-        """Do not draw these tasks again, because a restore has brought back their rollouts."""
+        """Mark these tasks as in progress, because a restore has brought back their rollouts."""
         for index in indexes:
             self._again.pop(index, None)
 
     def finish(self, index: int) -> None:
+        """Forget where a finished task is stored in the log, to free memory."""
         self._places.pop(index, None)
 
     @property
     def exhausted(self) -> bool:
+        """Whether no task is left to draw."""
         return not self._again and self._next is None
 
     def draw(self) -> int | None:
+        """Return the index of the next task to play, repeats first, or None if none is left."""
         if self.exhausted:
             return None
         index = next(iter(self._again)) if self._again else self._start_next()
@@ -95,13 +99,16 @@ class TaskLog:
         return index
 
     def put_back(self, index: int) -> None:
+        """Queue a task to be drawn again."""
         self._again[index] = None
 
     def task(self, index: int) -> dict[str, Any]:
+        """Read the fields of a started, unfinished task from the log."""
         task: dict[str, Any] = json.loads(self._log.read(*self._places[index]))
         return task
 
     def state_dict(self) -> dict[str, Any]:
+        """Return the state to save in a snapshot, which is the number of tasks drawn."""
         return {"task_file_drawn": self.drawn}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
@@ -110,6 +117,7 @@ class TaskLog:
         self.drawn = drawn
 
     def _start_next(self) -> int:
+        """Append the file's next task to the log of started tasks, and return its index."""
         assert self._next is not None
         index, line = self._started, line_of(self._next)
         self._places[index] = self._log.append(line), len(line)
@@ -121,6 +129,7 @@ class TaskLog:
         return index
 
     def _compare(self, task: Task | None, logged: bytes) -> None:
+        """Raise JobError if a task is missing or has changed since it was logged as started."""
         name = os.fspath(self._tasks.path)
         if task is None:
             problem = f"{name} has only {self._started} tasks, but more have started."
@@ -144,4 +153,5 @@ class TaskLog:
 
 
 def _text(fields: Mapping[str, Any], key: str) -> str:
+    """Format one field of a task as JSON for an error message, or say that it is missing."""
     return json.dumps(fields[key], sort_keys=True) if key in fields else "no such field"

@@ -17,6 +17,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     group = parser.add_argument_group("task file")
 
     def add(name: str, metavar: str, description: str, **options: Any) -> None:
+        """Add the flag `--name`, stored as `task_file_<name>`."""
         destination = f"task_file_{name.replace('-', '_')}"
         group.add_argument(
             f"--{name}", dest=destination, metavar=metavar, help=description, **options
@@ -29,12 +30,14 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         "column-type",
         "NAME=TYPE",
         f"convert a column to {', '.join(COLUMN_TYPES)}; repeatable (default in CSV: text)",
-        type=_column_type,
+        type=_parse_column_type,
         action="append",
     )
     add("decimal", "MARK", "decimal mark of number columns: point or comma", type=_character)
     add("header-line", "NUMBER", "line with the column names, counted from 1", type=int)
-    add("columns", "NAME,NAME", "column names of a table without a header", type=_names)
+    add(
+        "columns", "NAME,NAME", "column names of a table without a header", type=_split_column_names
+    )
     add("tasks-key", "KEY", "key of the JSON object under which the tasks are listed")
     group.add_argument(
         "--no-quotes",
@@ -65,14 +68,15 @@ def from_arguments(path: str | Path, namespace: argparse.Namespace) -> TaskFile:
 
 
 def _character(value: str) -> str:
+    """Convert a name such as "tab" to its character, and return other text unchanged."""
     return _CHARACTERS.get(value.lower(), value)
 
 
-def _names(value: str) -> tuple[str, ...]:
+def _split_column_names(value: str) -> tuple[str, ...]:
     return tuple(name.strip() for name in value.split(","))
 
 
-def _column_type(value: str) -> tuple[str, str]:
+def _parse_column_type(value: str) -> tuple[str, str]:
     name, _, type_name = value.rpartition("=")
     if not name or type_name not in COLUMN_TYPES:
         raise argparse.ArgumentTypeError(

@@ -49,6 +49,7 @@ def apply_column_types(
 def check_columns_exist(
     typed: Collection[str], names: Collection[str], line: int | None = None
 ) -> None:
+    """Raise ReadError if a column named by --column-type (`typed`) is not in `names`."""
     for name in typed:
         if name not in names:
             raise ReadError(
@@ -59,6 +60,7 @@ def check_columns_exist(
 
 
 def _convert(value: Any, type_name: str, decimal: str | None) -> Any:
+    """Convert a value to the named column type. Missing values become None."""
     if value is None:
         return None
     if type_name == "text":
@@ -73,6 +75,7 @@ def _convert(value: Any, type_name: str, decimal: str | None) -> Any:
 
 
 def _as_text(value: Any) -> str:
+    """Return a string unchanged, and any other value as JSON."""
     return value if isinstance(value, str) else json.dumps(value, ensure_ascii=False)
 
 

@@ -105,13 +105,14 @@ def read_header(lines: Iterator[str], options: TableOptions) -> tuple[Header, It
             break
         number = header.last_line
     if title:
-        raise _doubtful_header(*title)
+        raise _make_unclear_header_error(*title)
     if options.header_line:
         raise ReadError(f"The file ends at line {number}. Correct --header-line.")
     raise ReadError("The file has no tasks. Check that it was saved completely.")
 
 
 def has_common_name(cells: Iterable[str]) -> bool:
+    """Return whether any cell is a typical column name, such as "id" or "prompt"."""
     return any(cell.strip().lower() in _COMMON_NAMES for cell in cells)
 
 
@@ -124,6 +125,7 @@ def looks_like_names(cells: Iterable[str]) -> bool:
 
 
 def _is_header(names: list[str], *, below_title: bool) -> bool:
+    """Guess whether these cells are column names. The test is stricter below a title line."""
     if below_title:
         # Lines are only dropped on good evidence, because they might be tasks.
         return looks_like_names(names) and has_common_name(names)
@@ -139,6 +141,7 @@ def _is_header(names: list[str], *, below_title: bool) -> bool:
 def _parse_header(
     line: str, lines: Iterator[str], number: int, delimiter: str | None, options: TableOptions
 ) -> Header:
+    """Parse line `number` as the header, reading more `lines` while a quote is open."""
     record = [line]
     # A quoted name may span lines, and the first delimiter may come after it.
     while options.quotes and _ends_inside_quotes(record) and len(record) < MAX_TITLE_LINES:
@@ -176,6 +179,7 @@ def _split_spaced(record: list[str], delimiter: str) -> list[str]:
 
 
 def _choose_delimiter(unquoted: str, number: int, named_tsv: bool) -> str:
+    """Return the delimiter found in a line, or NO_DELIMITER. Raises ReadError if ambiguous."""
     found = [delimiter for delimiter in DELIMITERS if delimiter in unquoted]
     if named_tsv and "\t" in found:
         return "\t"
@@ -188,6 +192,7 @@ def _choose_delimiter(unquoted: str, number: int, named_tsv: bool) -> str:
 def _dialect_for_columns(
     line: str, number: int, delimiter: str | None, options: TableOptions
 ) -> dict[str, Any]:
+    """Return the `csv.reader` options for a file without a header, given its first line."""
     if delimiter is None and len(options.columns or ()) > 1:
         delimiter = _choose_delimiter(_QUOTED_CELL.sub("_", line), number, options.named_tsv)
         if delimiter == NO_DELIMITER:
@@ -196,11 +201,13 @@ def _dialect_for_columns(
 
 
 def _dialect(delimiter: str, quotes: bool) -> dict[str, Any]:
+    """Return the keyword arguments for `csv.reader`."""
     quoting = csv.QUOTE_MINIMAL if quotes else csv.QUOTE_NONE
     return {"delimiter": delimiter, "quoting": quoting, "strict": True}
 
 
 def _check_names(header: Header) -> None:
+    """Raise ReadError if the header has no column names, or has one twice."""
     counts = Counter(filter(None, header.names))
     if not counts:
         raise ReadError("The line has no column names. Correct --header-line.", header.line)
@@ -214,7 +221,7 @@ def _check_names(header: Header) -> None:
         )
 
 
-def _doubtful_header(number: int, line: str) -> ReadError:
+def _make_unclear_header_error(number: int, line: str) -> ReadError:
     if _QUOTED_ROW.fullmatch(line):
         return ReadError(
             "The whole line is one quoted cell, as when a spreadsheet opens a file with the wrong "

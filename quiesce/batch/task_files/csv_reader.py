@@ -70,6 +70,7 @@ class _Table:
         self.width = self._named[-1][0] + 1
 
     def fields(self, row: list[str], line: int) -> dict[str, str]:
+        """Return a row's cells by column name. Raises ReadError if it may not be a task."""
         if self._first_row_width is None:
             self._first_row_width = len(row)
             self._check_is_not_units(row, line)
@@ -93,6 +94,7 @@ class _Table:
         return fields
 
     def _check_is_not_units(self, row: list[str], line: int) -> None:
+        """Raise ReadError if the row has only dashes or units, like a second header line."""
         if self._header.is_guessed and all(map(_UNIT_OR_RULE.fullmatch, row)):
             raise ReadError(
                 "The row has only dashes or units, like a second line of the header. Remove it. "
@@ -101,6 +103,7 @@ class _Table:
             )
 
     def _check_is_not_the_real_header(self, row: list[str], line: int) -> None:
+        """Raise ReadError if this row looks like the header, and the guessed one like a title."""
         if self._header.dialect["delimiter"] == NO_DELIMITER:
             cells = re.split(f"[{DELIMITERS}]", row[0])
             # Prose has a space after each comma, and a header usually has none.
@@ -115,6 +118,7 @@ class _Table:
             )
 
     def _check_width(self, row: list[str], line: int) -> None:
+        """Raise ReadError if the row has too few or too many cells."""
         header_width = len(self._header.names)
         if self.width <= len(row) <= header_width:
             return
@@ -137,6 +141,7 @@ class _Table:
         )
 
     def _check_is_a_task(self, fields: dict[str, str], line: int) -> None:
+        """Raise ReadError if the row repeats the header or holds a spreadsheet's totals."""
         if all(cell.strip('\ufeff" ') == name for name, cell in fields.items()):
             raise ReadError(
                 "The row repeats the column names, as when files are joined. Remove it. "
@@ -157,6 +162,7 @@ class _Table:
             )
 
     def _header_advice(self, row: list[str], line: int) -> str:
+        """Return a hint about --header-line if the header may be misdetected, or else ""."""
         if line > self._header.line + MAX_TITLE_LINES or not self._header.is_guessed:
             return ""
         if looks_like_names(row):
@@ -165,6 +171,7 @@ class _Table:
 
 
 def _quote_error(cause: str, line: int, last_line: int) -> ReadError:
+    """Turn the `csv` module's error message, `cause`, into a ReadError with advice."""
     if "end of data" in cause:
         problem = "A quote in this row is never closed."
     elif "field limit" in cause:

@@ -109,6 +109,7 @@ class _Reader:
             scanner.accept(",")
 
     def _check_array_is_allowed(self, scanner: Scanner, at_start: bool) -> None:
+        """Raise ReadError if a top-level array here could be either one task or many."""
         if self.forced_format != "json" and (self.forced_format == "jsonl" or not at_start):
             raise ReadError(
                 "This array could be one task or a list of tasks. If its elements are tasks, pass "
@@ -117,6 +118,7 @@ class _Reader:
             )
 
     def _read_wrapper(self, scanner: Scanner, key: str) -> Iterator[Task]:
+        """Yield the tasks listed under `key` in the next JSON object."""
         start, found = scanner.line, False
         for name in scanner.members():
             if name == key and found:
@@ -203,6 +205,7 @@ def _find_wrapper_key(scanner: Scanner, named_jsonl: bool) -> str | None:
 
 
 def _confirm_wrapper(key: str, line: int, is_jsonl: bool) -> str:
+    """Return `key`, or raise ReadError if the file looks like JSONL, which is ambiguous."""
     # In JSONL, a second line would show that the first one was a task after all.
     if is_jsonl:
         raise _ambiguous_object(key, line)
@@ -224,6 +227,7 @@ def _skip(scanner: Scanner, depth: int = 0) -> bool:
 
 
 def _ambiguous_object(key: str | None, where: int | str) -> ReadError:
+    """Return the error for a JSON object that could be one task or a collection of them."""
     otherwise = (
         f"If the tasks are the list under {key!r}, pass --tasks-key {shlex.quote(key)}."
         if key

@@ -24,6 +24,7 @@ _CONSTANTS = {"NaN": None, "Infinity": "Infinity", "-Infinity": "-Infinity"}
 
 
 def _unique_keys(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+    """Build a dict from a JSON object's members. Raises ValueError for a repeated key."""
     members = dict(pairs)
     if len(members) != len(pairs):
         [(key, _)] = Counter(key for key, _ in pairs).most_common(1)
@@ -32,6 +33,7 @@ def _unique_keys(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
 
 
 def _finite_float(text: str) -> float:
+    """Parse a JSON number. Raises ValueError if it overflows a float."""
     value = float(text)
     if math.isinf(value):
         raise ValueError(f"The number {excerpt(text)} is too large. Put it in quotes.")
@@ -44,6 +46,7 @@ _DECODER = json.JSONDecoder(
 
 
 def _check_surrogates(value: Any) -> None:
+    """Raise ValueError if a string in `value` contains an unpaired surrogate."""
     try:
         msgspec.json.encode(value)
     except UnicodeEncodeError:
@@ -72,6 +75,7 @@ class Scanner:
 
     @property
     def line(self) -> int:
+        """The line number of the current position."""
         self._line += self._buffer.count("\n", self._counted_to, self._position)
         self._counted_to = self._position
         return self._line
@@ -129,6 +133,7 @@ class Scanner:
             yield key
 
     def _items(self, opening: str, closing: str) -> Iterator[None]:
+        """Consume a bracketed, comma-separated sequence, and yield before each item."""
         self.accept(opening)
         while not self.accept(closing):
             yield
@@ -136,9 +141,11 @@ class Scanner:
                 raise self._syntax_error(f"Expecting ',' or '{closing}'", self._position)
 
     def _near_end(self, position: int) -> bool:
+        """Return whether a token at `position` may be cut off by the end of the buffer."""
         return position + _LOOKAHEAD > len(self._buffer)
 
     def _read_more(self) -> bool:
+        """Read another block into the buffer. Return False at the end of the file."""
         if self._at_end:
             return False
         # Doubling the buffer keeps the time for one long value linear.
@@ -152,6 +159,7 @@ class Scanner:
         return True
 
     def _syntax_error(self, cause: str, position: int) -> ReadError:
+        """Build the error for invalid JSON at a buffer position, with an excerpt and advice."""
         start = self.line
         line = start + self._buffer.count("\n", self._position, position)
         rest = self._buffer[position : position + 100].partition("\n")[0]

@@ -50,6 +50,7 @@ def read_parquet(path: Path, typed: Collection[str]) -> Iterator[Task]:
 
 
 def _rows(batch: Any, first_row: int) -> Iterator[tuple[Any, ...]]:
+    """Yield each row of an Arrow batch as JSON values. `first_row` is for error messages."""
     columns = []
     for name, column in zip(batch.schema.names, batch.columns, strict=True):
         try:
@@ -94,6 +95,7 @@ def _to_json(array: Any) -> list[Any]:
 
 
 def _nested_to_json(array: Any) -> list[Any]:
+    """Convert an Arrow array of structs, maps or lists to a list of JSON values."""
     kind = array.type
     if types.is_struct(kind):
         names = [field.name for field in kind]
@@ -109,6 +111,7 @@ def _nested_to_json(array: Any) -> list[Any]:
 
 
 def _object(keys: list[str], values: Collection[Any]) -> dict[str, Any]:
+    """Build a dict from keys and values. Raises ValueError for a repeated key."""
     members = dict(zip(keys, values, strict=True))
     if len(members) != len(keys):
         raise ValueError(f"the key {max(keys, key=keys.count)!r} appears twice")
@@ -116,19 +119,21 @@ def _object(keys: list[str], values: Collection[Any]) -> dict[str, Any]:
 
 
 def _float_to_json(value: float) -> float | str | None:
+    """Return a finite float unchanged, NaN as None, and infinity as a string."""
     if math.isfinite(value):
         return value
     return None if math.isnan(value) else json.dumps(value)
 
 
 def _temporal_to_json(array: Any) -> list[Any]:
-    """Format from the stored integers, because Python's own types cannot hold nanoseconds."""
+    """Format dates and times as ISO 8601, from raw integers to preserve nanoseconds."""
     kind = array.type
     if types.is_date(kind):
         return _map(date.isoformat, array)
     digits = _FRACTION_DIGITS[kind.unit]
 
     def to_iso(ticks: int) -> str:
+        """Format a count of the column's time units as an ISO 8601 time or duration."""
         is_duration = types.is_duration(kind)
         seconds, rest = divmod(abs(ticks) if is_duration else ticks, 10**digits)
         fraction = f".{rest:0{digits}}".rstrip("0") if rest else ""
@@ -143,4 +148,5 @@ def _temporal_to_json(array: Any) -> list[Any]:
 
 
 def _map(convert: Callable[[Any], Any], array: Any) -> list[Any]:
+    """Apply `convert` to each value of an Arrow array, leaving nulls as None."""
     return [None if value is None else convert(value) for value in array.to_pylist()]

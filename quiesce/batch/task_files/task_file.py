@@ -85,6 +85,7 @@ class TaskFile:
             raise self._error(problem)
 
     def __iter__(self) -> Iterator[Task]:
+        """Read the file from its start, and yield its tasks. Raises TaskFileError."""
         task = None
         try:
             with ExitStack() as stack:
@@ -108,9 +109,11 @@ class TaskFile:
             raise self._error(_NO_TASKS)
 
     def _error(self, message: str, where: str | None = None) -> TaskFileError:
+        """Build an error whose message starts with the file's path and the position `where`."""
         return TaskFileError(f"{self.path}{f', {where}' if where else ''}: {message}")
 
     def _invalid_option(self) -> str | None:
+        """Return the error message for the first invalid option, or None if all are valid."""
         if self.format not in (None, *FORMATS):
             return f"Unknown --format {self.format!r}. Use one of {', '.join(FORMATS)}."
         if self.delimiter is not None and (len(self.delimiter) != 1 or self.delimiter in '"\r\n'):
@@ -135,6 +138,7 @@ class TaskFile:
         return None
 
     def _open(self, stack: ExitStack) -> Iterator[Task]:
+        """Open the file on `stack`, detect its format, and return an iterator over its tasks."""
         file = stack.enter_context(open_binary(self.path))
         if self.format == "parquet" or PARQUET_MAGIC.match(peek(file)):
             if isinstance(file, gzip.GzipFile):

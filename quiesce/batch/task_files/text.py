@@ -112,6 +112,7 @@ def open_text(file: BinaryIO, encoding: str | None) -> io.TextIOWrapper:
 
 
 def _choose_encoding(start: bytes, requested: str | None) -> str:
+    """Choose by the byte order mark in `start`, then `requested`, then zero-byte patterns."""
     for mark, encoding in _BYTE_ORDER_MARKS.items():
         if start.startswith(mark):
             return encoding
@@ -178,6 +179,7 @@ def reject_mixed_encodings(tasks: Iterator[Task], encoding: str) -> Iterator[Tas
 
 
 def _reject_utf8(tasks: Iterator[Task], encoding: str) -> Iterator[Task]:
+    """Yield the tasks, and raise ReadError at one that is UTF-8 misread as `encoding`."""
     for task in tasks:
         content = msgspec.json.encode(task.fields).decode()
         if _UTF8_READ_AS_WESTERN.search(content):
