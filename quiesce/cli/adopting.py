@@ -13,11 +13,13 @@ from quiesce.storage.format.names import long_id
 
 
 def _arguments(parser: argparse.ArgumentParser) -> None:
+    """Add the arguments of `quiesce adopt` to its parser."""
     parser.add_argument("root", help="the snapshot root; stop its trainer first")
     parser.add_argument("folder", help="the name or path of the folder to rename, inside the root")
 
 
 def _run(given: argparse.Namespace) -> int:
+    """Run `quiesce adopt`, and return its exit code."""
     root = root_of(given.root)
     if not given.folder.strip():
         raise Failed("the folder's name is empty: is a variable unset?", USAGE)

@@ -72,4 +72,5 @@ def looked_into(
 
 
 def _wanted(root: Root, key: bytes | None, files: Files) -> list[str]:
+    """Return the ids of the snapshots to download: all, or the one a restore would choose."""
     return root.snapshots() if files == "all" else [*surveyed(root.path, key).eligible[:1]]

@@ -104,6 +104,7 @@ def at_least(least: int, most: float = math.inf) -> Callable[[str], int]:
     """Return an argparse type that parses an integer from `least` to `most`."""
 
     def number(text: str) -> int:
+        """Parse an integer, and reject it if it is out of range."""
         if not re.fullmatch("-?[0-9]+", text.strip()) or int(text) < least:
             raise argparse.ArgumentTypeError(f"{text!r} is not a whole number of at least {least}")
         if int(text) > most:
@@ -134,6 +135,7 @@ def duration_s(text: str) -> float:
 
 
 def files(count: int) -> str:
+    """Format a count of files, such as "1 file" or "3 files"."""
     return "1 file" if count == 1 else f"{count} files"
 
 

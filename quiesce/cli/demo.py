@@ -32,6 +32,7 @@ FALLBACKS = {"llm": ("policy", "scripted"), "tq": ("data_plane", "memory")}
 
 
 def _arguments(parser: argparse.ArgumentParser) -> None:
+    """Add the arguments of `quiesce demo` to its parser."""
     add = parser.add_argument
     add("--env", choices=ENVS, help="the environment of the rollouts")
     add("--gym-python", metavar="FILE", help="the Python that has nemo-gym, if not this one")
@@ -74,7 +75,7 @@ def _arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def _absent(*parts: str) -> list[str]:
-    """Return the modules of these parts that are not installed."""
+    """Return the missing modules of these optional dependency groups (keys of MODULES)."""
     return [name for part in parts for name in MODULES[part] if not importlib.util.find_spec(name)]
 
 
@@ -90,7 +91,7 @@ def _missing(options: Options) -> list[str]:
 
 
 def _install(parts: list[str]) -> str:
-    """Return the shell command that installs these parts."""
+    """Return the shell command that installs these optional dependency groups."""
     extras = ",".join(part for part in parts if part != "llm")
     commands = [install_command(extras)] if extras else []
     if "llm" in parts:
@@ -99,6 +100,7 @@ def _install(parts: list[str]) -> str:
 
 
 def _check(options: Options, folder: Path | None) -> None:
+    """Raise `Failed` if the folder is unusable or something the demo needs is not installed."""
     if folder and folder.exists() and (not folder.is_dir() or any(folder.iterdir())):
         problem = "is not empty" if folder.is_dir() else "is not a folder"
         raise Failed(f"{folder} {problem}: name a new folder, or leave --folder out", USAGE)
@@ -152,6 +154,7 @@ def _run(given: argparse.Namespace) -> int:
 
 
 def _show(options: Options, given: Path | None) -> int:
+    """Run the demo in the folder `given`, print progress and audit, and return the exit code."""
     # Imported here to keep the other subcommands fast.
     from rich.console import Console
     from rich.text import Text

@@ -15,6 +15,7 @@ _ENVIRONMENT = "\0"
 
 
 def add_key(parser: argparse.ArgumentParser) -> None:
+    """Add the --key-file option, which defaults to the signing key in the environment."""
     parser.add_argument(
         "--key-file",
         dest="key",
@@ -26,6 +27,7 @@ def add_key(parser: argparse.ArgumentParser) -> None:
 
 
 def key_argument(parser: argparse.ArgumentParser, file: str) -> bytes | None:
+    """Load the signing key for --key-file, or exit with a usage error if it is unreadable."""
     try:
         return key_of(None if file == _ENVIRONMENT else file)
     except OSError as error:

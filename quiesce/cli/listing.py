@@ -32,10 +32,12 @@ REFUSED = "<- restore() refuses this one"
 
 
 def _arguments(parser: argparse.ArgumentParser) -> None:
+    """Add the arguments of `quiesce list` to its parser."""
     parser.add_argument("root", help="a folder, or a URL such as s3://bucket/run7")
 
 
 def _run(given: argparse.Namespace) -> int:
+    """Run `quiesce list`, and return its exit code."""
     with looked_into(given.root, given.key, "none") as where:
         found = surveyed(where.whole_root(), given.key)
         told = told_of_snapshots(found.root)
@@ -96,7 +98,7 @@ def entry(found: Catalog, snapshot: CatalogEntry, told: dict[str, Told]) -> dict
 
 
 def left(snapshot: CatalogEntry) -> dict[str, Any] | None:
-    """Return why and when the snapshot was abandoned, or None if it is on the current line."""
+    """Return why and when the snapshot was abandoned, or None if a restore may choose it."""
     if snapshot.left is None:
         return None
     since = None if snapshot.left.since_s is None else utc(snapshot.left.since_s)
@@ -109,15 +111,17 @@ def left(snapshot: CatalogEntry) -> dict[str, Any] | None:
 
 
 def _lines(root: str, listed: list[dict[str, Any]], mark: str) -> Iterator[str]:
+    """Yield a line of output for each snapshot. `mark` is appended to the newest one's."""
     if not listed:
         yield f"no published snapshot below {root}"
     for facts in listed:
-        yield f"{'*' if facts['on_line'] else ' '} {facts['id']}  {'  '.join(_said(facts, mark))}"
+        fields = "  ".join(_format_fields(facts, mark))
+        yield f"{'*' if facts['on_line'] else ' '} {facts['id']}  {fields}"
     if listed:
         yield "* the current line, which restore() chooses from"
 
 
-def _said(facts: dict[str, Any], mark: str) -> Iterator[str]:
+def _format_fields(facts: dict[str, Any], mark: str) -> Iterator[str]:
     """Yield the fields of one snapshot's line of output."""
     if facts["problem"] is not None:
         yield f"refused: {facts['problem']}"

@@ -44,6 +44,7 @@ class RootLocation:
 
 
 def add_snapshot(parser: argparse.ArgumentParser) -> None:
+    """Add the optional positional argument that names one snapshot."""
     parser.add_argument("snapshot", nargs="?", help="one snapshot of the root, such as 2-5")
 
 
@@ -136,6 +137,7 @@ def explained(error: OSError) -> str:
 
 
 def _way_out(error: OSError) -> str:
+    """Return advice to append to the message of an OS error, or "" if there is none."""
     if error.errno in (errno.EACCES, errno.EPERM):
         return "; " + _owner(Path(str(error.filename or "/")))
     if error.errno in (errno.ENOSPC, errno.EDQUOT):
@@ -159,6 +161,7 @@ def _owner(path: Path) -> str:
 
 
 def _user(uid: int) -> str:
+    """Return the name of the user with this id, or "user <uid>" if it has none."""
     try:
         return pwd.getpwuid(uid).pw_name
     except KeyError:
@@ -166,6 +169,7 @@ def _user(uid: int) -> str:
 
 
 def _no_such_snapshot(root: Path, name: str) -> str:
+    """Return the message for an unknown snapshot id, which names the root's newest one."""
     newest = max(filter(names.is_snapshot, os.listdir(root)), key=names.order_of, default=None)
     there = f"the newest there is {newest}" if newest else "the root has none"
     return f"no such snapshot; {there} (see quiesce list {name})"
@@ -203,4 +207,5 @@ def _neither(path: Path, is_folder: bool) -> str:
 
 
 def _is_root(path: Path) -> bool:
+    """Return whether a folder contains `root.json` or a snapshot."""
     return any(name == ROOT_FILE or names.is_snapshot(name) for name in os.listdir(path))

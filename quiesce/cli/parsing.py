@@ -39,6 +39,7 @@ class Parser(argparse.ArgumentParser):
     """Reports a usage error in one line."""
 
     def error(self, message: str) -> NoReturn:
+        """Print a usage error as one line, and exit with status 2."""
         with contextlib.suppress(OSError):
             tell([f"{self.prog}: {redacted(message)} (see {self.prog} --help)"], wrong=True)
         self.exit(USAGE)
@@ -103,6 +104,7 @@ def _command_first(words: Sequence[str]) -> list[str]:
 
 
 def _version() -> str:
+    """Return the installed version of quiesce, or a note that it is not installed."""
     try:
         return metadata.version("quiesce")
     except metadata.PackageNotFoundError:
@@ -110,6 +112,7 @@ def _version() -> str:
 
 
 def _no_command(typed: str, commands: Sequence[Command]) -> str:
+    """Return the error message for a missing or unknown command, with a suggestion."""
     names = [command.name for command in commands]
     choose = f"choose a command: {', '.join(names)}"
     if not typed:
@@ -129,10 +132,12 @@ def _no_command(typed: str, commands: Sequence[Command]) -> str:
 
 
 def _options_go_after(typed: str) -> str:
+    """Return the error message for an option that was typed before the command."""
     return f"options go after the command: quiesce COMMAND ... {typed.partition('=')[0]}"
 
 
 def _unexpected(command: str, typed: str, options: Sequence[str]) -> str:
+    """Return the error message for an extra argument or an unknown option."""
     if not typed.startswith(tuple(DASHES)):
         hint = "; to check snapshots, run 'quiesce verify ROOT'" if command == "check" else ""
         return f"unexpected argument {typed!r}{hint}"

@@ -24,6 +24,7 @@ SIBLINGS_KEPT = "finished siblings are kept"
 
 
 def _arguments(parser: argparse.ArgumentParser) -> None:
+    """Add the arguments of `quiesce plan` to its parser."""
     parser.add_argument(
         "--calls", type=duration_s, required=True, metavar="TIME",
         help="average duration of one turn (model call and tools), such as 30s",
@@ -58,6 +59,7 @@ def _arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def _run(given: argparse.Namespace) -> int:
+    """Run `quiesce plan`, and return its exit code."""
     job = _job(given)
     best_s = _best_interval_s(job)
     others_s = (each for each in OTHERS_S if each > job.pause_s and each != round(best_s))
@@ -93,20 +95,24 @@ def _run(given: argparse.Namespace) -> int:
 
 
 def _best_interval_s(job: Job) -> float:
+    """Return the save interval that loses the least time, between one second and one day."""
     return min(max(1.0, planning.best_interval_s(job)), MAX_INTERVAL_S)
 
 
 def _estimates_drain(given: argparse.Namespace) -> bool:
+    """Return whether the pause must include an estimated wait for model calls in flight."""
     return given.pause is None and given.drain == "calls"
 
 
 def _pause_s(given: argparse.Namespace) -> float:
+    """Return how long a save pauses rollouts: the value of --pause, or an estimate."""
     if _estimates_drain(given):
         return WRITE_S + min(planning.drain_s(given.calls, given.rollouts), DRAIN_TIMEOUT_S)
     return float(given.pause or WRITE_S)
 
 
 def _assumption(given: argparse.Namespace, job: Job) -> str:
+    """Return the line of output that says which pause length the plan assumes."""
     if given.pause:
         return f"for pauses of {job.pause_s:g} s, including any drain"
     if given.drain == "none":
@@ -118,6 +124,7 @@ def _assumption(given: argparse.Namespace, job: Job) -> str:
 
 
 def _job(given: argparse.Namespace) -> Job:
+    """Build the job to simulate from the arguments. Raises `Failed` for implausible ones."""
     if given.turns * given.siblings > MAX_GROUP_TURNS:
         limit = f"--turns times --siblings must be at most {MAX_GROUP_TURNS:,}"
         raise Failed(f"{limit}; --turns counts the turns of one rollout", USAGE)
@@ -135,6 +142,7 @@ def _job(given: argparse.Namespace) -> Job:
 
 
 def _table(ways: Mapping[str, Cost], gpus: int) -> Iterator[str]:
+    """Yield the lines of a table that compares the cost of each recovery strategy."""
     yield f"{'after a crash':<28}{'done again':>12}{'time lost':>12}{'GPU-hours a day':>18}"
     for name, cost in ways.items():
         again = f"{cost.redone_s / 60:.1f} min"
@@ -142,6 +150,7 @@ def _table(ways: Mapping[str, Cost], gpus: int) -> Iterator[str]:
 
 
 def _notes(given: argparse.Namespace, job: Job, ways: Mapping[str, Cost]) -> Iterator[str]:
+    """Yield caveats about the estimate, and hints about arguments that look mistaken."""
     if any(cost.lost >= 1 for cost in ways.values()):
         yield "note: at 100%, the next crash usually comes before the lost work is redone"
     if _estimates_drain(given) and job.pause_s >= DRAIN_TIMEOUT_S:

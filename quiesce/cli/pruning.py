@@ -27,6 +27,7 @@ from quiesce.storage.folder.pruning import Pruned, Rule, prune, would_prune
 
 
 def _arguments(parser: argparse.ArgumentParser) -> None:
+    """Add the arguments of `quiesce prune` to its parser."""
     parser.add_argument("root", help="the snapshot root; stop its trainer first")
     parser.add_argument(
         "--keep",
@@ -51,6 +52,7 @@ def _arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def _run(given: argparse.Namespace) -> int:
+    """Run `quiesce prune`, and return its exit code."""
     rule = _rule(given)
     root = root_of(given.root)
     surveyed(root, given.key)  # Report damaged lineage records clearly, before the lock is taken.
@@ -78,6 +80,7 @@ def _run(given: argparse.Namespace) -> int:
 
 
 def _rule(given: argparse.Namespace) -> Rule:
+    """Build the rule for what to delete. Raises `Failed` if the options do not give one."""
     if given.keep is None and given.older_than is not None:
         raise Failed("--older-than goes with --keep N; for abandoned snapshots, use --left", USAGE)
     if given.keep is None and given.left is None:
@@ -86,6 +89,7 @@ def _rule(given: argparse.Namespace) -> Rule:
 
 
 def _facts(given: argparse.Namespace, root: Path, pruned: list[Pruned]) -> dict[str, Any]:
+    """Return the --json output, with the deleted snapshots and the bytes freed."""
     return {
         "root": str(root),
         "dry_run": given.dry_run,
@@ -104,6 +108,7 @@ def _facts(given: argparse.Namespace, root: Path, pruned: list[Pruned]) -> dict[
 
 
 def _lines(given: argparse.Namespace, root: Path, pruned: list[Pruned]) -> Iterator[str]:
+    """Yield the text output, with a line for each deleted snapshot and the space freed."""
     done = "would delete" if given.dry_run else "deleted"
     for snapshot in pruned:
         if snapshot.problem is None:

@@ -31,6 +31,7 @@ def _turns(text: str) -> list[range]:
 
 
 def _arguments(parser: argparse.ArgumentParser) -> None:
+    """Add the arguments of `quiesce rollout` to its parser."""
     add_source(parser)
     parser.add_argument("id", help="a rollout id such as p7_g2, or p7_g2@1 for its run 1")
     parser.add_argument("--turns", type=_turns, metavar="10-20", help="only these turns")
@@ -41,6 +42,7 @@ def _arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def _run(given: argparse.Namespace) -> int:
+    """Run `quiesce rollout`, and return its exit code."""
     # Imported here because they load httpx and the model server formats, which other commands do
     # not need.
     from quiesce.cli.transcript import counted, missing_calls_note, sections, summary

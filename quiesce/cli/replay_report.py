@@ -47,6 +47,7 @@ class Finding:
     lost_turns: int = 0
 
     def add(self, verdict: Verdict) -> None:
+        """Add one rollout's replay result to this group of rollouts with the same problem."""
         self.rollouts.append(verdict.rollout_id)
         if verdict.hint and not self.example.hint:
             self.example = verdict
@@ -67,6 +68,7 @@ class Report:
         self._rollouts: list[dict[str, Any]] = []
 
     def add(self, verdict: Verdict, *, finished: bool) -> None:
+        """Count one rollout's replay result, and group it by cause unless it passed."""
         self.counts[verdict.outcome] += 1
         brief = ("rollout_id", "outcome", "cause", "turns", "call", "turn", "kept_turns")
         self._rollouts.append(
@@ -78,6 +80,7 @@ class Report:
 
     @property
     def replayed(self) -> int:
+        """The number of rollouts that were replayed rather than skipped."""
         return self.counts.total() - self.counts[SKIPPED]
 
     @property
@@ -86,10 +89,12 @@ class Report:
         return self._sorted(skipped=False)
 
     def _sorted(self, *, skipped: bool) -> list[Finding]:
+        """Return the groups of skipped rollouts, or of failed ones, largest first."""
         found = [f for f in self._findings.values() if (f.example.outcome == SKIPPED) == skipped]
         return sorted(found, key=lambda finding: -len(finding.rollouts))
 
     def facts(self) -> dict[str, Any]:
+        """Return the report as the data that --json prints."""
         return {
             "replayed": self.replayed,
             "counts": {outcome: self.counts[outcome] for outcome in SUMMARY},
@@ -123,6 +128,7 @@ class Report:
 
 
 def _facts(finding: Finding) -> dict[str, Any]:
+    """Return a group of rollouts with the same replay problem as JSON data."""
     example = finding.example
     return {
         "outcome": example.outcome,
@@ -138,6 +144,7 @@ def _facts(finding: Finding) -> dict[str, Any]:
 
 
 def _lines(finding: Finding, width: int, every: bool) -> Iterator[str]:
+    """Yield the text for one replay problem: its cause, its rollouts, an example and a hint."""
     example, turns = finding.example, finding.turns
     yield from _wrapped(f"{_rollouts(len(finding.rollouts))}: {example.cause}", width, first="")
     yield from _ids(finding, width, every)
@@ -160,12 +167,14 @@ def _lines(finding: Finding, width: int, every: bool) -> Iterator[str]:
 
 
 def _ids(finding: Finding, width: int, every: bool) -> list[str]:
+    """Return wrapped lines that list the affected rollout ids, all of them if `every` is set."""
     shown = finding.rollouts if every else finding.rollouts[:SHOWN_IDS]
     more = len(finding.rollouts) - len(shown)
     return _wrapped(", ".join(shown) + (f" and {more:,} more" if more else ""), width)
 
 
 def _wrapped(text: str, width: int, first: str = "  ") -> list[str]:
+    """Escape and wrap text into indented lines. `first` is the indent of the first line."""
     return textwrap.wrap(
         plain(text), width, initial_indent=first, subsequent_indent="  ",
         break_long_words=False, break_on_hyphens=False,
@@ -173,4 +182,5 @@ def _wrapped(text: str, width: int, first: str = "  ") -> list[str]:
 
 
 def _rollouts(count: int) -> str:
+    """Format a count of rollouts, such as "1 rollout" or "3 rollouts"."""
     return "1 rollout" if count == 1 else f"{count:,} rollouts"

@@ -28,6 +28,7 @@ MAX_TIMEOUTS = 3  # a loop that hangs in one rollout may hang in thousands
 
 
 def _arguments(parser: argparse.ArgumentParser) -> None:
+    """Add the arguments of `quiesce replay` to its parser."""
     add_source(parser)
     parser.add_argument(
         "ids", nargs="*", metavar="ID", help="only these rollouts; a pattern such as 'p7_*' works"
@@ -53,6 +54,7 @@ def _arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def _run(given: argparse.Namespace) -> int:
+    """Run `quiesce replay`, and return its exit code."""
     try:
         from quiesce.participants.testing.replay_check.dry import is_any_left_behind
     except ModuleNotFoundError as error:
@@ -71,6 +73,7 @@ def _run(given: argparse.Namespace) -> int:
 
 
 def _loop_of(name: str) -> Any:
+    """Import the agent loop or agent server that --loop names. Raises `Failed`."""
     from quiesce.jobs.agents import loop_of
     from quiesce.participants.testing.replay_check.check import loop_or_server
 
@@ -88,6 +91,7 @@ def _loop_of(name: str) -> Any:
 
 
 async def _replayed(given: argparse.Namespace, loop: Any) -> Report:
+    """Replay each selected rollout through the agent loop, and return the report."""
     from quiesce.cli.replay_report import Report
     from quiesce.participants.testing.replay_check.check import replay, skipped
 

@@ -39,6 +39,7 @@ class Table:
         self._reasons = defaultdict[tuple[str, str], list[str]](list)
 
     def lines(self, rollouts: Iterable[Facts]) -> Iterator[str]:
+        """Yield the header and a line per rollout. The first rows set the column widths."""
         rows = map(self._row, rollouts)
         if not (first := list(islice(rows, MEASURED_ROWS))):
             return
@@ -54,6 +55,7 @@ class Table:
             yield line + (task if len(task) <= room else f"{task[: room - 3]}...")
 
     def _row(self, facts: Facts) -> list[str]:
+        """Return one rollout's cells, and count it for the summary."""
         name, reward = self._name(facts), facts["reward"]
         self._states[facts["state"]] += 1
         if reward is not None:
@@ -102,10 +104,12 @@ class Table:
 
 
 def _task(task: Any) -> str | None:
+    """Format a task on one line, as `key=value` pairs if it is a dict."""
     if not isinstance(task, dict):
         return None if task is None else json.dumps(task, ensure_ascii=False)
     return " ".join(f"{key}={json.dumps(task[key], ensure_ascii=False)}" for key in task) or None
 
 
 def _counted(count: int, what: str) -> str:
+    """Format a count with its noun, such as "1 run" or "3 runs"."""
     return f"{count:,} {what}{'' if count == 1 else 's'}"

@@ -20,6 +20,7 @@ NUMBERS = ("reward", "turns", "tokens")
 
 
 def _arguments(parser: argparse.ArgumentParser) -> None:
+    """Add the arguments of `quiesce rollouts` to its parser."""
     add_source(parser)
     # Otherwise argparse mistakes a range such as -1..0 for an option.
     parser._negative_number_matcher = re.compile(r"-\.?[0-9]")
@@ -52,6 +53,7 @@ def _some_of(choices: tuple[str, ...]) -> Callable[[str], list[str]]:
     """Return an argparse type that parses a comma-separated list of these choices."""
 
     def words(text: str) -> list[str]:
+        """Split a comma-separated list, and reject any word that is not one of the choices."""
         given = [word.strip() for word in text.split(",")]
         for word in given:
             if word not in choices:
@@ -74,6 +76,7 @@ def _range(text: str) -> tuple[float, float]:
 
 
 def _run(given: argparse.Namespace) -> int:
+    """Run `quiesce rollouts`, and return its exit code."""
     if given.json and given.jsonl:
         raise Failed("choose --json or --jsonl", USAGE)
     # Imported here because they load all model server formats, which would slow other subcommands.

@@ -42,14 +42,14 @@ if TYPE_CHECKING:
 SOME_FAILED = 3  # exit status
 
 
-def _pair(text: str) -> tuple[str, str]:
+def _parse_name_value(text: str) -> tuple[str, str]:
     name, equals, value = text.partition("=")
     if not (name and equals):
         raise argparse.ArgumentTypeError("write it as NAME=VALUE")
     return name, value
 
 
-def _agent_arguments(parser: argparse.ArgumentParser) -> None:
+def _add_agent_arguments(parser: argparse.ArgumentParser) -> None:
     add = parser.add_argument
     add("--agent", metavar="MODULE:FUNCTION", help="a function of a task, async or blocking")
     add(
@@ -58,11 +58,12 @@ def _agent_arguments(parser: argparse.ArgumentParser) -> None:
     )  # fmt: skip
     add("--api-key-env", metavar="NAME", help="the variable with its key (default: OPENAI_API_KEY)")
     add(
-        "--tool", dest="tools", action="append", type=_pair, metavar="NAME=APP",
+        "--tool", dest="tools", action="append", type=_parse_name_value, metavar="NAME=APP",
         help="a name or URL that the agent calls, and MODULE:APP or a running server's URL",
     )  # fmt: skip
     add(
-        "--tool-mode", dest="tool_modes", action="append", type=_pair, metavar="NAME=MODE",
+        "--tool-mode", dest="tool_modes", action="append", type=_parse_name_value,
+        metavar="NAME=MODE",
         help="how a tool is saved: replay (the default for an app), stateless or restart_only",
     )  # fmt: skip
     add(
@@ -71,11 +72,11 @@ def _agent_arguments(parser: argparse.ArgumentParser) -> None:
     )  # fmt: skip
 
 
-def _run_arguments(parser: argparse.ArgumentParser) -> None:
+def _add_run_arguments(parser: argparse.ArgumentParser) -> None:
     add = parser.add_argument
     add("tasks", help="a JSONL, JSON, CSV, TSV or Parquet file")
     add("--out", required=True, metavar="FOLDER", help="where results and snapshots go")
-    _agent_arguments(parser)
+    _add_agent_arguments(parser)
     add("--command", dest="command_line", metavar="LINE", help="a program as the agent")
     add("--image", metavar="FOLDER", help="the folder that its workspace starts as")
     add("--check", metavar="LINE", help="a shell command whose success is its reward")
@@ -84,7 +85,13 @@ def _run_arguments(parser: argparse.ArgumentParser) -> None:
         help="a check that takes longer has failed (default: 10min)",
     )  # fmt: skip
     add("--read-only", action="append", metavar="PATH", help="a further path that it sees")
-    add("--env", action="append", type=_pair, metavar="NAME=VALUE", help="a variable for it")
+    add(
+        "--env",
+        action="append",
+        type=_parse_name_value,
+        metavar="NAME=VALUE",
+        help="a variable for it",
+    )
     add("--max-turns", type=at_least(1), metavar="N", help="end it after so many model calls")
     add(
         "--samples", "-n", type=at_least(1), metavar="N", help="rollouts for each task (default: 1)"
@@ -122,6 +129,7 @@ def _settings(given: argparse.Namespace, earlier: Settings) -> Settings:
 
 
 def _run(given: argparse.Namespace) -> int:
+    """Run `quiesce run`, repeating it if the task file changes, and return its exit code."""
     with _explained("quiesce run"):
         from quiesce.batch.run import Run
         from quiesce.batch.settings import Settings
@@ -167,7 +175,7 @@ def _stamp(path: Path) -> tuple[int, ...]:
     return status.st_size, status.st_mtime_ns
 
 
-def _fork_arguments(parser: argparse.ArgumentParser) -> None:
+def _add_fork_arguments(parser: argparse.ArgumentParser) -> None:
     add = parser.add_argument
     add("run", help="the folder of a run or a job")
     add("id", help="the rollout to fork, such as p12_g0")
@@ -177,10 +185,11 @@ def _fork_arguments(parser: argparse.ArgumentParser) -> None:
         "--say", action="append", metavar="TEXT",
         help="the model's next reply in one fork; repeat it for more forks",
     )  # fmt: skip
-    _agent_arguments(parser)
+    _add_agent_arguments(parser)
 
 
 def _fork(given: argparse.Namespace) -> int:
+    """Run `quiesce fork`, and return its exit code."""
     with _explained("quiesce fork"):
         from quiesce.batch.fork import fork
         from quiesce.batch.settings import Settings
@@ -238,11 +247,14 @@ def _explained(command: str) -> Iterator[None]:
 
 
 def _first_in(error: BaseException) -> BaseException:
+    """Return the first exception inside nested exception groups, or the error itself."""
     return _first_in(error.exceptions[0]) if isinstance(error, BaseExceptionGroup) else error
 
 
 RUN = Command(
     "run", "play every task of a file; the same command continues after a crash",
-    _run_arguments, _run, json=False,
+    _add_run_arguments, _run, json=False,
 )  # fmt: skip
-FORK = Command("fork", "play new rollouts from a turn of an earlier one", _fork_arguments, _fork)
+FORK = Command(
+    "fork", "play new rollouts from a turn of an earlier one", _add_fork_arguments, _fork
+)

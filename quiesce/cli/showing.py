@@ -28,6 +28,7 @@ Verify = Callable[[Path, bytes | None], object]
 
 
 def _arguments(parser: argparse.ArgumentParser) -> None:
+    """Add the arguments of `quiesce show` to its parser."""
     parser.add_argument(
         "path",
         nargs="?",
@@ -45,6 +46,7 @@ def _arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def _run(given: argparse.Namespace) -> int:
+    """Run `quiesce show`, and return its exit code."""
     if given.path is None and not given.why_not:
         raise Failed("name a snapshot, or a root (see quiesce show --help)", USAGE)
     # Imported here because it loads every participant, which would slow other subcommands.
@@ -62,6 +64,7 @@ def _run(given: argparse.Namespace) -> int:
 
 
 def _newest(where: RootLocation, key: bytes | None) -> str:
+    """Return the id of the snapshot that a restore would choose. Raises `Failed` if none."""
     found, root = surveyed(where.root, key), where.name
     if found.newest:
         return found.newest
@@ -71,6 +74,7 @@ def _newest(where: RootLocation, key: bytes | None) -> str:
 
 
 def _why_not(given: argparse.Namespace, verify: Verify) -> int:
+    """Run `quiesce show --why-not` for a snapshot's URL, path or id, and return the exit code."""
     named = given.why_not or given.snapshot
     if "://" in (given.path or named):
         url, snapshot = (given.path, named) if given.path else (named, None)
@@ -87,6 +91,7 @@ def _why_not(given: argparse.Namespace, verify: Verify) -> int:
 
 
 def _explain(given: argparse.Namespace, where: RootLocation, verify: Verify) -> int:
+    """Print whether a restore would choose this snapshot and why, and return the exit code."""
     if where.snapshot is None:
         raise Failed(
             f"--why-not asks about one snapshot: name its id (see quiesce list {where.name})"
@@ -111,6 +116,7 @@ def _refused(verify: Verify, snapshot: Path, key: bytes | None) -> str | None:
 
 
 def _why(found: Catalog, snapshot: CatalogEntry, refused: str | None) -> str:
+    """Return a sentence that says whether a restore would choose this snapshot, and why."""
     then = f", and refused: {refused}" if refused else ""
     if snapshot.left is not None:
         return f"{snapshot.left}{then}"

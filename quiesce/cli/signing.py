@@ -16,6 +16,7 @@ from quiesce.storage.folder.signing import Signed, sign
 
 
 def _arguments(parser: argparse.ArgumentParser) -> None:
+    """Add the arguments of `quiesce sign` to its parser."""
     parser.add_argument("root", help="a folder or a URL; stop its trainer first")
     add_snapshot(parser)
     parser.add_argument(
@@ -28,6 +29,7 @@ def _arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def _run(given: argparse.Namespace) -> int:
+    """Run `quiesce sign`, and return its exit code."""
     if given.key is None:
         raise Failed(f"no key: set {KEY_FILE} or pass --key-file FILE; {MAKE_ONE}", USAGE)
     results: list[Signed] = []

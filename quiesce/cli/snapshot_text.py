@@ -47,6 +47,7 @@ def _starting_over(reasons: Mapping[str, str], *, whole: bool) -> Iterator[str]:
 
 
 def _indented(key: str, value: Any) -> Iterator[str]:
+    """Yield an indented `key: value` line or, for a mapping, its size and a line per entry."""
     if not isinstance(value, Mapping):
         yield f"  {key}: {value}"
         return

@@ -25,7 +25,7 @@ from quiesce.fsm.tables.table import Table
 TABLES: dict[str, Table] = {table.name: table for table in EVERY_TABLE}
 
 
-def _diagram_arguments(parser: argparse.ArgumentParser) -> None:
+def _add_diagram_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("table", choices=list(TABLES), help="the state machine to print")
     form = parser.add_mutually_exclusive_group()
     form.add_argument("--markdown", action="store_true", help="print a Markdown table instead")
@@ -33,6 +33,7 @@ def _diagram_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def _diagram(given: argparse.Namespace) -> int:
+    """Run `quiesce diagram`, and return its exit code."""
     table = TABLES[given.table]
     draw = markdown if given.markdown else mermaid
     answer(given, _data(table), draw(table).splitlines())
@@ -40,6 +41,7 @@ def _diagram(given: argparse.Namespace) -> int:
 
 
 def _data(table: Table) -> dict[str, Any]:
+    """Return a state machine's states, events and transitions as JSON data."""
     states = [
         {
             "name": state.name,
@@ -58,7 +60,7 @@ def _data(table: Table) -> dict[str, Any]:
     }
 
 
-def _check_arguments(parser: argparse.ArgumentParser) -> None:
+def _add_check_arguments(parser: argparse.ArgumentParser) -> None:
     # Some transitions can only fire with at least a caller, a callee and one fault.
     parser.add_argument("--servers", type=at_least(2), help="servers in the model; needs --faults")
     parser.add_argument("--faults", type=at_least(1), help="faults to inject; needs --servers")
@@ -84,13 +86,13 @@ def _check(given: argparse.Namespace) -> int:
 DIAGRAM = Command(
     "diagram",
     "for quiesce's developers: print an internal state machine as a Mermaid diagram",
-    _diagram_arguments,
+    _add_diagram_arguments,
     _diagram,
     json=False,
 )
 CHECK = Command(
     "check",
     "for quiesce's developers: model-check its state machines (to check snapshots, use verify)",
-    _check_arguments,
+    _add_check_arguments,
     _check,
 )

@@ -48,10 +48,12 @@ class _Status:
 
 
 def _arguments(parser: argparse.ArgumentParser) -> None:
+    """Add the arguments of `quiesce status` to its parser."""
     parser.add_argument("root", help="the trainer's snapshot folder")
 
 
 def _run(given: argparse.Namespace) -> int:
+    """Run `quiesce status`, and return its exit code."""
     root = _root(path_of(given.root))
     path = root / watch.STATUS
     try:
@@ -73,6 +75,7 @@ def _run(given: argparse.Namespace) -> int:
 
 
 def _read(path: Path) -> dict[str, Any]:
+    """Read and validate a status file. Raises OSError or ValueError."""
     data: dict[str, Any] = json.loads(durable.read_file(path, STATUS_BYTES))
     msgspec.convert(data, _Status)
     return data
@@ -156,6 +159,7 @@ def _costs(status: Mapping[str, Any]) -> Iterator[str]:
 
 
 def _number(count: float) -> str:
+    """Format an integer as it is, and a float with two decimals."""
     return str(count) if isinstance(count, int) else f"{count:.2f}"
 
 

@@ -20,12 +20,14 @@ MOST_COMPARED = 1000  # a week of saves, ten minutes apart
 
 
 def _arguments(parser: argparse.ArgumentParser) -> None:
+    """Add the arguments of `quiesce trace` to its parser."""
     parser.add_argument("path", help="a snapshot, or a root to trace its last save")
     add_snapshot(parser)
     parser.add_argument("--html", metavar="FILE", help="write the timeline as an HTML page")
 
 
 def _run(given: argparse.Namespace) -> int:
+    """Run `quiesce trace`, and return its exit code."""
     where = place(given.path, given.snapshot)
     attempt = saving_of(where.root, where.snapshot)
     if attempt is None or "trace" not in attempt:
@@ -44,6 +46,7 @@ def _usual(root: Path, attempt: dict[str, Any]) -> timeline.Usual | None:
     """Return the median timings of the latest other saves, or None if there are none."""
 
     def others() -> Iterator[tuple[float, list[timeline.Span]]]:
+        """Yield the pause length and timed spans of each other recent save."""
         for other in islice(savings(root), MOST_COMPARED):
             if other.get("snapshot") != attempt["snapshot"]:
                 with contextlib.suppress(BadInput, TypeError, KeyError):
@@ -53,6 +56,7 @@ def _usual(root: Path, attempt: dict[str, Any]) -> timeline.Usual | None:
 
 
 def _spans(attempt: dict[str, Any], history: Path) -> list[timeline.Span]:
+    """Parse the timed spans of a logged save. Raises `Failed`, naming the file `history`."""
     try:
         return timeline.read(attempt["trace"])
     except (BadInput, TypeError) as error:

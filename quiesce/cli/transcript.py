@@ -125,6 +125,7 @@ def sections(told: Conversation, turns: Collection[int]) -> Iterator[Section]:
 
 
 def _forks(told: Conversation, turns: int) -> list[Block]:
+    """Return a note for each fork that branched from its parent after this many turns."""
     parents = (fork["parent"] for fork in told["forks"] if fork["turns"] == turns)
     return [Block("note", "fork", f"It left {parent} after this turn.") for parent in parents]
 
@@ -136,6 +137,7 @@ class _Writer:
         self._calls, self._was_rewritten = set[int](), False
 
     def turn(self, turn: Turn) -> Iterator[Block]:
+        """Yield the text blocks of a turn: its new messages, the model's reply and its calls."""
         if turn["messages"] is not None and (note := _history_note(turn)):
             is_habit = self._was_rewritten and turn["dropped"]
             yield Block("aside" if is_habit else "note", "history", note)
@@ -155,6 +157,7 @@ class _Writer:
             yield from self.call(call, arguments)
 
     def _message(self, one: Message, kind: Kind) -> Iterator[Block]:
+        """Yield the blocks for a message's reasoning, text and tool calls."""
         text, repeat = one["text"], one["repeats"]
         if repeat is not None and repeat["call"] in self._calls:
             reference = f"[from the result of call {repeat['call']}]"
@@ -198,6 +201,7 @@ def _history_note(turn: Turn) -> str:
 
 
 def _headline(call: Call) -> str:
+    """Summarize a call in one line, with its target, state, status and duration."""
     what = {"step": f"step {call['route']}", "command": "a shell command"}.get(
         call["kind"], f"{call['method']} {call['server']}{call['route']}"
     )
@@ -208,12 +212,14 @@ def _headline(call: Call) -> str:
 
 
 def _gist(turn: Turn) -> str:
+    """Return a short preview of the model's reply in a turn, for the page's list of turns."""
     said = turn["reply"][0]
     calls = [f"{call['name']} {_values(call['arguments'])}" for call in said["tool_calls"]]
     return " ".join((", ".join(calls) or said["text"])[: 4 * GIST_LETTERS].split())[:GIST_LETTERS]
 
 
 def _values(arguments: str) -> str:
+    """Return the values of a tool call's JSON arguments, joined by spaces."""
     value = value_of(arguments)
     return " ".join(map(str, value.values())) if isinstance(value, dict) else arguments
 
@@ -222,6 +228,7 @@ def _values(arguments: str) -> str:
 
 
 def _readable(text: str) -> str:
+    """Reformat text for reading if it is JSON, and otherwise return it unchanged."""
     value = value_of(text)
     return _outline(value) if isinstance(value, dict | list) or text.startswith('"') else text
 
@@ -235,6 +242,7 @@ def _outline(value: Any) -> str:
 
 
 def _lines(value: Any, depth: int) -> list[str]:
+    """Format a JSON value as indented, YAML-like lines."""
     if isinstance(value, str):
         return value.rstrip("\n").split("\n") if value else ['""']
     text = json.dumps(value, ensure_ascii=False, default=str)
@@ -267,14 +275,17 @@ def _without(value: Any, arguments: Collection[Any]) -> Any:
 
 
 def counted(count: int, noun: str) -> str:
+    """Format a count with its noun, such as "1 turn" or "3 turns"."""
     return f"{count:,} {noun}{'' if count == 1 else 's'}"
 
 
 def _listed(*facts: str | None) -> str:
+    """Join the non-empty strings with commas."""
     return ", ".join(filter(None, facts))
 
 
 def _tokens(tokens: Tokens) -> Iterable[str]:
+    """Yield phrases for the prompt and generated token counts, such as "12 tokens in"."""
     if tokens["prompt"]:
         yield f"{counted(tokens['prompt'], 'token')} in"
     if tokens["generated"]:
@@ -283,6 +294,7 @@ def _tokens(tokens: Tokens) -> Iterable[str]:
 
 
 def _times(turn: Turn) -> Iterable[str]:
+    """Yield phrases for when a turn began and how long it took, where they are known."""
     if turn["at_s"] is not None:
         minutes, seconds = divmod(int(turn["at_s"]), 60)
         yield f"at {minutes}:{seconds:02}"
@@ -291,6 +303,7 @@ def _times(turn: Turn) -> Iterable[str]:
 
 
 def _duration(seconds: float) -> str:
+    """Format a duration in milliseconds, seconds or minutes, depending on its length."""
     if seconds < 1:
         return f"{seconds * 1e3:.0f} ms"
     return (

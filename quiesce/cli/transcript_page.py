@@ -67,6 +67,7 @@ POLICY = f"default-src 'none'; style-src 'sha256-{_DIGEST}'; base-uri 'none'; fo
 
 
 def page(name: str, summary: Sequence[Block], sections: Sequence[Section]) -> str:
+    """Return the complete HTML page for the conversation of the rollout `name`."""
     title, rows = _text(name), "\n".join(map(_block, summary))
     turns, index = "\n".join(map(_section, sections)), "\n".join(map(_link, sections))
     return f"""<!doctype html>
@@ -84,10 +85,12 @@ def page(name: str, summary: Sequence[Block], sections: Sequence[Section]) -> st
 
 
 def _text(text: str) -> str:
+    """Escape control characters and HTML markup in text."""
     return escape(plain(text, lines=True))
 
 
 def _jumps(sections: Sequence[Section]) -> str:
+    """Return the header's links to evenly spaced turns, or "" for a short conversation."""
     turns = [section.turn for section in sections if section.turn]
     if len(turns) < 2 * JUMPS:
         return ""
@@ -96,6 +99,7 @@ def _jumps(sections: Sequence[Section]) -> str:
 
 
 def _link(section: Section) -> str:
+    """Return the HTML link to a turn for the list of turns, marked if a call in it failed."""
     failed = any(block.kind == "problem" for block in section.blocks)
     mark = ' class="bad"' if failed else ""
     gist = ("\N{BALLOT X} " if failed else "") + _text(section.gist if section.turn else "Setup")
@@ -104,6 +108,7 @@ def _link(section: Section) -> str:
 
 
 def _section(section: Section) -> str:
+    """Render one turn as an HTML section."""
     anchor, blocks = f"turn-{section.turn}", "\n".join(map(_block, section.blocks))
     return (
         f'<section class="turn" id="{anchor}"><h2><a href="#{anchor}">{section.title}</a> '
@@ -112,6 +117,7 @@ def _section(section: Section) -> str:
 
 
 def _block(block: Block) -> str:
+    """Render a labelled text as HTML, with the rest of a long text collapsed."""
     text = spaced(block.text)
     start = opening(text)
     shown = _text(start)

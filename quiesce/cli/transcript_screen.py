@@ -44,6 +44,7 @@ class Screen:
             yield from ("", "This is shortened. --all shows everything, and so does --html FILE.")
 
     def _blocks(self, blocks: Sequence[Block]) -> Iterator[str]:
+        """Yield the lines of labelled texts, omitting the middle ones if there are too many."""
         if not self._whole and len(blocks) > MOST_BLOCKS:
             half, self._has_cut = MOST_BLOCKS // 2, True
             gap = Block("note", "...", f"[{len(blocks) - MOST_BLOCKS:,} more messages and calls]")
@@ -55,6 +56,7 @@ class Screen:
                 label = ""
 
     def _text(self, text: str) -> Iterator[str]:
+        """Yield a text's wrapped lines, shortened unless full output was requested."""
         start = text if self._whole else opening(text)
         for line in start.split("\n"):
             yield from self._wrapped(line)

@@ -18,6 +18,7 @@ from quiesce.storage.format import names
 
 
 def _arguments(parser: argparse.ArgumentParser) -> None:
+    """Add the arguments of `quiesce verify` to its parser."""
     parser.add_argument(
         "path", help="a snapshot, or a root (folder or URL) to check all of its snapshots"
     )
@@ -25,11 +26,13 @@ def _arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def _run(given: argparse.Namespace) -> int:
+    """Run `quiesce verify`, and return its exit code."""
     with looked_into(given.path, given.key, "all", given.snapshot) as where:
         return _verify(given, where)
 
 
 def _verify(given: argparse.Namespace, where: RootLocation) -> int:
+    """Verify the snapshots at `where`, print the results, and return the exit code."""
     wrong = where.snapshot is None and say_if_taken_away("verify", where.root)
     # Without a key, an intact snapshot may still have been written by another user.
     others = "" if given.key else open_to_others(where.root, access_of(where.root), signed=False)
@@ -50,6 +53,7 @@ def _verify(given: argparse.Namespace, where: RootLocation) -> int:
 
 
 def _verdicts(where: RootLocation, key: bytes | None) -> Iterator[dict[str, Any]]:
+    """Verify the named snapshot, or each one in the root, and yield the results."""
     if where.snapshot is not None:
         yield _verdict(where.root / where.snapshot, key)
         return
@@ -61,6 +65,7 @@ def _verdicts(where: RootLocation, key: bytes | None) -> Iterator[dict[str, Any]
 
 
 def _verdict(folder: Path, key: bytes | None) -> dict[str, Any]:
+    """Verify one snapshot, and return the result, whose `problem` is None if it is intact."""
     # Imported here because it loads every participant, which would slow other subcommands.
     from quiesce import inspection
 
@@ -71,6 +76,7 @@ def _verdict(folder: Path, key: bytes | None) -> dict[str, Any]:
 
 
 def _lines(verdict: dict[str, Any]) -> Iterator[str]:
+    """Yield the lines of output for a snapshot that passed verification."""
     yield f"{verdict['id']}: intact; {files(verdict['files'])}, {verdict['size_bytes']} bytes"
     if verdict.get("strays"):
         yield f"  {described(verdict['strays'])}"
