@@ -54,6 +54,7 @@ class Anchors:
         return self._checked(steps[-1])[0] if steps else BOOTSTRAP
 
     def steps(self) -> list[int]:
+        """Return the steps that have a checkpoint file, in ascending order."""
         names = (path.stem.removeprefix("step_") for path in self.root.glob("step_*.json"))
         return sorted(int(name) for name in names)
 
@@ -74,13 +75,16 @@ class Anchors:
         durable.fsync_directory(self.root)
 
     def _path(self, step: int) -> Path:
+        """Return the path of a step's checkpoint file."""
         return self.root / f"step_{step:06}.json"
 
     def _aside(self, step: int) -> Iterator[Path]:
+        """Yield unused `aside_*` paths to which a step's checkpoint can be renamed."""
         names = (self.root / f"aside_{step:06}_{number}.json" for number in itertools.count(1))
         return (path for path in names if not durable.exists(path))
 
     def _checked(self, step: int) -> tuple[Anchor, dict[str, Any]]:
+        """Read a checkpoint's anchor and body. Raises ValueError if it is missing or damaged."""
         path = self._path(step)
         try:
             content = json.loads(durable.read_file(path, MAX_BYTES))

@@ -227,6 +227,7 @@ def _turns_kept(log: Iterable[Effect]) -> int:
 
 
 def _history(finish: Finish, by_token: Mapping[str, Effect]) -> list[str]:
+    """Return the problems in one rollout's chain of tool effects, such as a repeated call."""
     walked, unknown = chain(finish.token, by_token)
     if unknown or not walked:
         where = f"token {unknown!r}" if unknown else "its final token"

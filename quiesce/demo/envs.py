@@ -19,14 +19,23 @@ class Deployment(Protocol):
     """What an environment needs from the demo's `Spec`."""
 
     @property
-    def options(self) -> Options: ...
+    def options(self) -> Options:
+        """The demo's command-line options."""
+
     @property
-    def places(self) -> Places: ...
+    def places(self) -> Places:
+        """The paths of the demo's files."""
+
     @property
-    def ports(self) -> dict[str, int]: ...
+    def ports(self) -> dict[str, int]:
+        """The local port of each server, by name."""
+
     @property
-    def servers(self) -> dict[str, Kind]: ...
-    def url(self, name: str) -> str: ...
+    def servers(self) -> dict[str, Kind]:
+        """The kind of each Gym server in this start of the job, by name."""
+
+    def url(self, name: str) -> str:
+        """Return the local URL of the named server."""
 
 
 class DemoFailed(Exception):
@@ -60,7 +69,7 @@ class Env(Protocol):
         """Whether its policy servers wait for the data plane themselves, and so can start first."""
 
     def servers(self, life: int) -> dict[str, Kind]:
-        """Return the kind of each Gym server in this start of the job, by name."""
+        """Return each Gym server's kind by name, for start number `life` of the job."""
 
     def prompt(self, seed: int) -> dict[str, Any]:
         """Return the task of a prompt group."""
@@ -68,9 +77,11 @@ class Env(Protocol):
     def turns(self, seed: int) -> int:
         """Return roughly how many environment steps a rollout with this seed takes."""
 
-    def server(self, spec: Deployment, name: str) -> Start: ...
+    def server(self, spec: Deployment, name: str) -> Start:
+        """Return how to start the process of the named server."""
 
     def model(self, spec: Deployment) -> Start:
+        """Return how to start the model server, which is the small LLM or the scripted one."""
         options, port = spec.options, ["--port", str(spec.ports["upstream"])]
         if options.policy == "llm":
             return Start("quiesce.demo.llm", port)

@@ -39,6 +39,7 @@ class EventLog:
             os.truncate(path, len(_whole_lines(path)))
 
     def write(self, event: str, **data: Any) -> None:
+        """Append an event of the named kind, with `data` as its fields."""
         self.append({"event": event, **data})
 
     def append(self, data: Any) -> None:
@@ -67,6 +68,7 @@ class Follow:
 
 
 def _whole_lines(path: Path, begin: int = 0) -> bytes:
+    """Read a file from the offset `begin`, leaving out an incomplete last line."""
     with path.open("rb") as file:
         file.seek(begin)
         content = file.read()

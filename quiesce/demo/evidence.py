@@ -93,5 +93,6 @@ def _result(row: Mapping[str, Any] | None) -> Mapping[str, Any]:
 
 
 def _finish(rollout: str, result: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a finished rollout's id, its number of turns and its last effect's token."""
     said = result.get("info", result)  # NeMo Gym puts such extra fields under "info".
     return {"rollout": rollout, "turns": said["turns"], "token": said["token"]}

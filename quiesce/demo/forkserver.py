@@ -53,6 +53,7 @@ class Forked:
         self.pid = pid
 
     def poll(self) -> int | None:
+        """Return None while the process exists, and then GONE, as its exit code is unknown."""
         return None if Path(f"/proc/{self.pid}").exists() else GONE
 
     def send_signal(self, number: int) -> None:
@@ -63,6 +64,7 @@ class Forked:
         self.send_signal(signal.SIGKILL)
 
     def wait(self, timeout: float) -> int:
+        """Wait for the process to exit, and return GONE. Raises `subprocess.TimeoutExpired`."""
         until = time.monotonic() + timeout
         while self.poll() is None:
             if time.monotonic() > until:
@@ -79,6 +81,7 @@ def end_with(parent: int) -> None:
 
 
 def main() -> None:
+    """Import the modules in `sys.argv`, then fork a child for each request on stdin."""
     forkserver = os.getpid()
     answers = os.dup(1)
     os.dup2(2, 1)  # Keep output from imports out of the responses.

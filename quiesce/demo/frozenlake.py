@@ -70,7 +70,8 @@ class Session:
 
     @classmethod
     def start(cls, seed: int, turns: int) -> Session:
-        env = _lake()
+        """Start a seeded game that lasts for `turns` turns."""
+        env = _make_lake_env()
         env.reset(seed=seed)
         return cls(env, turns)
 
@@ -108,6 +109,7 @@ class Session:
         return {"reward": reward, "episodes": len(played), "turns": self.turn, "token": self.token}
 
     def state(self) -> State:
+        """Return everything needed to rebuild this game, including the random generator."""
         return State(
             turns=self.turns,
             turn=self.turn,
@@ -121,7 +123,7 @@ class Session:
     @classmethod
     def of(cls, state: State) -> Session:
         """Rebuild a session from its state. Raises ValueError for an invalid generator state."""
-        env = _lake()
+        env = _make_lake_env()
         env.reset()
         env.s = state.position
         try:
@@ -147,6 +149,7 @@ class Lake:
         )
 
     async def _seed(self, request: Request) -> JSONResponse:
+        """Handle POST /seed, which starts the rollout's game and returns the first observation."""
         body = await _body(request)
         seed = body.get("seed")
         if type(seed) is not int or seed < 0:
@@ -159,6 +162,7 @@ class Lake:
         return JSONResponse(session.view())
 
     async def _step(self, request: Request) -> JSONResponse:
+        """Handle POST /step, which applies one move and returns the next observation."""
         action = (await _body(request)).get("action")
         if action not in ACTIONS:
             raise HTTPException(400, f"action must be one of {', '.join(ACTIONS)}, not {action!r}")
@@ -171,9 +175,11 @@ class Lake:
         return JSONResponse(seen)
 
     async def _verify(self, request: Request) -> JSONResponse:
+        """Handle POST /verify, which returns the game's result and reward."""
         return JSONResponse(self._session(request).verdict())
 
     def _session(self, request: Request) -> Session:
+        """Return the game of the request's rollout, or raise HTTP 404."""
         rollout = _rollout(request)
         if rollout not in self.sessions:
             raise HTTPException(404, f"{rollout} has no session here: POST /seed first")
@@ -199,7 +205,7 @@ class Lake:
         self.sessions.pop(rollout_id, None)
 
 
-def _lake() -> Any:
+def _make_lake_env() -> Any:
     # Unwrap the time limit and order checks, so that position and generator are the entire state.
     return gymnasium.make("FrozenLake-v1", map_name="8x8", is_slippery=True).unwrapped
 
@@ -211,6 +217,7 @@ def _progress(position: int) -> float:
 
 
 def _rollout(request: Request) -> str:
+    """Return the rollout id from the request's header, or raise HTTP 400."""
     rollout = request.headers.get(wire.ROLLOUT, "")
     if not rollout:
         raise HTTPException(400, f"the header {wire.ROLLOUT} must name the rollout")
@@ -218,6 +225,7 @@ def _rollout(request: Request) -> str:
 
 
 async def _body(request: Request) -> Mapping[str, Any]:
+    """Return the request's body as a JSON object, or raise HTTP 400."""
     try:
         body = await request.json()
     except ValueError:
@@ -228,6 +236,7 @@ async def _body(request: Request) -> Mapping[str, Any]:
 
 
 async def _refusal(_: Request, error: Exception) -> JSONResponse:
+    """Convert an HTTPException to a JSON error response."""
     assert isinstance(error, HTTPException)
     body = {"error": {"code": CODES[error.status_code], "detail": error.detail}}
     return JSONResponse(body, status_code=error.status_code)

@@ -35,17 +35,21 @@ class FrozenLake(Env):
     waits_for_sink = True
 
     def servers(self, life: int) -> dict[str, Kind]:
+        """Return each server's kind by name, for start number `life` of the job."""
         onto = self.options.restore_onto
         return gym_servers(onto if onto and life % 2 else self.options.servers)
 
     def prompt(self, seed: int) -> dict[str, Any]:
+        """Return the task of the prompt group with this seed."""
         return {"seed": seed} | ({"turns": self.turns(seed)} if self.options.turns else {})
 
     def turns(self, seed: int) -> int:
+        """Return the number of turns of a rollout with this seed."""
         if (longest := self.options.turns) is None:
             return turns_of(seed)
         # Every other group is half as long, so that training starts while other groups still run.
         return longest if seed // GENERATIONS % 2 else (longest + 1) // 2
 
     def server(self, spec: Deployment, name: str) -> Start:
+        """Return how to start the process of the named server."""
         return Start("quiesce.demo.servers", [str(spec.places.spec), name])

@@ -41,6 +41,7 @@ def private_home(folder: Path) -> dict[str, str]:
 
 
 def start(folder: Path) -> None:
+    """Start a local Ray cluster that keeps its files in `folder`."""
     import ray
 
     os.environ.update(private_home(folder))

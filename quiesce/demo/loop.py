@@ -51,6 +51,7 @@ async def play(task: dict[str, Any], http: httpx.AsyncClient) -> dict[str, Any]:
 
 
 async def _ask(http: httpx.AsyncClient, board: str, moves: list[str], sample: int) -> str:
+    """Request the next move from the model. `sample` varies the seed between siblings."""
     moved = ", ".join(moves[-REMEMBERED:]) or "not yet"
     body = {
         "messages": [
@@ -71,6 +72,7 @@ async def _ask(http: httpx.AsyncClient, board: str, moves: list[str], sample: in
 
 
 def _move(content: str) -> str:
+    """Parse the move in the model's reply, or return FALLBACK if it has no valid one."""
     try:
         action = json.loads(content)["action"]
     except (ValueError, TypeError, KeyError):
@@ -79,6 +81,7 @@ def _move(content: str) -> str:
 
 
 async def _post(http: httpx.AsyncClient, url: str, body: dict[str, Any]) -> dict[str, Any]:
+    """POST JSON and return the JSON response. Raises for an error status."""
     reply = await http.post(url, json=body)
     reply.raise_for_status()
     answer: dict[str, Any] = reply.json()

@@ -26,6 +26,7 @@ MAX_TURNS = 20  # per FrozenLake rollout
 
 
 def _whole_groups(_: object, attribute: Attribute[int], value: int) -> None:
+    """Reject a number of rollouts that is not a positive multiple of the group size."""
     if value < GENERATIONS or value % GENERATIONS:
         raise ValueError(
             f"--{attribute.name} must be a multiple of {GENERATIONS} (a prompt group has "
@@ -34,6 +35,7 @@ def _whole_groups(_: object, attribute: Attribute[int], value: int) -> None:
 
 
 def _counts(options: Options, attribute: Attribute[Any], value: str | None) -> None:
+    """Reject a value of --servers or --restore-onto that is not like `2x3` or `2x3x2`."""
     if value is None:
         return
     flag, number = f"--{attribute.name.replace('_', '-')}", "[1-9][0-9]?"
@@ -50,6 +52,8 @@ def _counts(options: Options, attribute: Attribute[Any], value: str | None) -> N
 
 
 def _no_less_than(least: float) -> Callable[[object, Attribute[Any], float], None]:
+    """Return an attrs validator that requires a finite number of at least `least`."""
+
     def check(_: object, attribute: Attribute[Any], value: float) -> None:
         if not math.isfinite(value) or value < least:
             option = attribute.name.replace("_", "-")
@@ -66,6 +70,7 @@ def _default(usual: Any, *, llm: Any = None, programs: Any = None) -> Any:
     """
 
     def choose(options: Options) -> Any:
+        """Return the default for the chosen environment and policy."""
         if options.env == PROGRAMS and programs:
             return programs
         return llm if llm and (options.policy, options.env) == ("llm", "frozenlake") else usual
@@ -122,6 +127,7 @@ class Options:
             raise ValueError(f"--rewind goes back after kill {REWIND_LIFE}: give --crashes as many")
 
     def _check_lose(self) -> None:
+        """Raise ValueError if --lose is invalid or conflicts with another option."""
         if self.lose not in (*LOSSES, ALL):
             raise ValueError(f"--lose must be {', '.join(LOSSES)} or {ALL}, not {self.lose!r}")
         if self.env != "frozenlake":
@@ -133,6 +139,7 @@ class Options:
             )
 
     def _check_programs(self) -> None:
+        """Raise ValueError if an option conflicts with `--env programs`."""
         if self.gym_python is not None or self.model_server != "vllm_model":
             raise ValueError(f"--gym-python and --model-server are for --env {NEMO_GYM}")
         if self.sabotage == "double_effect" and not self.crashes:
@@ -154,6 +161,7 @@ class Options:
 
     @property
     def groups(self) -> int:
+        """The number of prompt groups."""
         return self.rollouts // GENERATIONS
 
     @property

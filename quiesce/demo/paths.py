@@ -25,10 +25,11 @@ class Places:
         self.scratch = folder / f"scratch-{hashlib.sha256(bytes(folder)).hexdigest()[:12]}"
 
     def make(self) -> None:
+        """Create the demo's folders and an empty effect log, unless they exist."""
         for path in (self.snapshots, self.logs, self.anchors):
             path.mkdir(parents=True, exist_ok=True)
         self.effects.touch()
 
     def started(self, life: int) -> Path:
-        """Return the file that the trainer creates once it has restored in this start."""
+        """Return the file that the trainer creates after restoring in start number `life`."""
         return self.folder / f"started-{life}"

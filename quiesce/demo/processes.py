@@ -85,6 +85,7 @@ class Group:
         return {name: code for name, code in codes.items() if code is not None}
 
     def send(self, name: str, number: signal.Signals) -> None:
+        """Send a signal to the named process."""
         self.processes[name].send_signal(number)
 
     def kill_one(self, name: str) -> None:
@@ -99,6 +100,7 @@ class Group:
             return self._kill()
 
     def _kill(self) -> int:
+        """SIGKILL the group's processes and their children, and return how many there were."""
         killed: set[int] = set()
         deadline = time.monotonic() + 20.0
         while (pids := marked(self.mark) | self._forked()) and time.monotonic() < deadline:
@@ -122,6 +124,7 @@ class Group:
         return {process.pid for process in here if process.poll() is None}
 
     def _log(self, name: str) -> Path:
+        """Return the path of the named process's log file."""
         return self._logs / f"{name.replace('/', '-')}.log"
 
     def tail(self, name: str, lines: int = 15) -> str:
@@ -140,6 +143,7 @@ def end_once() -> None:
     """
 
     def end(number: int, _: object) -> None:
+        """Ignore further termination signals, and raise KeyboardInterrupt or SystemExit."""
         for each in ENDS:
             signal.signal(each, signal.SIG_IGN)
         raise KeyboardInterrupt if number == signal.SIGINT else SystemExit(128 + number)

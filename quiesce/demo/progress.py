@@ -44,10 +44,12 @@ class Progress:
 
     @property
     def saved(self) -> list[Snapshot]:
+        """The saves that succeeded."""
         return [snapshot for snapshot in self.snapshots if snapshot.outcome == "saved"]
 
     @property
     def status(self) -> str:
+        """A short line that says how many turns have been played."""
         played = f"{len(self.played)} of {max(self.turns, len(self.played))} turns played"
         return f"{played}, processes are starting" if self.starting else played
 
@@ -98,6 +100,7 @@ class Progress:
         return dict(Counter(rollout.state for rollout in self.rollouts.values()))
 
     def _snapshot(self, event: Mapping[str, Any]) -> str:
+        """Record the outcome of a save, and return a line that describes it."""
         outcome, snapshot = event["outcome"], event.get("snapshot", "")
         made = Snapshot(outcome, snapshot, event.get("pause_s", 0.0), event.get("phases", {}))
         self.snapshots.append(made)
@@ -107,6 +110,7 @@ class Progress:
         return f"snapshot {outcome}: {why}"
 
     def _process(self, name: str, did: str, took_s: float | None) -> str:
+        """Record that a process started, exited or was killed, and return a line about it."""
         if (name, did) == ("everything", "started"):
             self.starting = False
         if did == "killed":

@@ -76,6 +76,7 @@ class TrainPump:
         return min(self.groups_per_step, self.rl.open_groups)
 
     async def _train(self, step: int) -> None:
+        """Pretend to train on the step's rows, and commit the step by writing its checkpoint."""
         rows = await self.rl.rows(step)
         body = learn(step, rows, self.anchor)
         if self._notes_chains:
@@ -83,6 +84,7 @@ class TrainPump:
                 body["rows"][rollout_id]["chained"] = chained(row)
 
         async def write_anchor() -> None:
+            """Write the checkpoint in a thread, and wait for it even if cancelled."""
             writing = asyncio.ensure_future(asyncio.to_thread(self.anchors.write, step, body))
             try:
                 self.anchor = await asyncio.shield(writing)

@@ -60,6 +60,7 @@ class Display:
             self._live.update(frame, refresh=True)
 
     def print(self, lines: Iterable[str]) -> None:
+        """Print the lines with control characters escaped."""
         lines = [plain(line) for line in lines]
         if lines:
             self.console.print(Text("\n".join(lines)), soft_wrap=True)
@@ -109,6 +110,7 @@ def tables(
 
 
 def per_rollout(progress: Progress, rows: Mapping[str, Mapping[str, int]]) -> Table:
+    """Tabulate each rollout's run number, turns and row counts."""
     kinds = _kinds(rows)
     table = Table("rollout", title="Rows of each rollout")
     for name in ("run", "turns", *(f"{kind} rows" for kind in kinds)):
@@ -121,6 +123,7 @@ def per_rollout(progress: Progress, rows: Mapping[str, Mapping[str, int]]) -> Ta
 
 
 def totals(figures: Figures, rows: Mapping[str, Mapping[str, int]]) -> Table:
+    """Tabulate the audit's totals, and the total number of rows of each kind."""
     sums = {k: sum(row.get(k, 0) for row in rows.values()) for k in _kinds(rows)}
     counts = {
         "rollouts finished": figures.rollouts,
@@ -169,6 +172,7 @@ def _short(snapshot: str) -> str:
 
 
 def _milliseconds(seconds: float) -> str:
+    """Format a duration as whole milliseconds, without a unit."""
     return f"{seconds * 1000:.0f}"
 
 
@@ -185,10 +189,12 @@ def start_up(progress: Progress) -> Table:
 
 
 def _kinds(rows: Mapping[str, Mapping[str, int]]) -> list[str]:
+    """Return the sorted kinds of row that are counted for any rollout."""
     return sorted({kind for counted in rows.values() for kind in counted})
 
 
 def _cell(rollout: Rollout) -> Text:
+    """Render a rollout's name, run and turn as a grid cell, coloured by its state."""
     run = f"-a{rollout.run}" if rollout.run else ""
     text = f"{rollout.name}{run} {rollout.turn:>2}".ljust(CELL_WIDTH - 1)
     return Text(text, style=STYLES.get(rollout.state, ""))

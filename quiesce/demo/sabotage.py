@@ -104,6 +104,7 @@ def double_effect(app: ASGIApp) -> ASGIApp:
     from starlette.requests import Request
 
     async def twice(scope: Scope, receive: Receive, send: Send) -> None:
+        """Pass requests to the app, and send the first /step request to it twice."""
         nonlocal doubled
         if doubled or scope["type"] != "http" or scope["path"] != "/step":
             return await app(scope, receive, send)
@@ -116,6 +117,8 @@ def double_effect(app: ASGIApp) -> ASGIApp:
 
 
 def _again(body: bytes) -> Receive:
+    """Return an ASGI `receive` function that delivers this request body."""
+
     async def receive() -> Message:
         return {"type": "http.request", "body": body, "more_body": False}
 
@@ -127,6 +130,7 @@ async def _nowhere(_: Message) -> None:
 
 
 def _first(found: list[T], what: str) -> T:
+    """Return the first item, or raise LookupError saying that there is no `what` yet."""
     if not found:
         raise LookupError(f"nothing to break: there is no {what} yet")
     return found[0]

@@ -56,10 +56,12 @@ class Scripted:
         )
 
     async def _complete(self, request: Request) -> JSONResponse:
+        """Handle POST /v1/chat/completions."""
         body = await request.json()
         return JSONResponse(completion(await self._generate(body, body["messages"])))
 
     async def _respond(self, request: Request) -> JSONResponse:
+        """Handle POST /v1/responses, and reply without logprobs."""
         body = await request.json()
         reply = responses.reply(await self._generate(body, body["input"]))
         for item in reply["output"]:
@@ -69,6 +71,7 @@ class Scripted:
         return JSONResponse(reply)
 
     async def _generate(self, body: Body, conversation: Sequence[Body]) -> Generation:
+        """Count the call, and return the scripted output after the configured delay."""
         if "response_format" in body:
             schema = body["response_format"]["json_schema"]["schema"]["properties"]
             drawn = self.draw(body, {name: given["enum"] for name, given in schema.items()})
@@ -87,18 +90,22 @@ class Scripted:
         return json.dumps({name: values[byte % len(values)] for (name, values), byte in picks})
 
     async def _tokenize(self, request: Request) -> JSONResponse:
+        """Handle POST /tokenize, which returns made-up token ids for the messages."""
         messages = (await request.json())["messages"]
         text = json.dumps([[message.get(name) for name in _RENDERED] for message in messages])
         return JSONResponse({"tokens": Generation(0, "", text).ids})
 
     async def _count(self, _: Request) -> JSONResponse:
+        """Handle GET /calls, which returns the number of model calls so far."""
         return JSONResponse({"calls": self.calls})
 
     async def _health(self, _: Request) -> JSONResponse:
+        """Handle GET /health, which always reports "ok"."""
         return JSONResponse({"status": "ok"})
 
 
 def generation_after(conversation: Sequence[Body], said: ToolCall | str) -> Generation:
+    """Wrap a text or tool call as model output, numbered by a checksum of the conversation."""
     number = zlib.crc32(json.dumps(conversation).encode())
     if isinstance(said, str):
         return Generation(number, "scripted", said)
@@ -106,6 +113,7 @@ def generation_after(conversation: Sequence[Body], said: ToolCall | str) -> Gene
 
 
 def completion(generation: Generation) -> dict[str, Any]:
+    """Build a chat completion whose logprobs name tokens as `token_id:N`, as vLLM can."""
     reply = chat.reply(generation)
     tokens = reply["choices"][0]["logprobs"]["content"]
     for token, number in zip(tokens, generation.ids, strict=True):
@@ -129,10 +137,12 @@ def answer(conversation: Sequence[Body]) -> ToolCall | str:
 
 
 def _is_result(message: Body) -> bool:
+    """Return whether a message is the result of a tool call."""
     return message.get("type") == "function_call_output" or message.get("role") == "tool"
 
 
 def _text(message: Body) -> str:
+    """Return a message's text, whether its content is a string or a list of parts."""
     content = message.get("content")
     if isinstance(content, str):
         return content
@@ -140,6 +150,7 @@ def _text(message: Body) -> str:
 
 
 def main(arguments: list[str] | None = None) -> None:
+    """Serve the scripted model on 127.0.0.1, at the port that the arguments give."""
     from quiesce.participants.gym.servers.serve import serve
 
     parser = argparse.ArgumentParser(prog="python -m quiesce.demo.scripted", description=__doc__)

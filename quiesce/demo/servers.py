@@ -30,6 +30,7 @@ TOKEN = "QUIESCE_TOKEN"  # the variable that gives stock servers the token for t
 
 
 def agent(spec: Spec, name: str) -> ASGIApp:
+    """Build the app of the named agent server, or of a program server for coding agents."""
     if spec.options.env == PROGRAMS:
         from quiesce.demo.programs import server
 
@@ -43,6 +44,7 @@ def agent(spec: Spec, name: str) -> ASGIApp:
 
 
 def policy(spec: Spec, name: str) -> ASGIApp:
+    """Wait until the trainer's data plane is up, then build the named policy server's app."""
     from quiesce.participants.gym.servers.policy.server import PolicyServer
 
     # The import takes seconds, so do it while Ray starts.
@@ -64,6 +66,7 @@ class Counted(Connections):
         self._log = EventLog(log, shared=True)
 
     async def handle_async_request(self, request: httpx.Request) -> httpx.Response:
+        """Log the request and send it. An error response is logged so that it does not count."""
         self._log.write("asked", counts=1)
         response = await super().handle_async_request(request)
         if response.is_error:
@@ -72,6 +75,7 @@ class Counted(Connections):
 
 
 def resource(spec: Spec, name: str) -> ASGIApp:
+    """Build the app of the named FrozenLake tool server."""
     from quiesce.demo.frozenlake import Lake
     from quiesce.demo.sabotage import double_effect
     from quiesce.participants.gym.servers.resource.server import ResourceServer

@@ -41,10 +41,12 @@ class Spec:
 
     @property
     def places(self) -> Places:
+        """The paths of the demo's files."""
         return Places(Path(self.folder))
 
     @property
     def env(self) -> Env:
+        """The demo environment that --env selects."""
         return env_of(self.options)
 
     @property
@@ -53,10 +55,12 @@ class Spec:
         return self.env.servers(self.life)
 
     def url(self, name: str) -> str:
+        """Return the local URL of the named server."""
         return f"http://127.0.0.1:{self.ports[name]}"
 
     @property
     def seeds(self) -> list[int]:
+        """One seed per prompt group."""
         return self.options.seeds
 
     @property
@@ -66,6 +70,7 @@ class Spec:
 
     @property
     def rollouts(self) -> list[str]:
+        """The ids of all rollouts that the demo plays."""
         return [f"p{p}_g{g}" for p in range(self.options.groups) for g in range(GENERATIONS)]
 
     @property
@@ -74,6 +79,7 @@ class Spec:
         return GENERATIONS * sum(map(self.env.turns, self.seeds))
 
     def write(self, path: Path) -> None:
+        """Write the settings to a JSON file atomically."""
         write_whole(path, json.dumps(write(self)))
 
     @classmethod
@@ -82,6 +88,7 @@ class Spec:
 
 
 def env_of(options: Options) -> Env:
+    """Return the demo environment that --env selects."""
     if options.env == PROGRAMS:
         return Programs(options)
     return NemoGym.of(options) if options.env.startswith(NEMO_GYM) else FrozenLake(options)

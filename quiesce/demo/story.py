@@ -73,6 +73,7 @@ class Story:
         return lines
 
     def _findings(self, audit: Audit) -> list[str]:
+        """Return the lines that summarize a passed audit."""
         figures = audit.figures
         return [
             f"Audit: {figures.rollouts} rollouts finished once each, and no training row is lost "
@@ -83,12 +84,14 @@ class Story:
         ]
 
     def _cost(self, audit: Audit) -> list[str]:
+        """Return the line that compares the turns lost to kills with the cost of starting over."""
         return [
             f"  The kills cost {count(audit.figures.turns_redone, 'turn')}. Starting over would "
             f"have cost {audit.figures.turns_redone_from_prompt}."
         ]
 
     def _lines(self, event: Mapping[str, Any]) -> list[str]:
+        """Return the lines to print for an event, which are none for a minor one."""
         match event:
             case {"event": "starting", "life": life}:
                 self._started_at = self._clock()
@@ -118,10 +121,12 @@ class Story:
         return []
 
     def _opening(self) -> list[str]:
+        """Return the demo's first lines, which say what it plays and what it starts."""
         plane = ", Ray and TransferQueue" if self._on_ray else " and an in-memory data plane"
         return [self._headline(), f"Starting a trainer, {self.servers}{plane}."]
 
     def _headline(self) -> str:
+        """Return the opening sentence, which says what the demo plays."""
         options = self._options
         player = "A small LLM" if options.policy == "llm" else "A scripted policy"
         game = options.env if options.env.startswith(NEMO_GYM) else "FrozenLake"
@@ -138,4 +143,5 @@ class Story:
 
 
 def count(number: int, noun: str) -> str:
+    """Format a count with its noun, such as "1 turn" or "3 turns"."""
     return f"{number} {noun}{'' if number == 1 else 's'}"

@@ -121,6 +121,7 @@ class Supervisor:
         self._sabotage(sabotage.flip_bit)
 
     def _until_the_end(self) -> None:
+        """Wait for the trainer to exit, and record which servers wrote the last snapshot."""
         self.until(lambda: "trainer" in self.mortal.exited(), "the rollouts to finish")
         self._say("process", process="trainer", did="exited")
         self._look_who_saved()
@@ -185,6 +186,7 @@ class Supervisor:
             self.mortal.start(name, start.module, *start.arguments, env=env, python=start.python)
 
     def start_model(self) -> None:
+        """Start the model server, which outlives the kills, and wait until it is healthy."""
         begun, start = time.monotonic(), self.spec.env.model(self.spec)
         self.spec.write(self.places.spec)
         self._lasting.start("model", start.module, *start.arguments, env=self._env)
@@ -192,7 +194,7 @@ class Supervisor:
         self._say("process", process="model", did="started", took_s=time.monotonic() - begun)
 
     def _ripe(self, life: int) -> bool:
-        """Return whether this start has saved a snapshot and played its share of the turns."""
+        """Return whether to kill now: this start has saved, and played its share of turns."""
         if "trainer" in self.mortal.exited():
             return True  # If rollouts are missing, that share may never be reached.
         if self.saved() <= self._saved_at_start:
@@ -202,9 +204,11 @@ class Supervisor:
         return self._played(KILLS_WITHIN * (life + 1) / (self.options.crashes + 1))
 
     def _played(self, share: float) -> bool:
+        """Return whether at least this fraction of all turns has been played."""
         return len(self.display.progress.played) >= share * self.spec.turns
 
     def saved(self) -> int:
+        """Return the number of snapshots saved so far."""
         return len(self.display.progress.saved)
 
     # -- waiting and reporting -----------------------------------------------------------------
@@ -238,6 +242,7 @@ class Supervisor:
         self.display.show(events)
 
     def _say(self, event: str, **data: Any) -> None:
+        """Display an event of the named kind, with `data` as its fields."""
         self.display.show([{"event": event, **data}])
 
     # -- the end -------------------------------------------------------------------------------
@@ -278,12 +283,14 @@ class Supervisor:
         )
 
     def _sabotage(self, damage: Callable[[Path], Path]) -> None:
+        """Apply `damage` to the snapshot folder if --sabotage names that function."""
         name = damage.__name__
         if name == self.options.sabotage:
             self._say("note", text=sabotage.told(name, damage(self.places.snapshots)))
 
 
 def _environment() -> dict[str, str]:
+    """Return the environment variables to add for the demo's child processes."""
     env = local_ray.environment() | {"PYTHONUNBUFFERED": "1"}
     if Path.cwd() != Path(__file__).parents[2]:
         # Otherwise `python -m` would import the user's ./random.py or ./quiesce.
@@ -298,6 +305,7 @@ def _last_error(log: str) -> str:
 
 
 def _listens(port: int) -> bool:
+    """Return whether the local server on this port answers /health with status 200."""
     import httpx
 
     try:
@@ -314,6 +322,7 @@ def _turn(effect: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _phase(status: Path) -> str:
+    """Return the engine's state from its status file, or "starting" if that is unreadable."""
     try:
         now = json.loads(status.read_text(encoding="utf-8"))["now"]
     except (OSError, ValueError, KeyError):

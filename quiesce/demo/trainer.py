@@ -113,6 +113,7 @@ class Trainer:
         await self.engine.close()
 
     async def _restore(self) -> Restored:
+        """Restore a snapshot if there is one, load its checkpoint, and report the result."""
         begun = time.monotonic()
         restored = await self.engine.restore(snapshot=self._chosen(), if_none="start")
         self.train.load(restored.anchor or BOOTSTRAP)
@@ -177,6 +178,7 @@ class Trainer:
             await heard.wait()
 
     def _tell_state(self, rollout: str, run: int, state: str) -> None:
+        """Write an event that says that a rollout's run has entered this state."""
         self.events.write("rollout", rollout=rollout, run=run, state=state)
 
     # -- the end -------------------------------------------------------------------------------
@@ -194,9 +196,11 @@ class Trainer:
         write_whole(self.spec.places.evidence, json.dumps(found))
 
     def _steps(self) -> dict[int, dict[str, Any]]:
+        """Return the rows that each checkpointed step trained on, by step."""
         return {step: self.anchors.read(step)["rows"] for step in self.anchors.steps()}
 
     async def _sabotage(self) -> None:
+        """Delete a training row or add a stray one, if --sabotage says so."""
         for damage in (sabotage.drop_row, sabotage.stray_row):
             if damage.__name__ == self.spec.options.sabotage:
                 text = sabotage.told(damage.__name__, await damage(self.plane))
@@ -207,6 +211,7 @@ SHOWN = {"sealed": "finished", "claimed": "finished", "trained": "trained", "dro
 
 
 def _config(options: Options) -> dict[str, Any]:
+    """Return the engine's configuration for these demo options."""
     return {
         "snapshot_attempt_interval_s": options.interval_s,
         "prepare_timeout_s": 60.0,
@@ -219,10 +224,12 @@ def _config(options: Options) -> dict[str, Any]:
 
 
 def _servers(spec: Spec) -> list[GymServer]:
+    """Return the kind, name and URL of each Gym server in this start of the job."""
     return [GymServer(kind, name, spec.url(name)) for name, kind in spec.servers.items()]
 
 
 def _of_the_actor(spec: Spec) -> dict[str, Any]:
+    """Return the keyword arguments for the `NemoGymActor`."""
     sooner = {"lost_after_s": LOST_AFTER_S} if spec.options.lose else {}
     return {"run_token": spec.run_token, **sooner}
 
@@ -263,6 +270,7 @@ async def memory(spec: Spec) -> AsyncIterator[Plane]:
 
 
 async def main(path: Path) -> None:
+    """Start the data plane and run the trainer, configured by the spec file at `path`."""
     spec = Spec.load(path)
     places = spec.places
     events = EventLog(places.events)

@@ -50,14 +50,17 @@ class NemoGym(Env):
         return cls(STOCK[name], bool(more), options.model_server, python)
 
     def servers(self, _: int) -> dict[str, Kind]:
+        """Return each server's kind by name, which is the same in every start of the job."""
         first: dict[str, Kind] = {"tools": "resource", "agent": "agent"}
         second: dict[str, Kind] = {"tools-2": "resource", "agent-2": "agent"} if self.mixed else {}
         return {**first, **second, "policy": "policy"}
 
     def prompt(self, seed: int) -> dict[str, Any]:
+        """Return the task of the prompt group with this seed."""
         return self.stock.task(seed)
 
     def turns(self, seed: int) -> int:
+        """Return roughly how many turns a rollout with this seed takes."""
         return self.stock.turns(seed)
 
     def server(self, spec: Deployment, name: str) -> Start:
@@ -94,6 +97,7 @@ class NemoGym(Env):
         return whole
 
     def _settings(self, spec: Deployment, name: str) -> dict[str, Any]:
+        """Return the NeMo Gym settings that are specific to the named server."""
         url = f"{spec.url('upstream')}/v1"
         match spec.servers[name], self.model_server:
             case "policy", "openai_model":

@@ -25,6 +25,7 @@ from quiesce.participants.gym.servers.nemo.known import RESTART_ONLY
 
 
 def main(arguments: list[str] | None = None) -> None:
+    """Serve the stock NeMo Gym server that the arguments name, with checkpointing added."""
     parser = argparse.ArgumentParser(
         prog="python -m quiesce.demo.nemo.server",
         description=__doc__,
@@ -55,6 +56,7 @@ def witnessed(stock: type[Any], effects: Path) -> type[Any]:
         marks: dict[str, Mark] = Field(default_factory=dict)
 
         def setup_webserver(self) -> Any:
+            """Build the stock app, and add the middleware that logs its tool effects."""
             app = super().setup_webserver()
             app.add_middleware(Witness, log=EffectLog(effects), marks=self.marks)
             return app

@@ -36,20 +36,24 @@ class Stock:
 
 
 def turns_of(seed: int) -> int:
+    """Return a number of turns from MIN_TURNS to MAX_TURNS that depends only on the seed."""
     digest = hashlib.sha256(f"turns {seed}".encode()).digest()
     return MIN_TURNS + digest[0] % (MAX_TURNS - MIN_TURNS + 1)
 
 
 def _task(said: str, **more: Any) -> Task:
+    """Build a NeMo Gym task with the user message `said` and the extra fields `more`."""
     asked = [{"role": "user", "content": said}]
     return {"responses_create_params": {"input": asked}, **more}
 
 
 def _calls(calls: list[tuple[str, dict[str, Any]]]) -> str:
+    """Return a prompt that tells the model to make these tool calls in order."""
     return f"Make these calls, one after the other, and say that you are done:\n{json.dumps(calls)}"
 
 
 def counter(seed: int) -> Task:
+    """Build a task that increments a counter several times, to a known total."""
     counts = [1 + (seed + turn) % 7 for turn in range(turns_of(seed))]
     calls = [("increment_counter", {"count": count}) for count in counts]
     return _task(_calls(calls), initial_count=seed, expected_count=seed + sum(counts))
@@ -72,11 +76,13 @@ def workplace(seed: int) -> Task:
 
 
 def conversation(seed: int) -> Task:
+    """Build a multi-turn chat task whose expected answer is the seed."""
     follow_ups = [f"And then, {turn}?" for turn in range(1, turns_of(seed))]
     return _task(f"What comes next?\n{seed}", follow_ups=follow_ups, expected_answer=str(seed))
 
 
 def cards(_: int) -> Task:
+    """Build the blackjack task, which is the same for every seed."""
     return _task("Deal me in.")
 
 

@@ -31,6 +31,7 @@ class Witness:
         self._app, self._log, self._marks = app, log, marks
 
     async def __call__(self, scope: Any, receive: Any, send: Any) -> None:
+        """Pass a request to the app, and log its effect if it is a rollout's successful POST."""
         if scope["type"] != "http" or scope["method"] != "POST":
             await self._app(scope, receive, send)
             return
@@ -45,6 +46,7 @@ class Witness:
         await response(scope, receive, send)
 
     def _witnessed(self, request: Request, content: bytes) -> bytes:
+        """Log a call's effect, and return the response body, with audit fields on a verdict."""
         path, session = request.scope["path"], request.scope["session"]["session_id"]
         mark = self._marks.get(session, (0, ""))
         if path != "/verify":

@@ -57,6 +57,7 @@ class ProgramEvidence:
 
 
 def audit(evidence: Evidence, more: ProgramEvidence) -> Audit:
+    """Run the common checks and those for coding agents, and return the combined result."""
     common = of_all.audit(evidence)
     # Skip rollouts whose row is missing, which the common audit has already reported.
     finished = [finish for finish in evidence.finished if finish.token]

@@ -32,6 +32,7 @@ class Coder(Scripted):
         self._log = log
 
     async def _complete(self, request: Request) -> JSONResponse:
+        """Log a chat request, and reply with the next repair command or a final message."""
         body = await request.json()
         messages, (rollout, _, life) = body["messages"], body["user"].partition("@")
         [repository] = [one for one in REPOSITORIES.values() if one.task == messages[1]["content"]]
@@ -46,12 +47,14 @@ class Coder(Scripted):
 
 
 def _ids(message: Body) -> list[int]:
+    """Return the scripted token ids of a chat message, including its tool calls."""
     functions = [call["function"] for call in message.get("tool_calls", ())]
     calls = [ToolCall(one["name"], **json.loads(one["arguments"])) for one in functions]
     return Generation(0, "", message["content"] or "", calls).ids
 
 
 def main(path: str) -> None:
+    """Serve the scripted coding model, configured by the spec file at `path`."""
     spec = Spec.load(Path(path))
     coder = Coder(EventLog(spec.places.calls), spec.options.seed, delay_s=spec.options.delay_s)
     serve(coder.app, "127.0.0.1", spec.ports["upstream"])

@@ -32,9 +32,11 @@ class Repository:
 
     @property
     def task(self) -> str:
+        """The instruction that the coding agent gets."""
         return f"The tests of {self.name}.py fail. Fix it, and note each fix in CHANGES.md."
 
     def write(self, folder: Path) -> None:
+        """Write the buggy module, its tests and an empty change log to `folder`."""
         names = ", ".join(bug.function for bug in self.bugs)
         tests = f"import unittest\n\nfrom {self.name} import {names}\n\n\n"
         tests += "class Tests(unittest.TestCase):\n"

@@ -21,6 +21,7 @@ ENV = {
 
 
 def sandbox(places: Places, ports: Iterable[int] = ()) -> OverlaySandbox:
+    """Return the provider of sandboxes that start from a task's repository and reach `ports`."""
     return OverlaySandbox(
         lambda task: places.repositories / task["repository"],
         read_only=INSIDE,
@@ -49,6 +50,7 @@ async def try_out(places: Places) -> None:
 
 
 def folders(places: Places) -> list[str]:
+    """Return the paths of the sandbox folders that still exist."""
     return sorted(str(path) for path in places.scratch.glob("*/*"))
 
 

@@ -30,6 +30,7 @@ LINE_BYTES = 256
 
 
 def agent(spec: Spec, name: str) -> ASGIApp:
+    """Build the program server's app, and start the listener that logs its agents' commands."""
     witness = Witness(spec)
     threading.Thread(target=witness.serve_forever, daemon=True).start()
     port = witness.server_address[1]
@@ -72,6 +73,7 @@ class Witnessed(ProgramServer):
     witness: Witness
 
     def _new_run(self, request: wire.RunRequest, saved: SavedRun | None) -> ProgramRun:
+        """Register a rollout's new run with the command listener, then create it as usual."""
         self.witness.begins(request, saved)
         return super()._new_run(request, saved)
 
@@ -92,6 +94,7 @@ class Witness(socketserver.ThreadingTCPServer):
         self._runs: dict[str, dict[str, str]] = {}
 
     def begins(self, request: wire.RunRequest, saved: SavedRun | None) -> None:
+        """Register a rollout's new run, and log how many saved calls and commands it has."""
         rollout, run = request.rollout_id, f"{self._life}.{request.attempt_index}"
         lineage = str(request.lineage)
         self._runs[rollout] = {wire.ROLLOUT: rollout, wire.RUN: run, wire.LINEAGE: lineage}
@@ -112,5 +115,6 @@ class _Report(socketserver.StreamRequestHandler):
     server: Witness
 
     def handle(self) -> None:
+        """Log the command that a sandbox reports, and reply with the new effect token."""
         if words := self.rfile.readline(LINE_BYTES).decode().split():
             self.wfile.write(self.server.ran(*words).encode())

@@ -16,12 +16,14 @@ class ProgramStory(Story):
     _calls_kept = 0
 
     def _headline(self) -> str:
+        """Return the opening sentence, which says what the demo plays."""
         return (
             f"{self._options.rollouts} coding agents repair small repositories, each in its own "
             "sandbox. Their policy is scripted."
         )
 
     def _lines(self, event: Mapping[str, Any]) -> list[str]:
+        """Return the lines to print for an event, including one resumed agent per restore."""
         if event["event"] != "resumed":
             return super()._lines(event)
         calls, commands = event["calls"], event["commands"]
@@ -36,9 +38,11 @@ class ProgramStory(Story):
         ]
 
     def _example(self, name: str, run: int, turn: int) -> list[str]:  # noqa: ARG002
+        """Return no lines, because `_lines` reports a resumed agent instead."""
         return []
 
     def _findings(self, audit: Audit) -> list[str]:
+        """Return the lines that summarize a passed audit of coding agents."""
         figures = audit.figures
         return [
             f"Audit: all {figures.rollouts} agents ended with their tests green, and no training "
@@ -51,6 +55,7 @@ class ProgramStory(Story):
         ]
 
     def _cost(self, audit: Audit) -> list[str]:
+        """Return the lines of a table of repeated model calls, by kill and rollout."""
         redone = audit.calls_redone
         total = sum(map(sum, redone.values()))
         names = sorted(redone, key=lambda name: -sum(redone[name]))[:SHOWN]

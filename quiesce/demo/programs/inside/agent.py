@@ -26,6 +26,7 @@ SHELL = {
 
 
 def ask(body: dict[str, Any]) -> dict[str, Any]:
+    """Send a chat completion request, and return the model's message."""
     request = urllib.request.Request(
         f"{os.environ['OPENAI_BASE_URL']}/chat/completions",
         json.dumps(body).encode(),
@@ -40,6 +41,7 @@ def ask(body: dict[str, Any]) -> dict[str, Any]:
 
 
 def run(script: str, turn: int) -> str:
+    """Run a shell script with AGENT_TURN set, and return its output and exit code as text."""
     done = subprocess.run(
         ["sh", "-c", script], env={**os.environ, "AGENT_TURN": str(turn)}, check=False,
         stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT,
@@ -48,6 +50,7 @@ def run(script: str, turn: int) -> str:
 
 
 def main() -> None:
+    """Work on the task by running the model's commands until it requests no more."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("task")
     parser.add_argument("--model", default="policy")

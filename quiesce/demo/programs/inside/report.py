@@ -10,6 +10,7 @@ import sys
 
 
 def main(port: str, rollout: str, path: str) -> None:
+    """Report this command and the token in `path` to `port`, and store the new token there."""
     with open(path, "a+b") as file, socket.socket() as witness:
         file.seek(0)
         witness.connect(("127.0.0.1", int(port)))
