@@ -58,12 +58,14 @@ def with_training_row(found: StoredHistory, row: Row) -> StoredHistory:
 
 
 def _result(row: Row) -> Any:
+    """Return the result stored in a training row, or else only its reward, or else None."""
     with contextlib.suppress(KeyError, TypeError, ValueError):
         return json.loads(row["result"])
     return {"reward": row["reward"]} if "reward" in row else None
 
 
 def _records(plane: SavedPart, partition: str) -> Iterator[Record]:
+    """Yield the saved records of one data plane partition, if the snapshot has it."""
     saved = SavedRows(plane, INSPECTED)
     if saved.has(partition):
         yield from saved.records(partition)

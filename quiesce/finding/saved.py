@@ -67,6 +67,7 @@ class _Snapshot:
         self._programs = set[str]()  # agent servers that run programs
 
     def rollouts(self, warn: Warn) -> list[StoredHistory]:
+        """Return the snapshot's rollouts, each merged from all parts that mention it."""
         parts = self._parts
         told = {name: _inspected(name, part) for name, part in parts.items()}
         if "gym" in parts:
@@ -83,6 +84,7 @@ class _Snapshot:
         return [*self._found.values(), *played]
 
     def _add_agents(self, gym: SavedPart) -> None:
+        """Add the running and finished rollouts that the agent servers saved."""
         self._programs = {server.name for server in servers_with(gym, "agent", SAVE_POINTS)}
         for server in servers_with(gym, "agent", "journals"):
             new = partial(self._new, kind=self._kind(server.name))
@@ -101,9 +103,11 @@ class _Snapshot:
                 self._change(name, agent=placement.service_of(server.name))
 
     def _kind(self, server: str) -> Kind:
+        """Return whether the named agent server runs programs or agent loops."""
         return "program" if server in self._programs else "loop"
 
     def _add_entry(self, entry: LedgerEntry, fork: ForkPoint | None) -> None:
+        """Merge in the controller's record of a rollout, adding the rollout if it is new."""
         found = self._found.get(entry.rollout_id)
         if found is None or found.history.run < entry.lineage:  # that history was discarded
             self._row_keys.pop(entry.rollout_id, None)
@@ -127,6 +131,7 @@ class _Snapshot:
         )
 
     def _add_start_overs(self, told: Mapping[str, Mapping[str, Any]], warn: Warn) -> None:
+        """Mark the rollouts that a restore would start over, or that had not started."""
         try:
             predicted = predict_restore(self._manifest, told)
         except SnapshotRejected as error:
@@ -141,6 +146,7 @@ class _Snapshot:
             self._found[name] = evolve(found, state="starts_over", reason=wire.explained(reason))
 
     def _add_rows(self, plane: SavedPart) -> None:
+        """Merge in the rollouts' training rows and per-call token rows from the data plane."""
         for name, row in rows.training_rows(plane):
             if name in self._found:
                 self._found[name] = rows.with_training_row(self._found[name], row)
@@ -161,6 +167,7 @@ class _Snapshot:
                 self._change(name, rows=its)
 
     def _add_sessions(self, gym: SavedPart) -> None:
+        """Attach each saved tool session to its rollout's history."""
         for server in servers_with(gym, "resource", "sessions"):
             for line in sessions_of(server):
                 if found := self._found.get(line["rollout_id"]):
@@ -168,6 +175,7 @@ class _Snapshot:
                     self._change(line["rollout_id"], sessions=sessions)
 
     def _change(self, name: str, **of_history: Any) -> None:
+        """Replace the given fields in the history of the rollout `name`."""
         found = self._found[name]
         self._found[name] = evolve(found, history=evolve(found.history, **of_history))
 
@@ -198,5 +206,6 @@ def _our_parts(manifest: Manifest, root: Path) -> dict[str, SavedPart]:
 
 
 def _inspected(name: str, part: SavedPart) -> Mapping[str, Any]:
+    """Return the result of a snapshot part's `inspect` function, or {} if it has none."""
     inspect = inspection.inspector(name, {entry.path for entry in part.files()})
     return {} if inspect is None else inspect(part)

@@ -76,6 +76,7 @@ class Search:
             self._read_root(str(root), snapshot, key)
 
     def _warn(self, problem: str) -> None:
+        """Report a problem, unless MAX_WARNINGS have already been reported."""
         self._warnings += 1
         if self._warnings <= MAX_WARNINGS:
             self._say(problem)
@@ -83,6 +84,7 @@ class Search:
             self._say("more is skipped, and not named")
 
     def _read_root(self, root: str, snapshot: str | None, key: bytes | None) -> None:
+        """Load a snapshot's rollouts and list the archive files, retrying if it is pruned."""
         for _ in range(TRIES):
             with looked_into(root, key, "newest", snapshot) as where:
                 self._one_snapshot = where.snapshot is not None
@@ -130,6 +132,7 @@ class Search:
         return kept or saved
 
     def newest(self) -> Iterator[StoredHistory]:
+        """Iterate over the newest run of each rollout, skipping those that cannot be loaded."""
         return filter(None, map(self.load, self.runs()))
 
     def one(self, name: str) -> StoredHistory | None:

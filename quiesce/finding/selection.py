@@ -41,10 +41,12 @@ def facts_of(found: StoredHistory) -> dict[str, Any]:
 
 
 def _turns(found: StoredHistory) -> int | None:
+    """Return a rollout's number of turns, or None if it is unknown."""
     return found.turns if found.history.journal == NO_JOURNAL else found.history.turns
 
 
 def _tokens(found: StoredHistory) -> int | None:
+    """Return a rollout's number of generated tokens, or None if it is unknown."""
     if found.tokens is not None or found.history.journal == NO_JOURNAL:
         return found.tokens
     return tokens(found.history)["generated"]
@@ -88,6 +90,7 @@ class Selection:
         return islice(filter(None, map(search.load, chosen)), self.limit)
 
     def _matching(self, runs: Iterable[Run], search: Search) -> Iterator[tuple[Run, StoredHistory]]:
+        """Yield each run that passes all filters, with its loaded history."""
         for run in runs:
             if self.glob is None or any(fnmatchcase(n, self.glob) for n in names_of(run.head)):
                 found = search.load(run, brief=self.text is None)
@@ -95,6 +98,7 @@ class Selection:
                     yield run, found
 
     def _matches(self, found: StoredHistory) -> bool:
+        """Return whether a rollout passes the filters on state, end, numbers and text."""
         if self.states and found.state not in self.states:
             return False
         if self.ends and found.history.end not in self.ends:
@@ -106,6 +110,7 @@ class Selection:
 
 
 def _mentions(found: StoredHistory, text: str) -> bool:
+    """Return whether a rollout's task, result or conversation has this case-folded text."""
     said = conversation(found.history)
     turns = [[turn["messages"], turn["reply"], turn["calls"]] for turn in said["turns"]]
     places = [said["task"], said["result"], said["error"], said["setup"], turns]

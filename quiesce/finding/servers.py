@@ -28,6 +28,7 @@ class Server:
     name: str
 
     def read(self, records: str) -> Iterator[Any]:
+        """Iterate over this server's saved records of one kind, such as "sessions"."""
         return self.gym.records(f"{self.kind}/{self.name}/{records}")
 
 
@@ -46,6 +47,7 @@ def sessions_of(server: Server) -> Iterator[dict[str, Any]]:
     """
 
     def parts() -> Iterator[tuple[str, int, dict[str, Any], LoggedRequests]]:
+        """Yield each saved piece of a session as (rollout id, number, line, requests)."""
         for record in server.read("sessions"):
             line, number, (asked, events) = part_in(record, 2)
             log = line.get("requests")

@@ -107,6 +107,7 @@ class _Check:
     timeout_s: float
 
     async def __call__(self, finished: Finished) -> dict[str, Any]:
+        """Run the check command in the agent's sandbox, and return the reward and both outputs."""
         line = filled(self.command, finished.task, quote=shlex.quote)
         check = await finished.run(["timeout", "-k", "5", str(self.timeout_s), "sh", "-c", line])
         if check.code in NOT_STARTED:
@@ -130,6 +131,7 @@ def loop_of(agent: Callable[..., Any] | str, timeout_s: float | None = None) -> 
     takes_client = _takes_client(function)
 
     async def call(*arguments: Any) -> Any:
+        """Call the agent function, in a thread if it is not async."""
         if inspect.iscoroutinefunction(function):
             return await function(*arguments)
         result = await asyncio.to_thread(function, *arguments)
@@ -137,6 +139,7 @@ def loop_of(agent: Callable[..., Any] | str, timeout_s: float | None = None) -> 
         return await result if inspect.isawaitable(result) else result
 
     async def loop(task: dict[str, Any], http: httpx.AsyncClient) -> Any:
+        """Run the agent on one task within the timeout, and normalize its result."""
         try:
             # This is the rollout's own clock, which stops during pauses and counts across restores.
             async with asyncio.timeout(timeout_s) as limit:
@@ -153,6 +156,7 @@ def loop_of(agent: Callable[..., Any] | str, timeout_s: float | None = None) -> 
 
 
 def _takes_client(function: Any) -> bool:
+    """Return whether the agent takes (task, http). Raises ValueError unless that or (task)."""
     usage = "An agent is a function of (task) or (task, http), a 'module:name', or a CommandAgent"
     if not callable(function):
         raise ValueError(f"{usage}, not {function!r:.80}.")
@@ -168,6 +172,7 @@ def _takes_client(function: Any) -> bool:
 
 
 def _with_reward(result: Any) -> Any:
+    """Wrap a numeric result as `{"reward": ...}`, and turn a boolean reward into a float."""
     if isinstance(result, int | float):
         return {"reward": float(result)}
     if isinstance(result, Mapping) and isinstance(result.get("reward"), bool):

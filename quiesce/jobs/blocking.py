@@ -169,6 +169,7 @@ class BlockingJob:
         self._stack.__exit__(kind, error, traceback)
 
     def _run(self) -> None:
+        """Run the job's event loop in this thread, and record how it ended."""
         try:
             asyncio.run(self._hold())
         except asyncio.CancelledError:
@@ -177,6 +178,7 @@ class BlockingJob:
             self._ended.set_exception(error)
 
     async def _hold(self) -> None:
+        """Enter the async job, signal that it is ready, and keep it open until cancelled."""
         task = asyncio.current_task()
         assert task is not None
         self._task.set_result(task)
@@ -185,6 +187,7 @@ class BlockingJob:
             await asyncio.Future()
 
     def _stop(self) -> None:
+        """Stop the job, wait for it, and raise any error that ended it."""
         task = self._task.result()
         if self._job._running is not None or not self._ready.done():
             with contextlib.suppress(RuntimeError):  # the event loop is closed
@@ -197,6 +200,8 @@ class BlockingJob:
         self._ended.result()
 
     def _read(self, getter: Callable[[], T]) -> T:
+        """Call `getter` in the job's thread, and return its result."""
+
         async def read() -> T:
             return getter()
 
@@ -204,6 +209,7 @@ class BlockingJob:
 
     @contextlib.contextmanager
     def _entered(self, manager: contextlib.AbstractAsyncContextManager[T]) -> Iterator[T]:
+        """Enter an async context manager in the job's thread, and leave it there."""
         value = self.call(manager.__aenter__)
         try:
             yield value
@@ -221,9 +227,11 @@ class _Polled:
         self._signal, self.__name__ = signal, repr(signal)
 
     def __call__(self) -> float | None:
+        """Return the seconds left after the signal, or None if it has not arrived."""
         return self._signal()
 
 
 def _wait_for_one(*futures: Future[Any]) -> None:
+    """Block until any of the futures is done, waking regularly so that signals are handled."""
     while not any(future.done() for future in futures):
         wait(futures, timeout=SIGNALS_EVERY_S, return_when="FIRST_COMPLETED")

@@ -36,6 +36,7 @@ class JobController(RlController):
         super().__init__(*parts, **{"assemble": assemble, **options})
 
     async def load(self, state: Records | None, found: Found | None) -> Loaded:
+        """Restore the saved state, after checking that the same kind of job saved it."""
         if found is not None and self.checkpoint_step is not None:
             found = evolve(found, anchor_step=self.checkpoint_step)
         if state is not None and state.get("loader"):
@@ -45,7 +46,7 @@ class JobController(RlController):
         return await super().load(state, found)
 
     def waiting_groups(self) -> list[str]:
-        """Return the groups that no step has claimed, oldest first."""
+        """Return the groups that no training step has taken yet, oldest first."""
         entries = self.ledger.entries()
         return list(dict.fromkeys(e.group for e in entries if e.unfinished or e.state == "sealed"))
 
@@ -55,10 +56,12 @@ class JobController(RlController):
         return [group for group in groups if len(self.ledger.group(group)) != self.group_size]
 
     def _task(self, prompt: int, generation: object) -> dict[str, Any]:
+        """Return the task of a prompt, with the rollout's position in its group added."""
         return with_generation(self.loader.task(prompt), generation)
 
 
 def _kind_of(loader_state: Mapping[str, Any]) -> str:
+    """Return which API saved this loader state, such as "job.play()", for error messages."""
     return next((kind for key, kind in _KINDS.items() if key in loader_state), "another trainer")
 
 
@@ -74,6 +77,7 @@ class Steps(StepRollouts):
     rl: JobController
 
     async def groups(self, step: int, tasks: Sequence[Task]) -> list[Group]:
+        """Play one step's tasks, and return a group of finished rollouts for each."""
         names = await self._play(step, tasks)
         rows = list(map((await self.rl.packed_rows(step)).__getitem__, names))
         prompts = dict.fromkeys(row["prompt"] for row in rows)

@@ -35,6 +35,7 @@ class HostedApi(httpx.AsyncBaseTransport):
         self._warned = False
 
     async def handle_async_request(self, request: httpx.Request) -> httpx.Response:
+        """Send a request with the API key, and retry rate-limited ones for up to MAX_WAIT_S."""
         self._add_key(request)
         deadline_s, backoff_s = time.monotonic() + MAX_WAIT_S, 1.0
         while True:
@@ -60,6 +61,7 @@ class HostedApi(httpx.AsyncBaseTransport):
         await self._inner.aclose()
 
     def _add_key(self, request: httpx.Request) -> None:
+        """Add the API key in OpenAI's or Anthropic's header, unless the request has its own."""
         if self._api_key is None or _key_of(request) not in ("", NO_KEY):
             return
         if "x-api-key" in request.headers or "anthropic-version" in request.headers:
@@ -69,6 +71,7 @@ class HostedApi(httpx.AsyncBaseTransport):
             request.headers["authorization"] = f"Bearer {self._api_key}"
 
     def _warn(self, status: int, wait_s: float) -> None:
+        """Log a rate limit, if it is the first one or the wait is long."""
         if not self._warned or wait_s > MAX_BACKOFF_S:
             self._warned = True
             log.warning(
@@ -92,10 +95,12 @@ def retry_after_s(headers: httpx.Headers) -> float | None:
 
 
 def _bounded(wait_s: float) -> float:
+    """Clamp a wait to between 50 ms and one day."""
     return max(0.05, min(wait_s, 86_400.0))
 
 
 def _key_of(request: httpx.Request) -> str:
+    """Return the API key in a request's headers, or "" if it has none."""
     given: str = request.headers.get("x-api-key") or request.headers.get("authorization", "")
     return given.removeprefix("Bearer").strip()
 

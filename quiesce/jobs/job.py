@@ -365,6 +365,7 @@ class Job:
 
     @contextlib.asynccontextmanager
     async def _run(self) -> AsyncIterator[None]:
+        """Start the servers, restore, and save periodically while the block runs."""
         async with self._runtime as runtime, contextlib.AsyncExitStack() as stack:
             kept = runtime.root / FOLDER if self._keep_rollouts else None
             source = self._source(kept)
@@ -393,6 +394,7 @@ class Job:
                     self._running = None
 
     def _source(self, kept: Path | None) -> Steps | Stream:
+        """Build the rollout source for `play` or `stream`. `kept` is the archive folder."""
         parts = self._runtime.plane, self._runtime.barrier, self._runtime.gym
         options: dict[str, Any] = {
             "group_size": self._group_size, "keep_rollouts": kept, **self._limits,
@@ -404,6 +406,7 @@ class Job:
         )
 
     async def _restore(self, engine: Engine, source: Steps | Stream) -> None:
+        """Restore the snapshot for the trainer's checkpoint, if any, and continue from its step."""
         step = source.rl.checkpoint_step = self._given_step
         chooses = step is not None and getattr(self._store, "unrestored", None)
 
@@ -460,16 +463,19 @@ class Job:
         return self._step
 
     def _check_not_updating(self, method: str) -> None:
+        """Raise ValueError if `method` was called inside the block of `new_weights`."""
         if self._is_updating and enclosing_pause() is not None:
             raise ValueError(f"The weights are changing. Call job.{method}() after new_weights().")
 
     def _check_running(self) -> _Running:
+        """Return the running job's components, or raise ValueError if it is not running."""
         if self._running is None:
             raise ValueError("The job is not running. Use it inside `async with Job(...) as job:`.")
         return self._running
 
 
 def _at_least(least: int, name: str, given: object) -> int:
+    """Return the argument `name` as an int. Raises ValueError unless it is one >= `least`."""
     value = to_builtins(given)
     if type(value) is not int or value < least:
         raise ValueError(f"{name} must be a whole number of at least {least}, not {given!r:.80}.")
@@ -477,6 +483,7 @@ def _at_least(least: int, name: str, given: object) -> int:
 
 
 def _task_list(tasks: Iterable[Task]) -> list[Task]:
+    """Return the tasks as a list. Raises ValueError unless they are one or more dicts."""
     listed = [] if isinstance(tasks, Mapping | str) else list(tasks)
     if not listed or not all(hasattr(task, "keys") for task in listed):
         raise ValueError(f"tasks must be a list of one or more dicts, not {tasks!r:.80}.")
@@ -484,5 +491,6 @@ def _task_list(tasks: Iterable[Task]) -> list[Task]:
 
 
 def _check_not_paused(method: str) -> None:
+    """Raise ValueError if `method` was called inside a block that pauses rollouts."""
     if enclosing_pause() is not None:
         raise ValueError(f"Rollouts are held inside this block. Call job.{method}() after it.")

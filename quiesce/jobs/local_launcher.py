@@ -49,9 +49,11 @@ class UnixSockets:
     folder: Path
 
     def path_of(self, server: str) -> str:
+        """Return the path of the named server's Unix socket."""
         return str(self.folder / hashlib.sha256(server.encode()).hexdigest()[:16])
 
     def transport_to(self, server: str) -> httpx.AsyncBaseTransport:
+        """Return a transport that sends every request to the named server's socket."""
         return _ToSocket(self.path_of(server))
 
 
@@ -60,6 +62,7 @@ class _ToSocket(httpx.AsyncBaseTransport):
         self._inner = Connections(sockets={_ORIGIN: path})
 
     async def handle_async_request(self, request: httpx.Request) -> httpx.Response:
+        """Send the request to the Unix socket, whichever host its URL names."""
         url = httpx.URL(_ORIGIN, raw_path=request.url.raw_path)
         return await self._inner.handle_async_request(redirected(request, url))
 
@@ -93,6 +96,7 @@ async def local_servers(
 
 
 def _url_of(server: str) -> str:
+    """Return a placeholder URL for a server that is reached through a Unix socket."""
     return f"http://{server.replace('/', '.replica')}"
 
 
@@ -105,6 +109,7 @@ class _SupervisorProcess:
         self._watching: asyncio.Task[None] | None = None
 
     async def start(self, gym: NemoGymActor) -> None:
+        """Start the supervisor, and wait until all servers are up. Raises JobError."""
         await self._spawn()
         report = asyncio.create_task(self._report())
         all_up = asyncio.create_task(gym.until_up(START_TIMEOUT_S))
@@ -121,12 +126,14 @@ class _SupervisorProcess:
         self._watching = asyncio.create_task(self._watch())
 
     async def stop(self) -> None:
+        """Stop the supervisor and its servers, and wait for it to exit."""
         if self._watching is not None:
             self._watching.cancel()
             await asyncio.wait([self._watching])
         await self._end_process()
 
     async def _spawn(self) -> None:
+        """Start the supervisor process, and send it the servers to run."""
         self._channel, theirs = socket.socketpair()
         self._channel.setblocking(False)
         with theirs:
@@ -141,6 +148,7 @@ class _SupervisorProcess:
         await self._send(len(self._orders).to_bytes(8) + self._orders)
 
     async def _send(self, data: bytes) -> None:
+        """Send bytes to the supervisor, ignoring a closed connection."""
         with contextlib.suppress(ConnectionError):  # `_report` notices that it has exited
             await asyncio.get_running_loop().sock_sendall(self._channel, data)
 
@@ -153,6 +161,7 @@ class _SupervisorProcess:
         return report.decode(errors="replace").partition("\0")[0]
 
     async def _watch(self) -> None:
+        """Restart the supervisor whenever it dies, until cancelled."""
         while True:
             await self._report()
             await self._end_process()
@@ -162,6 +171,7 @@ class _SupervisorProcess:
             await self._send(ALL_UP)
 
     async def _end_process(self) -> None:
+        """Close the connection, which makes the supervisor exit, and wait until it has."""
         if self._process is None:
             return
         # A forked data loader may hold a copy of the socket, so closing it would not be enough.

@@ -33,6 +33,7 @@ class Rollout:
     result: Any = field(repr=False)
     packed_row: PackedRow = field(repr=False, alias="row", eq=unpack_row)
 
+    # Build a rollout from its packed training row and the task that it played.
     @classmethod
     def of(cls, row: Row, task: Mapping[str, Any]) -> Rollout:
         return cls(row["rollout"], task, json.loads(row["result"]), row)

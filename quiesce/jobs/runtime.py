@@ -52,6 +52,7 @@ class Runtime:
         self._stack = contextlib.AsyncExitStack()
 
     async def __aenter__(self) -> Self:
+        """Prepare the servers without starting them. They are stopped on exit."""
         launcher = local_servers(self._specs, self.root, self.plane)
         self._servers = await self._stack.enter_async_context(launcher)
         self.gym = self._servers.gym

@@ -68,6 +68,7 @@ class Serializer:
         return self.address_of(value, imports_state=True, copied=frozenset()) is not None
 
     def is_of_script(self, value: object) -> bool:
+        """Return whether the value is a top-level object of the main script."""
         return id(value) in self.addresses and self.addresses[id(value)].script is not None
 
     def is_copied(self, value: object) -> bool:
@@ -75,6 +76,7 @@ class Serializer:
         return not issubclass(type(value), _VALUES) and not self.is_imported(value)
 
     def pickled(self, value: object, imports_state: bool, copied: frozenset[int]) -> bytes:
+        """Pickle a value, referring to objects by name where `address_of` gives one."""
         buffer = io.BytesIO()
         _Pickler(buffer, self, imports_state, copied).dump(value)
         return buffer.getvalue()
@@ -101,6 +103,7 @@ class Serializer:
 
 
 def loads(data: bytes) -> Any:
+    """Rebuild a value from `Serializer.dumps`, importing the objects that it names."""
     return _Unpickler(io.BytesIO(data)).load()
 
 
@@ -115,6 +118,7 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
         self._known, self._decided = serializer.addresses, dict[int, _Address | None]()
 
     def persistent_id(self, value: object) -> tuple[Any, ...] | None:
+        """Return where to import an object from, or None to pickle it by value."""
         if id(value) not in self._known:
             return None
         if id(value) not in self._decided:
@@ -123,6 +127,7 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
         return address and tuple(address)
 
     def reducer_override(self, value: Any) -> Any:
+        """Pickle Starlette's `State` by its contents, and leave the rest to cloudpickle."""
         if type(value) is State:  # every Starlette app has one, and it cannot unpickle itself
             return State, (value._state,)
         return super().reducer_override(value)
@@ -130,6 +135,7 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
 
 class _Unpickler(pickle.Unpickler):
     def persistent_load(self, pid: Any) -> Any:
+        """Import the object that `pid` names as (module, name, script)."""
         module, name, script = pid
         names = self.names_in(script, module) if script else vars(importlib.import_module(module))
         if name not in names:
@@ -139,6 +145,7 @@ class _Unpickler(pickle.Unpickler):
         return names[name]
 
     def names_in(self, script: str, package: str) -> dict[str, Any]:
+        """Return the top-level names of the user's script, running it on first use."""
         return _run_script(script, package)
 
 
@@ -146,6 +153,7 @@ class _Trial(_Unpickler):
     """An unpickler for trial loads in the sending process, where the script must not run again."""
 
     def names_in(self, script: str, package: str) -> dict[str, Any]:  # noqa: ARG002
+        """Return the top-level names of the main script that is already running."""
         return vars(sys.modules[MAIN])
 
 
@@ -183,6 +191,7 @@ def _guarded_script() -> str | None:
 
 @functools.cache
 def _run_script(path: str, package: str) -> dict[str, Any]:
+    """Run a script once as the module `__mp_main__`, and return its globals."""
     # multiprocessing runs scripts under the same name.
     module = sys.modules["__mp_main__"] = types.ModuleType("__mp_main__")
     module.__file__, module.__package__ = path, package or None

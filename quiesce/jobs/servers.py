@@ -67,6 +67,7 @@ class ServerSpec:
     builder: bytes = field(repr=False)
 
     def build(self, context: Context) -> App:
+        """Unpickle the server's builder, and return the ASGI app that it builds."""
         build: Callable[[str, Context], App] = loads(self.builder)
         return build(self.name, context)
 
@@ -157,6 +158,7 @@ def _check_codec(name: str, tool: Tool, serializer: Serializer) -> None:
 
 
 def _check_addresses(models: Sequence[str], tools: Mapping[str, Tool]) -> None:
+    """Raise ValueError if a tool shares its host and port with the model or another tool."""
     owners = {httpx.URL(url).netloc: "the model" for url in models}
     for name, tool in tools.items():
         netloc = httpx.URL(tool.url or f"http://{name}").netloc
@@ -176,6 +178,7 @@ class _Policy:
     options: Mapping[str, Any]
 
     def __call__(self, name: str, context: Context) -> App:
+        """Build the ASGI app of the named policy server."""
         sink = HttpSink(
             f"http://{TRAINER}",
             context.token,
@@ -195,6 +198,7 @@ class _Resource:
     tool: Tool
 
     def __call__(self, name: str, context: Context) -> App:
+        """Build the ASGI app of the named resource server, which hosts the tool."""
         tool = self.tool
         return ResourceServer(
             name, app_of(tool), tool.codec, root=context.root, token=context.token, mode=tool.mode,
@@ -216,6 +220,7 @@ class _Agent:
     timeout_s: float | None
 
     def __call__(self, name: str, context: Context) -> App:
+        """Build the ASGI app of the named agent server, or program server for a command."""
         transports = {server: context.network.transport_to(server) for server in self.urls}
         for server, url in self.urls.items():
             if service_of(server) == "policy" and (path := httpx.URL(url).raw_path.rstrip(b"/")):
@@ -236,6 +241,7 @@ class _WithoutPrefix(httpx.AsyncBaseTransport):
         self._inner, self._prefix = inner, prefix
 
     async def handle_async_request(self, request: httpx.Request) -> httpx.Response:
+        """Send the request with the prefix removed from its path."""
         url = request.url.copy_with(raw_path=request.url.raw_path.removeprefix(self._prefix))
         return await self._inner.handle_async_request(redirected(request, url))
 

@@ -44,11 +44,13 @@ class SideRollouts:
         self._playing = set[asyncio.Future[Rollout]]()
 
     async def evaluate(self, tasks: Sequence[Task], samples: int) -> list[Group]:
+        """Play `samples` rollouts of each task, and return a group for each task."""
         sent = [as_json(task, "task", f"task {n} is not JSON") for n, task in enumerate(tasks)]
 
         async def play(index: int, sample: int) -> Rollout:
+            """Play one sample of the task at `index`, retrying after server failures."""
             task = with_generation(sent[index], sample)
-            history = await self._without_outage(partial(self._runner.run, task))
+            history = await self._retry_on_outage(partial(self._runner.run, task))
             return self._rollout_of(history, tasks[index])
 
         rollouts = await self._gather(play(i, k) for i in range(len(tasks)) for k in range(samples))
@@ -61,18 +63,21 @@ class SideRollouts:
         n: int | None,
         actions: Sequence[Action | None] | None,
     ) -> Group:
+        """Play forks that share the first `turn` turns of `parent`, `n` or one per action."""
+
         async def fork_once(action: Action | None) -> History:
             return (await self._runner.fork(parent, turn, actions=[action]))[0]
 
         async def play(action: Action | None) -> Rollout:
-            history = await self._without_outage(partial(fork_once, action))
+            """Play one fork, retrying after server failures."""
+            history = await self._retry_on_outage(partial(fork_once, action))
             return self._rollout_of(history, parent.task or {})
 
         return await self._gather(map(play, actions_for(n, actions)))
 
     async def stop(self) -> None:
         """Cancel the rollouts that are still playing when the job ends."""
-        await _cancel(list(self._playing))
+        await _cancel_and_wait(list(self._playing))
 
     async def _gather(self, work: Iterable[Awaitable[Rollout]]) -> list[Rollout]:
         """As `asyncio.gather`, but the first error cancels the rest."""
@@ -81,10 +86,11 @@ class SideRollouts:
         try:
             return await asyncio.gather(*tasks)
         finally:
-            await _cancel(tasks)
+            await _cancel_and_wait(tasks)
             self._playing.difference_update(tasks)
 
-    async def _without_outage(self, play: Callable[[], Awaitable[History]]) -> History:
+    async def _retry_on_outage(self, play: Callable[[], Awaitable[History]]) -> History:
+        """Call `play` until no server failure ends it. Raises JobError after MAX_OUTAGES."""
         async with self._slots:
             for attempt in range(MAX_OUTAGES):
                 try:
@@ -103,6 +109,7 @@ class SideRollouts:
         raise JobError(f"A rollout has failed {MAX_OUTAGES} times in a row: {problem}")
 
     def _rollout_of(self, history: History, task: Task) -> Rollout:
+        """Build a `Rollout` from a history. Raises JobError if it failed or lacks tokens."""
         name = history.rollout_id
         if history.error is not None:
             raise JobError(f"The agent failed in {name}: {history.error}")
@@ -131,7 +138,7 @@ async def saved_history(root: Path, rollout_id: str) -> History:
     return found[0]
 
 
-async def _cancel(tasks: Sequence[asyncio.Future[Rollout]]) -> None:
+async def _cancel_and_wait(tasks: Sequence[asyncio.Future[Rollout]]) -> None:
     for task in tasks:
         task.cancel()
     await asyncio.gather(*tasks, return_exceptions=True)

@@ -39,14 +39,17 @@ class VersionedLoader(ListLoader):
         self._firsts.append((self.drawn, version))
 
     def version_of(self, number: int) -> int:
+        """Return the version of the weights with which group `number` was drawn."""
         position = bisect.bisect_right(self._firsts, number, key=lambda first: first[0])
         return self._firsts[max(position - 1, 0)][1]
 
     def forget_before(self, number: int) -> None:
+        """Discard the version records that only groups before `number` need."""
         while len(self._firsts) > 1 and self._firsts[1][0] <= number:
             del self._firsts[0]
 
     def state_dict(self) -> dict[str, Any]:
+        """Return the loader's position, and the first group drawn with each weights version."""
         return {**super().state_dict(), "versions": list(map(list, self._firsts))}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
@@ -69,22 +72,26 @@ class StreamController(JobController):
         self.is_failing = self.lacks_claims = False
 
     async def load(self, state: Records | None, found: Found | None) -> Loaded:
+        """Restore the saved state, and note if it lacks the groups of a checkpointed step."""
         if state is not None and found is not None and self.checkpoint_step is not None:
             ahead = range((found.anchor_step or 0) + 1, self.checkpoint_step + 1)
             self.lacks_claims = None in map(ControllerState.read(state).replay.of_step, ahead)
         return await super().load(state, found)
 
     async def finish(self, request: RunRequest, reply: RunReply) -> bool:
+        """Record a finished rollout, and reset the count of consecutive failed groups."""
         self.failed.clear()
         return await super().finish(request, reply)
 
     def _note_drop(self, prompt: int, reason: str) -> None:
+        """Count a group dropped for repeated failures, and stop drawing after too many."""
         if reason == GAVE_UP:
             self.failed.append(prompt)
             if self.is_failing or len(self.failed) >= MAX_FAILED_GROUPS:
                 self.stop_drawing()
 
     def stop_drawing(self) -> None:
+        """Stop starting new groups, and put the failed groups' tasks back in the loader."""
         self.is_failing = True
         while self.failed:
             self.loader.put_back(self.failed.pop(0))
@@ -120,6 +127,7 @@ class Stream:
         await self._redraw(self.rl.groups_of_other_size(), "group_size has changed")
 
     def set_version(self, version: int) -> None:
+        """Record that the model servers now have the weights of this step."""
         self._version = version
         self._loader.note_version(version)
         self.rl.bell.ring()
@@ -157,6 +165,7 @@ class Stream:
         self._loader.forget_before(min(numbers, default=self._loader.drawn))
 
     async def stop(self) -> None:
+        """Cancel the background task that sends out rollouts, and wait for it."""
         if self._pumping is not None:
             self._pumping.cancel()
             await asyncio.gather(self._pumping, return_exceptions=True)
@@ -166,6 +175,7 @@ class Stream:
         loop = asyncio.get_running_loop()
 
         def check(since_s: float) -> None:
+            """Warn, once, if this callback runs more than MAX_BLOCKED_S after `since_s`."""
             if (blocked_s := loop.time() - since_s) > MAX_BLOCKED_S and not self._warned:
                 self._warned = True
                 log.warning(
@@ -190,15 +200,18 @@ class Stream:
         return self._loader.version_of(_number_of(group)) <= self._version
 
     def _claims(self) -> Iterator[tuple[int, Sequence[str]]]:
+        """Iterate over each step that has claimed groups for training, with those groups."""
         return ((int(step), groups) for step, groups in self.rl.replay.claims.items())
 
     async def _redraw(self, groups: Sequence[str], why: str) -> None:
+        """Drop these groups and queue their tasks to be played again, logging `why`."""
         if groups:
             log.warning("%d groups are played again, because %s.", len(groups), why)
         for group in groups:
             await self.rl.drop(group, REDRAWN, put_back=True)
 
     async def _give_up(self, step: int) -> NoReturn:
+        """Put back the tasks still playing, and raise JobError because rollouts keep failing."""
         # Redraw unfinished groups, or their errors would still count after the agent is fixed.
         playing = [one for one in self.rl.waiting_groups() if one not in self.rl.replay.buffered]
         await self._redraw(playing, "the others keep failing")
@@ -208,7 +221,7 @@ class Stream:
         )
 
     def _keep_pumping(self) -> None:
-        """Start or restart the pump. It ends with the data set, but tasks may be put back later."""
+        """Start the task that sends rollouts, or restart it if it ended and tasks came back."""
         if self._pumping is not None and self._pumping.done():
             self._pumping.result()
         if self._pumping is None or (self._pumping.done() and not self._loader.exhausted):
@@ -253,6 +266,7 @@ class Stream:
 
 
 def _number_of(group: str) -> int:
+    """Return the number in a group's name, such as 7 for `p7`."""
     return int(group.removeprefix("p"))
 
 
@@ -264,13 +278,16 @@ class _AdmittingPump(RolloutPump):
         self._stream = stream
 
     def _may_draw(self) -> bool:
+        """Return whether a new group may start, which must also fit the staleness bound."""
         return super()._may_draw() and self._stream.may_draw()
 
     def _waiting(self, groups: Collection[str] | None) -> Iterator[str]:
+        """Yield the ids of unsent rollouts whose version of the weights is loaded."""
         for rollout_id in super()._waiting(groups):
             entry = self.rl.ledger.get(rollout_id)
             if entry is not None and self._stream.may_play(entry.group):
                 yield rollout_id
 
     def _done(self, groups: Collection[str] | None) -> bool:
+        """Return whether the pump may stop, which it may not while any rollout is unsent."""
         return super()._done(groups) and next(self.rl.ledger.unsent(), None) is None

@@ -59,6 +59,7 @@ class Supervisor:
         self._all_were_up = False
 
     def run(self, trainer_pid: int) -> None:
+        """Keep the servers running until the trainer exits or disconnects, then stop them."""
         try:
             while os.getppid() == trainer_pid and self._keep_running() and self._channel_is_open():
                 pass
@@ -68,6 +69,7 @@ class Supervisor:
                 shutil.rmtree(self._sockets.folder, ignore_errors=True)
 
     def _channel_is_open(self) -> bool:
+        """Poll the trainer's connection, and note its message that all servers are up."""
         if not select.select([self._channel], [], [], POLL_S)[0]:
             return True
         with contextlib.suppress(ConnectionError):
@@ -108,6 +110,7 @@ class Supervisor:
         return ended
 
     def _stop_all(self) -> None:
+        """Tell the servers to stop, then SIGKILL every child that is left after a timeout."""
         for server in self._servers:
             if server.pid is not None:
                 _kill(server.pid, STOP)
@@ -116,18 +119,22 @@ class Supervisor:
             time.sleep(POLL_S / 5)
             self._reap()
         # Orphans become our children, so this also finds those that left their process group.
-        while children := {*_children(), *(server.pid for server in self._servers if server.pid)}:
+        while children := {
+            *_list_child_pids(),
+            *(server.pid for server in self._servers if server.pid),
+        }:
             for pid in children:
                 _kill(pid, signal.SIGKILL)
             time.sleep(POLL_S / 5)
             self._reap()
 
     def _report(self, problem: str) -> None:
+        """Send the trainer the reason why a server could not start."""
         with contextlib.suppress(OSError):
             self._channel.sendall(f"{problem}\0".encode(errors="replace"))
 
     def _serve(self, spec: ServerSpec, supervisor_pid: int) -> NoReturn:
-        """Run in the forked process."""
+        """Set up the forked process, run the server in it, and exit."""
         code = 1
         try:
             os.setpgid(0, 0)
@@ -144,6 +151,7 @@ class Supervisor:
             os._exit(code)
 
     def _build_and_serve(self, spec: ServerSpec) -> int:
+        """Build the server's app, serve it on its Unix socket, and return the exit code."""
         try:
             app = spec.build(self._context)
         except Exception as error:
@@ -161,22 +169,24 @@ class Supervisor:
 
 
 def _restore_signals() -> None:
-    """A process that an agent or a tool forks must end when it is terminated."""
+    """Reset the signal handlers, so that a child of an agent or tool can be terminated."""
     for number in (*IGNORED, STOP):
         signal.signal(number, signal.SIG_DFL)
 
 
 def _prctl(option: int, argument: int | bytes) -> None:
+    """Call prctl(2) on Linux, and do nothing elsewhere."""
     if sys.platform == "linux":
         ctypes.CDLL(None).prctl(option, argument, 0, 0, 0)
 
 
 def _kill(pid: int, number: int) -> None:
+    """Send a signal, ignoring a process that is gone or may not be signalled."""
     with contextlib.suppress(ProcessLookupError, PermissionError):
         os.kill(pid, number)
 
 
-def _children() -> list[int]:
+def _list_child_pids() -> list[int]:
     found = []
     for path in Path("/proc").glob("[0-9]*/stat"):
         with contextlib.suppress(OSError, IndexError):
@@ -186,6 +196,7 @@ def _children() -> list[int]:
 
 
 def main() -> None:
+    """Receive the server specs on the socket in `sys.argv`, and supervise those servers."""
     trainer_pid = os.getppid()
     for number in IGNORED:
         signal.signal(number, lambda *_: None)  # programs that tools start would inherit SIG_IGN
