@@ -55,7 +55,7 @@ class CostTracker:
         self._local = [each for each in participants if isinstance(each, LocalRollouts)]
         for local in self._local:
             local.accounts.on_redone = partial(self.costs.redone, tokens=0)
-            local.accounts.on_start_over = self._started_over_locally
+            local.accounts.on_start_over = self._count_local_start_over
         self._write = write
         self._following: asyncio.Task[None] | None = None
         self._snapshot: str | None = None  # the last snapshot that was saved or restored
@@ -65,6 +65,7 @@ class CostTracker:
         self._staying: tuple[Trace, float] | None = None
 
     def status(self) -> dict[str, object]:
+        """Return the status file's entries for costs, waiting rollouts and unsaved progress."""
         self.count_stay()
         return {
             "costs": self.costs.totals(),
@@ -98,10 +99,10 @@ class CostTracker:
             self._snapshot, self._inherited = outcome.snapshot, None
         has_rollouts = self._books is not None or self._local
         if has_rollouts and (self._following is None or self._following.done()):
-            self._following = asyncio.create_task(self._follow())
+            self._following = asyncio.create_task(self._write_progress_periodically())
 
     def count_stay(self) -> None:
-        """Add the time for which a save has held its rollouts since it returned its outcome."""
+        """Count the time for which rollouts have stayed paused since a save returned."""
         if self._staying is not None:
             trace, counted_s = self._staying
             phases = trace.phases()
@@ -110,15 +111,18 @@ class CostTracker:
             self._staying = None if "resume" in phases else (trace, held_s)
 
     def close(self) -> None:
+        """Stop the background task that writes progress to the status file."""
         if self._following is not None:
             self._following.cancel()
             self._following = None
 
     def _local_note(self) -> LocalNote:
+        """Return how many recorded calls of local rollouts the last snapshot lacks."""
         calls = sum(each.unsaved_calls() for each in self._local)
         return self._inherited or LocalNote(self._snapshot, calls)
 
-    def _started_over_locally(self, cause: str, calls: int) -> None:
+    def _count_local_start_over(self, cause: str, calls: int) -> None:
+        """Count a local rollout that starts over, and the calls that it must repeat."""
         self.costs.count("start_overs", cause)
         self.costs.redone(cause, calls, 0)
 
@@ -133,7 +137,7 @@ class CostTracker:
             self.costs.redone(RESTORE, note.unsaved_calls, 0)
             log.info("At least %d recorded calls are not in the snapshot.", note.unsaved_calls)
 
-    async def _follow(self) -> None:
+    async def _write_progress_periodically(self) -> None:
         """Write the job's progress to the status file periodically.
 
         A crash leaves no record of how far the job had come, so it is recorded in advance (W52).
@@ -171,7 +175,7 @@ def notes_in(status: Path) -> tuple[Note, LocalNote] | None:
 
 
 def _held(outcome: Outcome) -> tuple[str, float]:
-    """Return the cause under which an outcome's hold is counted, and its length in seconds."""
+    """Return why rollouts were paused for this outcome, and for how many seconds."""
     if isinstance(outcome, Paused | NotPaused):
         return "pause", outcome.pause_s
     if isinstance(outcome, Saved):

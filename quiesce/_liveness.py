@@ -50,6 +50,7 @@ def liveness(status: Mapping[str, Any]) -> Liveness:
 
 
 def _namespace() -> str:
+    """Return the boot id and PID namespace, within which process ids are comparable."""
     boot = (PROC / "sys/kernel/random/boot_id").read_text(encoding="ascii").strip()
     return f"{boot} {(PROC / 'self/ns/pid').readlink()}"
 

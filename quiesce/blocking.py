@@ -336,6 +336,7 @@ class BlockingEngine:
         await self._engine.close()
 
     async def _start(self) -> _Running:
+        """Start periodic saves in a background task, and wait until they are running."""
         loop = asyncio.get_running_loop()
         entered, leave = loop.create_future(), asyncio.Event()
 
@@ -352,6 +353,7 @@ class BlockingEngine:
 
     @contextmanager
     def _inside(self, block: str) -> Iterator[None]:
+        """Record that the trainer is inside the named `with` block, to detect deadlocks."""
         self._blocks.append(block)
         try:
             yield

@@ -121,6 +121,7 @@ class Engine(SnapshotEngine):
     async def _save_before(
         self, seconds: float, then: Then, finish: Finish | None = None
     ) -> SaveOutcome:
+        """Save within `seconds`, reserving the estimated time for writing. Warn if skipped."""
         budget = Budget(seconds)
         if estimate := await self._estimator.estimate(budget.answer_s / 5):
             budget = evolve(budget, write_s=estimate.write_s)
@@ -155,6 +156,7 @@ class Engine(SnapshotEngine):
             )
 
         async def leave(outcome: SaveOutcome) -> None:
+            """Move the rollouts off the servers after the save, then let all rollouts resume."""
             try:
                 await gym.leave(servers)
             finally:

@@ -62,6 +62,7 @@ class Estimator:
         self._restore: list[Phases] = []
 
     def note(self, outcome: Outcome) -> None:
+        """Remember the step timings of a successful save or restore."""
         if isinstance(outcome, Saved):
             self._saves.append(outcome.phases)
             self._restore = []
@@ -83,6 +84,7 @@ class Estimator:
 
 
 def _worst(measured: Iterable[Phases], steps: tuple[str, ...]) -> float:
+    """Return the longest total time that any measured save or restore spent in these steps."""
     return max(sum(phases.get(step, 0.0) for step in steps) for phases in measured)
 
 

@@ -132,6 +132,7 @@ class Failures:
             raise TooManyFailures(f"{self._ours} saves failed in a row: {self._last}")
 
     def _warn(self, times: int, outcome: SaveOutcome, more: str = "") -> None:
+        """Log that `times` saves in a row failed, with the cause, advice and the text `more`."""
         begun = "no snapshot" if times == 1 else f"{times} saves failed in a row"
         log.warning("%s: %s.%s%s", begun, _why(outcome).rstrip("."), _way_out(outcome), more)
 
@@ -155,6 +156,7 @@ def _is_ours(outcome: SaveOutcome) -> bool:
 
 
 def _saved(outcome: Saved) -> str:
+    """Return the log message for a successful save, naming any rollouts that it left out."""
     waited = who_waited(outcome.pause_s, outcome.not_held, f"{outcome.pause_s:.1f} s")
     said = f"saved {outcome.snapshot}: {waited}"
     if not outcome.left_out:
@@ -167,6 +169,7 @@ def _saved(outcome: Saved) -> str:
 
 
 def _paused(outcome: Paused) -> str:
+    """Return the log message for a finished pause."""
     said = f"paused for {outcome.why}: rollouts were held for {outcome.pause_s:.1f} s"
     if outcome.lost is None:
         return said
@@ -193,6 +196,7 @@ def _way_out(outcome: SaveOutcome) -> str:
 
 
 def _why(outcome: SaveOutcome) -> str:
+    """Return the reason why a save did not produce a snapshot, as text."""
     if isinstance(outcome, Aborted):
         return str(outcome.cause)
     if isinstance(outcome, Skipped):

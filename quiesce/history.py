@@ -128,6 +128,7 @@ def _newest_first(root: Path) -> Iterator[tuple[_Line, bytes]]:
 
 
 def _read(text: bytes) -> _Line:
+    """Decode the queried fields of a log line, using `json` if msgspec rejects the line."""
     try:
         return _DECODE(text)
     # msgspec rejects a lone surrogate, as in a file name that is not UTF-8.
@@ -136,6 +137,7 @@ def _read(text: bytes) -> _Line:
 
 
 def _lines_backwards(path: Path) -> Iterator[bytes]:
+    """Yield a file's lines from last to first, reading at most twice LIMIT_BYTES."""
     if not path.is_file():
         return
     with path.open("rb") as file:

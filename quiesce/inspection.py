@@ -221,6 +221,7 @@ def kind_of(name: str, files: set[str]) -> type[Participant] | None:
 
 
 def _public(part: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a part's summary without its internal keys, which start with an underscore."""
     return {key: value for key, value in part.items() if not key.startswith("_")}
 
 

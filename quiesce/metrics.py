@@ -113,6 +113,7 @@ class Metrics:
         engine.listen(self._ended)
 
     def _ended(self, outcome: Outcome) -> None:
+        """Update the metrics with the outcome of a save, pause or restore."""
         said = described(outcome)
         self._attempts.labels(said["outcome"], said.get("reason", "")).inc()
         if isinstance(outcome, Saved | Aborted | Unresolved | Restored):
@@ -130,6 +131,7 @@ class Metrics:
             self._saved(outcome)
 
     def _saved(self, outcome: Saved) -> None:
+        """Update the metrics that describe the latest snapshot."""
         self._pause.observe(outcome.pause_s)
         self._size.set(outcome.size_bytes)
         age_s = sum(outcome.phases.get(step, 0.0) for step in WRITING_STEPS)
@@ -150,6 +152,7 @@ class _RunCosts(Collector):
         self._costs = costs
 
     def collect(self) -> Iterator[CounterMetricFamily]:
+        """Yield a Prometheus counter for each kind of cost, labelled by cause."""
         totals = self._costs.totals()
         for name, meaning in MEANINGS.items():
             metric = "held_seconds" if name == "held_s" else name

@@ -48,6 +48,7 @@ def page(attempt: Mapping[str, Any], spans: list[Span]) -> str:
 
 
 def _row(span: Span, whole_s: float) -> str:
+    """Render a span as an HTML row, with a bar scaled to the total duration `whole_s`."""
     kind = "engine" if span.is_step else "call"
     left, width = span.at_s / whole_s * 100, span.took_s / whole_s * 100
     color = "bad" if span.problem else kind

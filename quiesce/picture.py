@@ -26,12 +26,14 @@ def picture(spans: Sequence[Span]) -> str:
 
 
 def _lifelines(places: dict[str, int], height: int) -> Iterator[str]:
+    """Yield the SVG heading and vertical line of each column. `places` maps names to x."""
     for who, x in places.items():
         yield f'<text x="{x}" y="18" class="who">{escape(who)}</text>'
         yield f'<line x1="{x}" x2="{x}" y1="{HEAD - 8}" y2="{height}" class="life"/>'
 
 
 def _rows(spans: Sequence[Span], places: dict[str, int], width: int) -> Iterator[str]:
+    """Yield the SVG for each span: a band for an engine step, or an arrow for a call."""
     for number, span in enumerate(spans):
         y = HEAD + LINE * number
         said = f"{span.what} {milliseconds(span.took_s)}"
@@ -43,6 +45,7 @@ def _rows(spans: Sequence[Span], places: dict[str, int], width: int) -> Iterator
 
 
 def _arrow(start: int, end: int, y: int, said: str, problem: str) -> str:
+    """Return an SVG arrow from x=`start` to x=`end`, labelled `said`, red if it failed."""
     kind = "wrong" if problem else "sent"
     return (
         f'<g class="{kind}"><title>{escape(problem)}</title>'

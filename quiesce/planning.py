@@ -68,6 +68,7 @@ def drain_s(turn_s: float, rollouts: int) -> float:
     draw = random.Random(4)
 
     def remaining() -> float:
+        """Sample the time left of a turn in progress, as a multiple of the mean turn."""
         # Weighting a log-normal length by itself multiplies it by exp(sigma ** 2).
         return scattered(draw) * math.exp(SPREAD * SPREAD) * draw.random()
 
@@ -114,6 +115,7 @@ def turns_are_kept(job: Job, interval_s: float) -> Cost:
     draw = random.Random(2)
 
     def redone_s(ends: Rollout, at_s: float) -> float:
+        """Return the seconds lost in a crash at `at_s` by a rollout whose turns end at `ends`."""
         if ends[-1] <= at_s:
             return 0.0  # the loss is counted for the rollout that replaced it
         saved_at_s = at_s - draw.uniform(0, interval_s)
@@ -146,6 +148,7 @@ def _cost(job: Job, redone_s: Redone) -> Cost:
 
 
 def _rollout(job: Job, draw: random.Random) -> Rollout:
+    """Sample a random rollout, as the times at which its turns end."""
     turns = max(1, round(job.turns * scattered(draw)))
     return list(accumulate(job.turn_s * scattered(draw) for _ in range(turns)))
 

@@ -68,6 +68,7 @@ class Signal:
         self._end_s: float | None = None
 
     def __call__(self) -> float | None:
+        """Return the seconds left of the grace period, or None if the signal has not arrived."""
         return None if self._end_s is None else self._end_s - time.monotonic()
 
     def __repr__(self) -> str:
@@ -97,6 +98,7 @@ class Signal:
                 signal.signal(*_replaced.pop())
 
     def _arrived(self, *_: object) -> None:
+        """Handle the signal by starting the grace period, unless it has already started."""
         if self._end_s is None:
             self._end_s = time.monotonic() + self.grace_s
 
@@ -123,6 +125,7 @@ def ray_drain(nodes: Collection[str] | None = None, *, grace_s: Duration = 30.0)
     draining = state.get_draining_nodes
 
     def ray_drain() -> float | None:
+        """Return the seconds until a watched node is shut down, or None if none is draining."""
         ends_ms = [end_ms for node, end_ms in draining().items() if node in watched]
         return min((ms / 1000 - time.time() if ms else usual_s for ms in ends_ms), default=None)
 
@@ -166,6 +169,7 @@ class Watcher:
         self._heard = False
 
     def _noticed(self) -> bool:
+        """Return whether any preemption notice has arrived."""
         return self._heard or any(each() is not None for each in self._signals)
 
     @contextlib.contextmanager
@@ -190,6 +194,7 @@ class Watcher:
         inside = True
 
         async def answer(notice: Notice) -> None:
+            """Wait for the notice, save, and report the result if it is the first."""
             try:
                 outcome = await self._save(await self._wait_for(notice), "stay_paused")
             except Exception as error:  # noqa: BLE001  raised where the block ends

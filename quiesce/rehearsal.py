@@ -54,6 +54,7 @@ def predict_restore(manifest: Manifest, parts: Parts) -> Loaded:
 
 
 def _gym(manifest: Manifest, parts: Parts) -> dict[str, Any]:
+    """Return what the Gym servers would report after a restore, or {} if that is unknown."""
     if (reports := parts.get("gym", {}).get("_reports")) is None:
         return {}
     files = [entry for entry in manifest.files if entry.path.startswith("gym/")]

@@ -40,11 +40,12 @@ class Spans:
         engine.listen(self._ended)
 
     def _ended(self, outcome: Outcome) -> None:
+        """Emit the OpenTelemetry spans of a save, pause or restore that has just ended."""
         happened = self._engine.last_trace
         if happened is None or isinstance(outcome, Skipped):
             return
         spans, now_ns = read(recorded(happened)), time.time_ns()
-        begun_ns = now_ns - _ns(max((span.end_s for span in spans), default=0.0))
+        begun_ns = now_ns - _to_nanoseconds(max((span.end_s for span in spans), default=0.0))
         whole = self._tracer.start_span(f"quiesce {happened.table}", start_time=begun_ns)
         for key, value in described(outcome).items():
             if isinstance(value, str | int | float) or (key == "not_held" and value):
@@ -58,15 +59,15 @@ class Spans:
         for span in spans:
             until_s, above = doing.get(span.caller, (0.0, whole))
             context = whole if span.is_step or until_s < span.at_s else above
-            start_ns = begun_ns + _ns(span.at_s)
+            start_ns = begun_ns + _to_nanoseconds(span.at_s)
             made = self._tracer.start_span(span.name.strip(), context, start_time=start_ns)
             if span.problem:
                 made.set_status(Status(StatusCode.ERROR, span.problem))
-            made.end(start_ns + _ns(span.took_s))
+            made.end(start_ns + _to_nanoseconds(span.took_s))
             doing[span.who] = span.end_s, trace.set_span_in_context(made)
 
 
-def _ns(seconds: float) -> int:
+def _to_nanoseconds(seconds: float) -> int:
     return int(seconds * 1e9)
 
 

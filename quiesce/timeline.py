@@ -47,10 +47,12 @@ class Span:
 
     @property
     def is_step(self) -> bool:
+        """Whether the span is a step of the engine, rather than a hook call or a request."""
         return self.who == ENGINE
 
     @property
     def caller(self) -> str:
+        """The participant that made this request, or else the engine."""
         return self.by or ENGINE
 
     @property
@@ -86,6 +88,7 @@ class Usual:
         return cls(median(pauses), {key: median(took) for key, took in times.items()})
 
     def span_s(self, span: Span) -> float | None:
+        """Return this span's median duration in other saves, or None if they do not have it."""
         return self.took_s.get((span.by, span.who, span.what))
 
     def slower(self, spans: Sequence[Span]) -> tuple[Span, float] | None:
@@ -192,4 +195,5 @@ def who_waited(pause_s: float, not_held: Sequence[str], duration: str) -> str:
 
 
 def milliseconds(seconds: float) -> str:
+    """Format a duration in milliseconds, or in seconds from 10 s on."""
     return f"{seconds * 1e3:,.1f} ms" if seconds < 10 else f"{seconds:,.1f} s"

@@ -85,6 +85,7 @@ class Watch(observer.Observer):
         self.listeners: list[Callable[[Outcome], None]] = []  # called with each outcome
 
     def status(self) -> dict[str, object]:
+        """Return the content of the status file: process, activity, last outcome and costs."""
         activity = self._engine.activity()
         now = None if activity is None else asdict(activity)
         doing: dict[str, object] = {"now": now, "last": self._last, "raised": self._raised}
@@ -92,6 +93,7 @@ class Watch(observer.Observer):
         return {**this_process(), **doing, **self.accounts.status(), "written_at": time.time()}
 
     def set_interval(self, interval_s: float | None) -> None:
+        """Record the interval between periodic saves, and rewrite the status if it changed."""
         if interval_s != self.interval_s:
             self.interval_s = interval_s
             self._write()
@@ -141,7 +143,7 @@ class Watch(observer.Observer):
 
     @asynccontextmanager
     async def watching(self) -> AsyncIterator[None]:
-        """Keep the status current during an attempt, and while its holds outlast it."""
+        """Keep the status file current during an operation, and while servers stay paused."""
         self._inside, self._raised, trace = True, None, self._engine.last_trace
         if self._root is not None and not self._has_root:
             self._take_over_costs(self._root)
@@ -204,12 +206,13 @@ class Watch(observer.Observer):
             self._disk.does(partial(self._replace, self._root, json.dumps(self.status() | changes)))
 
     def _replace(self, root: Path, status: str) -> None:
+        """Replace the status file atomically. A write error is only logged."""
         if not root.is_dir():
             return
         unfinished = root / f".{STATUS}.{os.getpid()}"
         try:
             with _opened(unfinished, os.O_WRONLY | os.O_TRUNC, self._mode) as file:
-                _write_whole(file, status.encode())
+                _write_all_or_raise(file, status.encode())
             unfinished.replace(root / STATUS)
         except OSError as error:
             log.debug("cannot write %s: %s", STATUS, error)
@@ -279,13 +282,13 @@ def _append(path: Path, line: bytes, mode: int) -> None:
         before = file.seek(0, os.SEEK_END)
         torn = before > 0 and os.pread(file.fileno(), 1, before - 1) != b"\n"
         try:
-            _write_whole(file, b"\n" + line if torn else line)
+            _write_all_or_raise(file, b"\n" + line if torn else line)
         except OSError:
             file.truncate(before)
             raise
 
 
-def _write_whole(file: FileIO, data: bytes) -> None:
+def _write_all_or_raise(file: FileIO, data: bytes) -> None:
     written = file.write(data)
     if written != len(data):
         raise OSError(f"only {written} of {len(data)} bytes were written; is the disk full?")
@@ -304,6 +307,7 @@ def writer(status: Mapping[str, Any]) -> str:
 
 
 def _fate(status: Mapping[str, Any]) -> str:
+    """Return a clause that says whether the process that wrote the status is still running."""
     match liveness(status):
         case "closed":
             return "which has closed the root"
@@ -340,6 +344,7 @@ def sentence(activity: Activity) -> str:
 
 
 def _at_deadline(activity: Activity) -> str:
+    """Return a sentence on what happens at the current step's deadline, or "" without one."""
     if activity.left_s is None:
         return ""
     left = f"{activity.left_s:.0f} s"
@@ -377,6 +382,7 @@ def described(outcome: Outcome) -> dict[str, Any]:
 
 
 def _of_pause(outcome: Paused | NotPaused) -> dict[str, Any]:
+    """Return the fields of a pause's outcome as JSON data."""
     said = {"why": outcome.why, "pause_s": round(outcome.pause_s, 6)}
     if isinstance(outcome, NotPaused):
         return said | {"outcome": "not_paused"} | _of_cause(outcome.cause)
@@ -385,6 +391,7 @@ def _of_pause(outcome: Paused | NotPaused) -> dict[str, Any]:
 
 
 def _of_cause(cause: Cause) -> dict[str, Any]:
+    """Return the cause of a failure as JSON data."""
     return {
         "reason": cause.reason.name.lower(),
         "step": cause.step,
