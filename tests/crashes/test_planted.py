@@ -41,6 +41,12 @@ def first(name: str, after: str = "mkdir") -> Callable[[Sequence[str]], int]:
     return lambda names: names.index(name, names.index(after)) + 1
 
 
+def last_before_publish(names: Sequence[str]) -> int:
+    """Return the number of the seal's last fsync, whose failure always aborts the save."""
+    before = names[: names.index("renameat2")]
+    return max(number for number, name in enumerate(before, 1) if name == "fsync")
+
+
 def again(path: Path) -> None:
     try:
         fsync_directory(path)
@@ -80,7 +86,7 @@ PLANTED = {
     "nothing is swept": Planted(
         Root, "_sweep", lambda _: None, first("fsync"), Fault(errno.EIO, FOR_EVER)
     ),
-    "an error does not say what failed": Planted(durable, "step", silent, first("fsync"), EIO),
+    "an error does not say what failed": Planted(durable, "step", silent, last_before_publish, EIO),
 }
 
 
