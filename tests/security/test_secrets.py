@@ -358,12 +358,12 @@ SAID = re.compile("(^|_)(token|key|secret|password|authorization|credentials?|ur
 NO_SECRETS = {
     "audit.Finish.token", "effects.Effect.token", "frozenlake.State.token",
     "frozenlake.Session.token",  # of the effect that a tool had last
-    "rollout.Rollout.row_key", "records.Record.key", "records.TypedRecord.key",
+    "rollout.LedgerEntry.row_key", "records.Record.key", "records.TypedRecord.key",
     "row_codec.Prefix.key", "row_codec._Head.key",
     "wire.Continuation.capture_key", "sink._Captured.key",  # of rows
     "chunk_index.Witness.key", "chunk_index._Copy.key", "chunk_index._Copy.parent_key",
     "packed_rows._Put.base_key",  # of rows in TransferQueue
-    "scheduler.Arrival.key",  # of an event
+    "scheduler.PendingEvent.key",  # of an event
     "json_reader._Reader.key", "task_file.TaskFile.tasks_key",  # of the list of tasks
 }  # fmt: skip
 

@@ -144,7 +144,7 @@ def test_replies_that_were_swapped(monkeypatch):
     monkeypatch.setattr(Journal, "record", lambda self: heard_other(record(self)))
     said = failure(goes_on_anyway, model=MODEL)
     assert "0 exact, 0 started over" in said
-    assert "wrong: replayed, event 2 is Heard(number=1" in said
+    assert "wrong: replayed, event 2 is TracedOutcome(number=1" in said
 
 
 def test_an_effect_that_was_applied_twice():
