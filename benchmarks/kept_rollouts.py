@@ -23,7 +23,7 @@ from quiesce.participants.gym.protocol.reply import Reply
 from quiesce.participants.histories.archive import RolloutArchive
 from quiesce.participants.histories.history import History
 from quiesce.participants.replay.journal import Beginning, Entry, Record
-from quiesce.participants.replay.text_deltas import Patcher
+from quiesce.participants.replay.deltas import Patcher
 
 READ, GENERATED = 300, 200  # new tokens in each turn
 ROLLOUTS = 100_000

@@ -16,7 +16,7 @@ from quiesce.engine import Engine
 from quiesce.estimate import Estimate
 from quiesce.failures import TooManyFailures
 from quiesce.fsm.ports.config import EngineConfig as Config
-from quiesce.fsm.ports.extras import missing_extra
+from quiesce.fsm.ports.importing import missing_extra
 from quiesce.fsm.ports.outcome import (
     Aborted,
     AbortReason,

@@ -13,7 +13,7 @@ from attrs import field, frozen, validators
 
 from quiesce.fsm.ports import strict
 from quiesce.fsm.ports.logs import logger
-from quiesce.fsm.ports.observer import Outcome
+from quiesce.fsm.ports.participant import Outcome
 from quiesce.fsm.ports.outcome import Aborted, NotPaused, Paused, Restored, Saved, Unresolved
 from quiesce.fsm.ports.participant import Participant
 from quiesce.fsm.running.trace import Trace

@@ -14,7 +14,7 @@ from attrs import frozen
 from quiesce.engine import Engine
 from quiesce.estimate import Estimate
 from quiesce.fsm.ports.config import Duration, EngineConfig
-from quiesce.fsm.ports.observer import Outcome
+from quiesce.fsm.ports.participant import Outcome
 from quiesce.fsm.ports.outcome import Cause, Paused, Restored, SaveOutcome
 from quiesce.fsm.ports.participant import Generations, IfDiverged, Participant
 from quiesce.fsm.ports.pause_block import inside_pause

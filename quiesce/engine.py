@@ -14,14 +14,14 @@ from quiesce.failures import Failures, note_last_save
 from quiesce.fsm.ports import config as durations
 from quiesce.fsm.ports.config import Duration, EngineConfig
 from quiesce.fsm.ports.logs import logger
-from quiesce.fsm.ports.observer import Outcome
+from quiesce.fsm.ports.participant import Outcome
 from quiesce.fsm.ports.outcome import Saved, SaveOutcome
 from quiesce.fsm.ports.parsing import check_choice
 from quiesce.fsm.ports.participant import Participant
 from quiesce.fsm.ports.store import Store
-from quiesce.fsm.running.budget import Budget, now_s
+from quiesce.fsm.running.timing import Budget, now_s
 from quiesce.fsm.running.engine import Finish, KeptAnchors, SnapshotEngine, Then
-from quiesce.fsm.running.interval import AutoInterval
+from quiesce.fsm.running.timing import AutoInterval
 from quiesce.fsm.running.operation_steps import AnchorSource
 from quiesce.participants.data_plane.plane import Barrier
 from quiesce.preemption import Notice, Preemption, Watcher

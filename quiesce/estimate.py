@@ -14,7 +14,7 @@ import msgspec
 from attrs import frozen
 
 from quiesce.fsm.ports.daemons import to_daemon
-from quiesce.fsm.ports.observer import Outcome
+from quiesce.fsm.ports.participant import Outcome
 from quiesce.fsm.ports.outcome import Restored, Saved
 from quiesce.fsm.ports.participant import RESTORE_STEPS
 from quiesce.history import savings

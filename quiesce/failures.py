@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from itertools import starmap
 
 from quiesce.fsm.ports.logs import logger
-from quiesce.fsm.ports.observer import Outcome
+from quiesce.fsm.ports.participant import Outcome
 from quiesce.fsm.ports.outcome import (
     Aborted,
     AbortReason,

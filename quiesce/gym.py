@@ -5,7 +5,7 @@
 
 from typing import TYPE_CHECKING, Any
 
-from quiesce.fsm.ports.extras import missing_extra
+from quiesce.fsm.ports.importing import missing_extra
 from quiesce.participants.gym.client.actor import NemoGymActor, start_actor
 from quiesce.participants.gym.client.client import GymServer
 from quiesce.participants.gym.participant import Gym

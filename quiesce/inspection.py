@@ -32,8 +32,8 @@ from quiesce.storage.disk import durable
 from quiesce.storage.disk.paths import given_path
 from quiesce.storage.folder.reader import check_files, opened, read_manifest, verify_snapshot
 from quiesce.storage.folder.root import read_identity
-from quiesce.storage.folder.strays import in_part, strays_in
-from quiesce.storage.format.compatibility import check_formats, check_root
+from quiesce.storage.folder.reader import in_part, strays_in
+from quiesce.storage.format.manifest import check_formats, check_root
 from quiesce.storage.format.manifest import Manifest
 from quiesce.storage.format.names import MANIFEST
 
@@ -228,7 +228,7 @@ def _public(part: Mapping[str, Any]) -> dict[str, Any]:
 def __getattr__(name: str) -> Any:
     """Import the text formatters on first use, because the CLI modules import this one."""
     if name == "lines":
-        from quiesce.cli.snapshot_text import lines
+        from quiesce.cli.show import lines
 
         return lines
     if name == "status_lines":

@@ -16,8 +16,8 @@ from collections.abc import Iterator
 
 from quiesce.blocking import BlockingEngine
 from quiesce.engine import Engine
-from quiesce.fsm.ports.extras import missing_extra
-from quiesce.fsm.ports.observer import Outcome
+from quiesce.fsm.ports.importing import missing_extra
+from quiesce.fsm.ports.participant import Outcome
 from quiesce.fsm.ports.outcome import (
     Aborted,
     NotPaused,

@@ -13,8 +13,8 @@ import time
 
 from quiesce.blocking import BlockingEngine
 from quiesce.engine import Engine
-from quiesce.fsm.ports.extras import missing_extra
-from quiesce.fsm.ports.observer import Outcome
+from quiesce.fsm.ports.importing import missing_extra
+from quiesce.fsm.ports.participant import Outcome
 from quiesce.fsm.ports.outcome import Skipped
 from quiesce.timeline import Span, read, recorded
 from quiesce.watch import described

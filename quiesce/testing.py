@@ -21,7 +21,7 @@ The checks, which also need the extra `server`:
 import importlib
 from typing import TYPE_CHECKING, Any
 
-from quiesce.fsm.ports.extras import missing_extra
+from quiesce.fsm.ports.importing import missing_extra
 
 try:
     from quiesce.participants.testing.conformance import Conformance

@@ -1,12 +1,12 @@
 """TransferQueue as the data plane (extra `tq`)."""
 
-from quiesce.fsm.ports.extras import missing_extra
+from quiesce.fsm.ports.importing import missing_extra
 
 try:
     from quiesce.participants.transfer_queue.cluster import connect, start, stop
     from quiesce.participants.transfer_queue.participant import TransferQueue, TransferQueueRows
     from quiesce.participants.transfer_queue.plane import TransferQueuePlane
-    from quiesce.participants.transfer_queue.sink import TransferQueueSink
+    from quiesce.participants.transfer_queue.cluster import TransferQueueSink
 except ModuleNotFoundError as error:
     raise missing_extra("TransferQueue", "tq", error) from error
 

@@ -25,7 +25,7 @@ from attrs import asdict
 
 from quiesce._costs import CostTracker, LocalNote, notes_in
 from quiesce._liveness import liveness, this_process
-from quiesce.fsm.ports import observer
+from quiesce.fsm.ports import participant
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import Aborted, Cause, NotPaused, Paused, Restored, Saved, Skipped
 from quiesce.fsm.ports.token import RestoreToken
@@ -38,7 +38,7 @@ from quiesce.storage.disk.durable import or_closed, set_mode_of
 from quiesce.storage.folder.access import modes_of
 from quiesce.timeline import recorded
 
-Outcome = observer.Outcome
+Outcome = participant.Outcome
 
 log = logger("quiesce")
 
@@ -61,7 +61,7 @@ BLOCKED = (
 )
 
 
-class Watch(observer.Observer):
+class Watch(participant.Observer):
     """Observes one engine, and reports its status and outcomes.
 
     If the store has a folder (`root`), it writes the status and the history there, with the

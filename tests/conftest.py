@@ -14,7 +14,7 @@ import pytest
 from quiesce import watch
 from quiesce.demo.local_ray import private_home
 from quiesce.fsm.running.execution import Execution
-from quiesce.participants.gym.servers.hold.export_cache import ExportCache, Still
+from quiesce.participants.gym.servers.hold.part import ExportCache, Still
 from tests import own_mounts
 from tests.http_faults.processes import was_killed
 from tests.traces import problems

@@ -13,7 +13,7 @@ from rich.console import Console
 
 from quiesce.demo.audit import Figures
 from quiesce.demo.options import Options
-from quiesce.demo.progress import Progress
+from quiesce.demo.events import Progress
 from quiesce.demo.report import Display
 from quiesce.demo.supervisor import Supervisor
 

@@ -21,7 +21,7 @@ import httpx
 
 from quiesce.controller import MemoryDataPlane
 from quiesce.demo.frozenlake import Lake
-from quiesce.demo.loop import MOVES, play
+from quiesce.demo.servers import MOVES, play
 from quiesce.demo.scripted import Scripted
 from quiesce.gym import (
     AgentServer,

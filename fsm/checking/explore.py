@@ -21,7 +21,7 @@ from quiesce.fsm.checking.model.protocol import Protocol as Servers
 from quiesce.fsm.checking.model.recovery import FAULTS, Recovery
 from quiesce.fsm.checking.model.rollout import Rollout
 from quiesce.fsm.checking.model.run import Run
-from quiesce.fsm.checking.model.step_actions import RESTORE_PROGRAMS, SAVE_PROGRAMS
+from quiesce.fsm.checking.model.world import RESTORE_PROGRAMS, SAVE_PROGRAMS
 from quiesce.fsm.tables.hold import HOLD
 from quiesce.fsm.tables.pause import PAUSE
 from quiesce.fsm.tables.recover import RECOVER

@@ -1,6 +1,9 @@
-"""Imports the object that an argument such as `module:name` names."""
+"""Imports users' objects and optional packages, with errors that say how to fix a failure."""
 
 from __future__ import annotations
+
+
+
 
 import importlib
 import importlib.util
@@ -11,6 +14,24 @@ from types import ModuleType
 from typing import Any
 
 from quiesce.fsm.ports.parsing import nearest
+
+
+
+import importlib.util
+import json
+import re
+import shlex
+import sys
+from collections.abc import Iterator
+from importlib import metadata
+from pathlib import Path
+from typing import Any
+from urllib.parse import unquote, urlsplit
+
+from quiesce.fsm.ports.secrets import redacted_url
+
+# --------------------------------------------------------------------------------------------------
+# Imports the object that an argument such as `module:name` names.
 
 
 def imported(given: str) -> Any:
@@ -77,3 +98,70 @@ def _explained(error: BaseException) -> str:
     last = next((frame for frame in reversed(frames) if frame.name == "<module>"), None)
     where = "" if last is None else f" (at {last.filename}:{last.lineno})"
     return f"{type(error).__name__}: {error}{where}"
+
+
+# --------------------------------------------------------------------------------------------------
+# Builds the command that adds an extra to this installation.
+#
+# quiesce is not on a package index, so the command never requests it from one by name. It names the
+# source that the installer recorded (PEP 610), or else the packages of the extra.
+
+
+_OF_EXTRA = re.compile(r"""extra == ["']([\w-]+)["']""")
+
+
+def missing_extra(what: str, extras: str, error: ModuleNotFoundError) -> ModuleNotFoundError:
+    """Return the error to raise when `what` fails to import a package of `extras`."""
+    message = f"{what} needs {error.name}: {install_command(extras)}"
+    return ModuleNotFoundError(message, name=error.name)
+
+
+def install_command(extras: str) -> str:
+    """Return a shell command that installs `extras`, such as "testing,server", from any folder."""
+    # A build leaves an egg-info in the checkout. It can come first, and it records no source.
+    installed = list(metadata.distributions(name="quiesce"))
+    if not installed:  # a checkout on PYTHONPATH
+        return pip_install("-e", f"{Path(__file__).resolve().parents[2]}[{extras}]")
+    recorded = next(filter(None, (one.read_text("direct_url.json") for one in installed)), "{}")
+    source = _source(json.loads(recorded), extras)
+    return pip_install(*(source or sorted(set(_packages(installed[0].requires or [], extras)))))
+
+
+def pip_install(*arguments: str) -> str:
+    """Return a shell command that installs into this environment, even if it is not activated."""
+    if importlib.util.find_spec("pip") is None:  # uv creates environments without pip
+        return shlex.join(["uv", "pip", "install", "--python", sys.executable, *arguments])
+    return shlex.join([sys.executable, "-m", "pip", "install", *arguments])
+
+
+def _source(origin: dict[str, Any], extras: str) -> list[str]:
+    """Return pip's arguments to install from the recorded source.
+
+    The list is empty if that source cannot be reused, as when it is gone or its URL may hold a
+    secret.
+    """
+    url = origin.get("url", "").replace(" ", "%20")  # pip records git+file URLs unquoted
+    parts = urlsplit(url)
+    path = Path(unquote(parts.path))
+    anonymous = url.replace("://git@", "://")
+    usable = path.exists() if parts.scheme == "file" else redacted_url(anonymous) == anonymous
+    if not usable or "subdirectory" in origin:
+        return []
+    if vcs := origin.get("vcs_info"):
+        url = re.sub("^file:///", "file://localhost/", url)  # pip before 24.1 needs a host
+        return [f"quiesce[{extras}] @ {vcs['vcs']}+{url}@{vcs['commit_id']}"]
+    if parts.scheme != "file":  # download links expire
+        return []
+    editable = ["-e"] if origin.get("dir_info", {}).get("editable") else []
+    return [*editable, f"{path}[{extras}]"]
+
+
+def _packages(requirements: list[str], extras: str) -> Iterator[str]:
+    """Yield the requirements of these comma-separated extras, expanding nested extras."""
+    for requirement in requirements:
+        package, _, marker = map(str.strip, requirement.partition(";"))
+        if (extra := _OF_EXTRA.search(marker)) and extra[1] in extras.split(","):
+            if own := re.fullmatch(r"quiesce\[(.+)\]", package):
+                yield from _packages(requirements, own[1])
+            else:
+                yield package

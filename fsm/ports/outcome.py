@@ -12,7 +12,7 @@ from typing import Any
 
 from attrs import field, frozen
 
-from quiesce.fsm.ports.escaping import plain
+from quiesce.fsm.ports.logs import plain
 
 
 class QuiesceError(Exception):

@@ -1,4 +1,4 @@
-"""The base class of all participants, and the contexts that their hooks receive.
+"""The interfaces for plugins: participants, the contexts of their hooks, and observers.
 
 A participant overrides the hooks that it needs, and the engine skips the others. Hooks are
 coroutines. They report a failure by raising `Refused`, `Unavailable` (a server is unreachable),
@@ -8,6 +8,9 @@ as `InvariantError` after all participants have been released.
 """
 
 from __future__ import annotations
+
+
+
 
 import inspect
 import re
@@ -30,7 +33,19 @@ from quiesce.fsm.ports.store import (
     SavedSnapshot,
 )
 
+
+
+from contextlib import AbstractAsyncContextManager, nullcontext
+
+from quiesce.fsm.ports.outcome import NotPaused, Paused, Restored, SaveOutcome
+from quiesce.fsm.ports.token import RestoreToken
+
 T = TypeVar("T")
+
+# --------------------------------------------------------------------------------------------------
+# The base class of all participants, and the contexts that their hooks receive.
+
+
 # The values must fit in a snapshot, except under keys that begin with `_` (S12).
 Facts = Mapping[str, Any]
 Generations = Literal["finish", "freeze"]
@@ -538,3 +553,24 @@ def check(participant: object) -> None:
     for hook in HOOKS:
         if not inspect.iscoroutinefunction(getattr(participant, hook)):
             raise ValueError(f"{kind}.{hook} is not a coroutine: write `async def {hook}`")
+
+
+# --------------------------------------------------------------------------------------------------
+# The interface for observing an engine's operations.
+
+
+Outcome = SaveOutcome | Paused | NotPaused | Restored | RestoreToken
+
+
+class Observer:
+    """An observer that does nothing. Override the methods that you need."""
+
+    def watching(self) -> AbstractAsyncContextManager[None]:
+        """Return a context that surrounds each save and restore, and each end of a pause."""
+        return nullcontext()
+
+    def ended(self, outcome: Outcome) -> None:
+        """Receive an operation's outcome. It is not called if the operation raises without one."""
+
+    def closing(self) -> None:
+        """Prepare for the engine to release the store, which may not be open."""

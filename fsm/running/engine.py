@@ -25,7 +25,7 @@ from attrs import evolve
 
 from quiesce.fsm.ports.config import Duration, EngineConfig, seconds
 from quiesce.fsm.ports.logs import logger
-from quiesce.fsm.ports.observer import Observer, Outcome
+from quiesce.fsm.ports.participant import Observer, Outcome
 from quiesce.fsm.ports.outcome import (
     Aborted,
     AbortReason,
@@ -46,10 +46,10 @@ from quiesce.fsm.ports.pause_block import inside_pause
 from quiesce.fsm.ports.store import Fence, Store
 from quiesce.fsm.ports.token import RestoreToken
 from quiesce.fsm.running import gc_control, outcome_builder, restore_steps
-from quiesce.fsm.running.background_hold import BackgroundHold
-from quiesce.fsm.running.budget import MADE_WAY, Budget, now_s
+from quiesce.fsm.running.execution import BackgroundHold
+from quiesce.fsm.running.timing import MADE_WAY, Budget, now_s
 from quiesce.fsm.running.execution import Activity, Execution, preflight
-from quiesce.fsm.running.leftovers import Leftovers
+from quiesce.fsm.running.locks import Leftovers
 from quiesce.fsm.running.locks import HoldLock, OperationLock
 from quiesce.fsm.running.operation import SLOW_STORE, Operation, together
 from quiesce.fsm.running.operation_steps import AnchorSource, Barrier, EngineContext

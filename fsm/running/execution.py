@@ -1,4 +1,4 @@
-"""Runs one operation through its table, in a single task that owns both.
+"""Runs one operation through its table, and keeps its holds while the caller works.
 
 That task starts the step of the current state, then waits for an event: the step's result, its
 deadline, a lost hold or an outside cancellation. Each step has an epoch number, and events from an
@@ -7,6 +7,9 @@ never runs concurrently with the work that it undoes.
 """
 
 from __future__ import annotations
+
+
+
 
 import asyncio
 from collections.abc import Mapping
@@ -20,6 +23,21 @@ from quiesce.fsm.running.operation import HookFailed, Operation, being_cancelled
 from quiesce.fsm.running.operation_steps import OperationSteps
 from quiesce.fsm.tables.save import CANCELLED, LATE, OK
 from quiesce.fsm.tables.table import NO_DEADLINE, RUN, Table
+
+
+
+import asyncio
+import logging
+
+from quiesce.fsm.ports.logs import logger
+
+from quiesce.fsm.tables.save import CANCELLED, HOLD_LOST
+
+log = logger("quiesce.engine")
+
+# --------------------------------------------------------------------------------------------------
+# Runs one operation through its table, in a single task that owns both.
+
 
 UNSTOPPABLE = frozenset({"publish"})  # steps that are never cancelled, only left running (S2)
 STOPPING_HOOKS = ("pause", "prepare", "drain")
@@ -256,3 +274,65 @@ class Execution:
         if cause.reason is AbortReason.TIMEOUT and not str(error):
             cause = evolve(cause, detail=self.operation.waited_for())
         return event, cause
+
+
+# --------------------------------------------------------------------------------------------------
+# Keeps the holds of a pause, a save that stays paused, or a split restore in the background.
+
+
+class BackgroundHold:
+    """Continues an `Execution` in a task until it is released, abandoned or lost (S11, R8)."""
+
+    def __init__(self, execution: Execution) -> None:
+        self.execution = execution
+        self._task = asyncio.ensure_future(self._keep_up())
+
+    @property
+    def over(self) -> bool:
+        """Whether the background operation has ended."""
+        return self._task.done()
+
+    async def let_go(self) -> None:
+        """End the waiting step successfully, and wait for the operation to finish.
+
+        A save then releases all participants. The first half of a split restore only stops
+        renewing.
+        """
+        self.execution.performing.let_go.set()
+        await asyncio.wait({self._task})
+        self._task.result()
+
+    async def let_go_shielded(self) -> bool:
+        """Call `let_go`, and wait for the release even if the caller is cancelled.
+
+        The next operation must not overlap with the release (U2).
+
+        Returns:
+            Whether the caller was cancelled meanwhile, in which case it must raise
+            `CancelledError`.
+        """
+        cancelled = False
+        while not self.over:
+            try:
+                await self.let_go()
+            except asyncio.CancelledError:
+                cancelled = True
+        return cancelled
+
+    async def leave(self) -> None:
+        """Stop without releasing anything, so that the holds end when their leases expire."""
+        self.execution.post(CANCELLED)
+        await asyncio.wait({self._task})
+
+    async def _keep_up(self) -> None:
+        """Run the operation to its end, and log it if a lost hold ended it."""
+        execution = self.execution
+        await execution.go()
+        if any(
+            row.event == HOLD_LOST and row.source != row.target for row in execution.machine.fired
+        ):
+            # For a restore this is normal, because the other process's activation ends the holds.
+            level = logging.WARNING if execution.operation.kind == "save" else logging.INFO
+            log.log(
+                level, "%s is not held any more: %s", execution.operation.label, execution.cause
+            )

@@ -22,7 +22,7 @@ from quiesce.fsm.ports.outcome import (
 from quiesce.fsm.ports.participant import Participant, hook_of, ranks
 from quiesce.fsm.ports.store import MANIFEST_BYTES, TOO_LONG, Fence
 from quiesce.fsm.ports.strict import encoded
-from quiesce.fsm.running.budget import Budget
+from quiesce.fsm.running.timing import Budget
 from quiesce.fsm.running.trace import Trace
 from quiesce.fsm.tables.save import CLAIMED, FAILED, HOLD_LOST, LATE
 

@@ -1,6 +1,25 @@
-"""The base class for the steps of an operation, and the engine state that they share."""
+"""What the steps of all operations share: their base class, lease renewal and release."""
 
 from __future__ import annotations
+
+
+
+
+import asyncio
+from collections.abc import Callable
+
+from quiesce.fsm.ports.outcome import AbortReason, Cause, Unavailable
+from quiesce.fsm.ports.participant import Attempt, Participant, Restore
+from quiesce.fsm.running.operation import (
+    HoldLost,
+    HookFailed,
+    Operation,
+    bounded,
+    to_their_ends,
+    together,
+)
+
+
 
 import asyncio
 import inspect
@@ -15,9 +34,112 @@ from quiesce.fsm.ports.outcome import Anchor, Cause
 from quiesce.fsm.ports.participant import Attempt, Participant, Restore
 from quiesce.fsm.ports.store import Store
 from quiesce.fsm.running.operation import Call, Operation
-from quiesce.fsm.running.renewal import Renewal
+
 from quiesce.fsm.tables.save import HOLD_LOST
 from quiesce.fsm.tables.table import NO_DEADLINE, Table, TableError
+
+
+
+import asyncio
+
+from quiesce.fsm.ports.outcome import NotReleased, Refused
+from quiesce.fsm.ports.participant import Participant
+from quiesce.fsm.running.operation import HookFailed, Operation, bounded
+
+# --------------------------------------------------------------------------------------------------
+# Renews the leases during an operation, and reports lost holds (S4, H3).
+
+
+class Renewal:
+    """Calls `renew` every `every_s` seconds on each participant that confirmed a hold.
+
+    A refusal means that a hold ended or state changed, so `lost` is called at once. A server that
+    does not respond may only be slow. Its hold counts as lost after half a lease without a
+    successful round, since the lease could then expire before the next one ends.
+
+    A round takes at most half a lease. A hook that swallows its cancellation is reported by name
+    and left running. Servers refuse whatever it still sends for a hold that has ended (H1).
+
+    Attributes:
+        past_losses: Keep renewing the other holds after one is lost. `lost` may then be called more
+            than once.
+    """
+
+    def __init__(
+        self,
+        operation: Operation,
+        view: Callable[[Participant], Attempt | Restore],
+        every_s: float,
+        lost: Callable[[Cause], None],
+    ) -> None:
+        self._operation, self._view = operation, view
+        self._every_s, self._lost = every_s, lost
+        self._task: asyncio.Task[None] | None = None
+        self.past_losses = False
+
+    def start(self, *, at_once: bool = False) -> None:
+        """Start renewing. With `at_once`, the first round runs now instead of after `every_s`."""
+        self._task = asyncio.ensure_future(self._loop(0.0 if at_once else self._every_s))
+
+    async def stop(self) -> None:
+        """Stop renewing. Call it before a release, so that no renewal re-arms a released lease."""
+        task, self._task = self._task, None
+        if task is not None:
+            task.cancel()
+            await asyncio.wait({task})  # this is bounded, as the loop only sleeps or runs a round
+
+    async def check(self) -> None:
+        """Run one round now, and raise `HoldLost` if any hold has been lost."""
+        limit_s, holding = self._operation.lease_s / 2, dict(self._operation.holding)
+        silent, running = set(holding), set(holding)
+
+        async def renew(participant: Participant) -> None:
+            try:
+                await self._operation.call(participant, "renew", self._view(participant))
+                silent.discard(participant.name)
+            finally:
+                running.discard(participant.name)
+
+        def left_behind(task: asyncio.Task[None]) -> None:
+            self._operation.left_behind(f"renew of {', '.join(sorted(running))}", task)
+
+        everyone = to_their_ends if self.past_losses else together
+        try:
+            await bounded(everyone(map(renew, holding.values())), limit_s, left_behind)
+        except HookFailed as failed:
+            raise HoldLost(f"{failed.participant}: {failed.__cause__}") from failed
+        except TimeoutError as late:
+            names = ", ".join(sorted(silent))
+            raise HoldLost(f"not renewed within {limit_s:g} s: {names}") from late
+
+    async def _loop(self, pause_s: float) -> None:
+        """Renew the leases after `pause_s` and then periodically, and report any that is lost."""
+        loop = asyncio.get_running_loop()
+        kept_s = loop.time()
+        while True:
+            await asyncio.sleep(pause_s)
+            pause_s = self._every_s
+            try:
+                await self.check()
+                kept_s = loop.time()
+            except HoldLost as error:
+                if not _only_slow(error) or loop.time() - kept_s >= self._operation.lease_s / 2:
+                    self._lost(Cause("renew", AbortReason.HOLD_LOST, None, str(error)))
+                    if not self.past_losses:
+                        return
+
+
+def _only_slow(error: HoldLost) -> bool:
+    """Return whether a renewal timed out or got no response, rather than being refused."""
+    cause = error.__cause__
+    if isinstance(cause, HookFailed):
+        cause = cause.__cause__
+    return isinstance(cause, (Unavailable, TimeoutError))
+
+
+# --------------------------------------------------------------------------------------------------
+# The base class for the steps of an operation, and the engine state that they share.
+
 
 AnchorSource = Callable[[], Anchor | None]
 Barrier = Callable[[], AbstractAsyncContextManager[None]]
@@ -90,3 +212,137 @@ class OperationSteps:
     def _hold_lost(self, cause: Cause) -> None:
         """Queue the event that a participant has stopped being paused too early."""
         self.post(HOLD_LOST, cause)
+
+
+# --------------------------------------------------------------------------------------------------
+# Releases participants, in the same way after a save, an abort and a restore (S6).
+
+
+RETRY_PAUSE_S = 1.0
+
+
+class Release:
+    """Calls one hook on all participants in `operation.told`, callees first, despite failures.
+
+    It retries for a limited number of rounds. The ranks share the time of a round, so an
+    unresponsive rank cannot use up the time of later ones. That matters because the last rank
+    reopens dispatch, which no expiring lease would do (S6).
+
+    After each round, `operation.unreleased` names the servers that have not confirmed. A
+    participant that resumed while others were unconfirmed is called again when that set changes, so
+    dispatch opens first to the confirmed servers and later to the rest.
+    """
+
+    def __init__(self, performing: OperationSteps, hook: str) -> None:
+        self.operation, self._config = performing.operation, performing.setting.config
+        self._call, self._hook = performing.call, hook
+        self._opened: dict[str, frozenset[str]] = {}
+        self._stuck: set[str] = set()
+        self._why: dict[str, str] = {}
+        self._patience_s: float | None = None
+        self._waits: dict[asyncio.Timeout, float] = {}  # the timeout and start of each open call
+
+    def hurry(self, patience_s: float) -> None:
+        """Limit each call to `patience_s`, and start no further round (S15).
+
+        Cancelling the step instead would leave the later ranks held.
+        """
+        self._patience_s = patience_s
+        for wait, begun_s in self._waits.items():
+            if not wait.expired():
+                wait.reschedule(begun_s + patience_s)
+
+    async def rounds(self) -> None:
+        """Run rounds until all have confirmed, or raise `NotReleased` after the last round."""
+        for number in range(self._config.resume_attempts):
+            if number:
+                await asyncio.sleep(RETRY_PAUSE_S)
+            if await self.one_round(self.operation):
+                return
+            if self.operation.budget or self._patience_s:
+                break
+        raise self.failure()
+
+    def silent(self) -> dict[str, frozenset[str]]:
+        """Return each unconfirmed participant, with its unconfirmed servers or else its name."""
+        unreleased = self.operation.unreleased
+        return {
+            name: unreleased.get(name, frozenset({name}))
+            for name in self.operation.told
+            if name in unreleased or name not in self._opened
+        }
+
+    def failure(self) -> NotReleased:
+        """Return an error that names the unconfirmed servers, and any reasons that were given."""
+        silent = frozenset[str]().union(*self.silent().values())
+        names = ", ".join(sorted(silent))
+        why = "; ".join(filter(None, map(self._why.get, self.operation.unreleased)))
+        return NotReleased(silent, f"{names}: {why}" if why not in ("", names) else names)
+
+    async def one_round(self, waiting: Operation) -> bool:
+        """Try once to release all participants, and return whether all confirmed.
+
+        Args:
+            waiting: The operation whose time budget applies. It is a later operation if this
+                release is being retried.
+        """
+        operation, now = self.operation, asyncio.get_running_loop().time
+        if waiting is not operation:
+            self._patience_s = None  # otherwise a slow participant could never confirm
+        end_s = now() + waiting.within_budget_s(self._config.resume_timeout_s)
+        step_until_s = operation.until_s
+        silent: frozenset[str] = frozenset()
+        for ranks_left, rank in zip(
+            range(len(operation.ranks), 0, -1), reversed(operation.ranks), strict=True
+        ):
+            # Hooks see this as `remaining_s`, so they can report their silent servers in time.
+            operation.until_s = now() + max(0.0, end_s - now()) / ranks_left
+            told = [participant for participant in rank if participant.name in operation.told]
+            await asyncio.gather(*(self._let_go(participant, silent) for participant in told))
+            silent = silent.union(*operation.unreleased.values())
+        operation.until_s = step_until_s
+        return not operation.unreleased
+
+    async def _let_go(self, participant: Participant, silent: frozenset[str]) -> None:
+        """Release one participant. `silent` has the servers of earlier ranks still unconfirmed."""
+        if self._opened.get(participant.name) == silent:
+            return
+        error = await self._try(participant)
+        if error is None:
+            self.operation.unreleased.pop(participant.name, None)
+            self._opened[participant.name] = silent
+        else:
+            names = error.names if isinstance(error, NotReleased) else frozenset({participant.name})
+            self.operation.unreleased[participant.name] = names
+            self._why[participant.name] = error.detail if isinstance(error, Refused) else str(error)
+
+    async def _try(self, participant: Participant) -> BaseException | None:
+        """Call the hook, and return the error if it did not confirm.
+
+        A stuck call does not delay the release of others, and is not repeated while it is running.
+        """
+        if participant.name in self._stuck:
+            return TimeoutError()
+
+        def left_behind(task: asyncio.Task[None]) -> None:
+            self._stuck.add(participant.name)
+            task.add_done_callback(lambda _: self._stuck.discard(participant.name))
+            what, took_s = f"{participant.name}.{self._hook}", trace.clock() - begun_s
+            trace.add("call", what, outcome="left behind", took_s=took_s)
+            self.operation.left_behind(f"{self._hook} of {participant.name}", task)
+
+        trace = self.operation.trace
+        begun_s = trace.clock()
+        call = self._call(participant, self._hook)
+        wait = asyncio.timeout(self._patience_s)
+        self._waits[wait] = begun_s
+        try:
+            async with wait:
+                await bounded(call, self.operation.remaining_s(), left_behind)
+        except HookFailed as failed:
+            return failed.__cause__
+        except TimeoutError as late:
+            return late
+        finally:
+            del self._waits[wait]
+        return None

@@ -24,7 +24,7 @@ from quiesce.fsm.running.operation import (
     judge,
 )
 from quiesce.fsm.running.operation_steps import EngineContext, OperationSteps
-from quiesce.fsm.running.release import Release
+from quiesce.fsm.running.operation_steps import Release
 from quiesce.fsm.tables.save import SAVES
 
 log = logger("quiesce.engine")

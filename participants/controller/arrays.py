@@ -6,7 +6,7 @@ from array import array
 from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple, Protocol
 
-from quiesce.fsm.ports.extras import missing_extra
+from quiesce.fsm.ports.importing import missing_extra
 from quiesce.fsm.ports.parsing import check_choice
 from quiesce.participants.controller.trajectory import Trajectory, trajectories
 from quiesce.participants.data_plane.packed import PROMPT, PackedRow, as_tokens

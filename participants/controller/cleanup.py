@@ -1,16 +1,48 @@
-"""What the acknowledgement outbox and the reconciler need from the controller that owns them."""
+"""Deletes what the servers and the data plane hold of rollouts that are stored or over."""
 
 from __future__ import annotations
+
+
+
 
 from contextlib import AbstractAsyncContextManager
 from typing import Protocol
 
 from quiesce.participants.controller.dispatch import DispatchGate
 from quiesce.participants.controller.forks import ForkedGroups
-from quiesce.participants.controller.gym_calls import GymCalls
+from quiesce.participants.controller.dispatch import GymCalls
 from quiesce.participants.controller.ledger import Ledger, Slot
 from quiesce.participants.controller.loader import Loader
 from quiesce.participants.data_plane.plane import DataPlane
+
+
+
+import asyncio
+
+from quiesce.fsm.ports.logs import logger
+from quiesce.fsm.ports.outcome import Refused
+
+from quiesce.participants.controller.dispatch import answer_of
+from quiesce.participants.error_log import ThrottledLog
+
+
+
+import asyncio
+import re
+from typing import cast
+
+from quiesce.fsm.ports.logs import logger
+from quiesce.fsm.ports.outcome import Refused
+
+from quiesce.participants.controller.dispatch import Reconciles, answer_of
+from quiesce.participants.controller.training_rows import owner_of
+from quiesce.participants.data_plane.plane import CAPTURE
+from quiesce.participants.error_log import ThrottledLog
+
+_log = logger("quiesce.controller")
+
+# --------------------------------------------------------------------------------------------------
+# What the acknowledgement outbox and the reconciler need from the controller that owns them.
 
 
 class CleanupOwner(Protocol):
@@ -30,3 +62,140 @@ class CleanupOwner(Protocol):
 
     def change(self, kind: str, incarnation: int) -> AbstractAsyncContextManager[Slot | None]:
         """Return a context for one ledger change. It yields None if a restore has made it stale."""
+
+
+# --------------------------------------------------------------------------------------------------
+# Acknowledges results that the controller has stored, so that Gym can delete its copies.
+#
+# The ledger lists the pending acknowledgements. One becomes pending in the mutation that stores and
+# seals the training row, so it is never sent earlier. While dispatch is stopped, the outbox sends
+# nothing on its own, and a snapshot saves unsent acknowledgements as pending.
+
+
+_acks_log = logger("quiesce.acks")
+BATCH = 256  # results per message
+SEND_TIMEOUT_S = 10.0
+
+
+class AckOutbox:
+    def __init__(self, rl: CleanupOwner) -> None:
+        self._rl = rl
+        self.trouble = ThrottledLog(_acks_log)
+        self._busy = asyncio.Lock()  # One sender at a time, so that no result is sent twice.
+
+    async def flush(self, limit_s: float) -> int:
+        """Send pending acknowledgements for at most `limit_s` seconds. Return how many remain."""
+        try:
+            async with asyncio.timeout(limit_s):
+                await self._send_all(limit_s)
+        except (Refused, OSError, TimeoutError) as error:
+            owed = len(self._rl.ledger.owed())
+            self.trouble.met(f"Could not acknowledge {owed} results", error)
+        else:
+            self.trouble.over()
+        return len(self._rl.ledger.owed())
+
+    async def flush_while_open(self) -> None:
+        """Flush if dispatch is open, and stop as soon as it closes."""
+        if not self._rl.gate.closed:
+            await self._rl.gate.while_open(self.flush(SEND_TIMEOUT_S))
+
+    async def _send_all(self, limit_s: float) -> None:
+        """Send all pending acknowledgements, newest first, then raise the first refusal if any.
+
+        Continuing after a refusal lets the other servers receive each acknowledgement once, and
+        delete the result, while one server is unreachable.
+        """
+        async with self._busy:
+            incarnation, refusals = self._rl.incarnation, list[Refused]()
+            owed = self._rl.ledger.owed()[::-1]
+            for batch in (owed[start : start + BATCH] for start in range(0, len(owed), BATCH)):
+                try:
+                    await answer_of(self._rl.gym.acknowledge(batch, limit_s, incarnation))
+                except Refused as refusal:
+                    refusals.append(refusal)
+                    continue
+                async with self._rl.change("acknowledge", incarnation) as slot:
+                    if slot is not None:
+                        self._rl.ledger.acknowledged(slot, batch)
+            if refusals:
+                raise refusals[0]
+
+
+# --------------------------------------------------------------------------------------------------
+# Deletes what the servers and the data plane still hold of rollouts that are over (L16).
+#
+# Any single message can be lost, and a server that was declared lost can wake up and write. So this
+# compares what exists with the ledger, and does not depend on how it got there.
+
+
+EVERY_S = 60.0
+TIMEOUT_S = 3.0
+_ROLLOUT_ID = re.compile(r"p(?P<number>[0-9]{1,18})(f(?P<fork>[0-9]{1,18}))?_g[0-9]+")
+
+
+class Reconciler:
+    """Deletes leftovers once a minute, and whenever the last unfinished rollout has ended."""
+
+    def __init__(self, rl: CleanupOwner) -> None:
+        self._rl, self._trouble = rl, ThrottledLog(_log)
+        self._gym = cast("Reconciles", rl.gym) if hasattr(rl.gym, "inventory") else None
+        self._due_at_s: float | None = None
+        self._has_played = False  # whether any run was active since the last idle period
+
+    def due_in_s(self) -> float | None:
+        """Return when to call `run_if_due` at the latest, or None if there is no need."""
+        if self._gym is None or self._rl.gate.closed:
+            return None
+        now_s = asyncio.get_running_loop().time()
+        self._due_at_s = self._due_at_s or now_s + EVERY_S
+        return max(0.0, self._due_at_s - now_s)
+
+    async def run_if_due(self) -> None:
+        """Delete leftovers if the interval has passed, or the last rollout has just ended."""
+        rl = self._rl
+        is_idle = not rl.ledger.sent() and next(rl.ledger.unsent(), None) is None
+        self._has_played |= not is_idle
+        has_ended = self._has_played and is_idle and not rl.owes
+        if (due_in_s := self.due_in_s()) is not None and (has_ended or not due_in_s):
+            await rl.gate.while_open(self._run())
+
+    async def _run(self) -> None:
+        """Delete the server state and per-call token rows of ended rollouts. Log any failure."""
+        assert self._gym is not None
+        rl, incarnation = self._rl, self._rl.incarnation
+        try:
+            held = await answer_of(self._gym.inventory(TIMEOUT_S, incarnation))
+            over = {server: list(filter(self._is_over, names)) for server, names in held.items()}
+            if over := {server: names for server, names in over.items() if names}:
+                await answer_of(self._gym.retire_on(over, TIMEOUT_S, incarnation))
+            # Rollouts that are still in the ledger have their rows cleared through it.
+            rows = [
+                key for key in await rl.plane.keys(CAPTURE) if self._has_left_ledger(owner_of(key))
+            ]
+            if rows:
+                async with rl.change("clear", incarnation) as slot:
+                    if slot is not None and not rl.gate.closed:
+                        await rl.plane.clear(CAPTURE, rows)
+        except (Refused, OSError, TimeoutError) as error:
+            self._trouble.met("Could not delete what finished rollouts have left", error)
+        else:
+            self._trouble.over()
+        self._due_at_s, self._has_played = None, bool(rl.ledger.sent())
+
+    def _is_over(self, rollout_id: str) -> bool:
+        """Return whether the rollout has ended, so that no server needs to retain its state."""
+        if (entry := self._rl.ledger.get(rollout_id)) is not None:
+            return not (entry.unfinished or entry.ack_owed)
+        return self._has_left_ledger(rollout_id)
+
+    def _has_left_ledger(self, rollout_id: str) -> bool:
+        """Return whether this controller created the rollout, and has removed it from the ledger.
+
+        Other rollouts, such as those of an evaluation, use the same servers under other names.
+        """
+        if self._rl.ledger.get(rollout_id) or not (name := _ROLLOUT_ID.fullmatch(rollout_id)):
+            return False
+        if name["fork"] is not None:
+            return int(name["fork"]) < self._rl.forks.made
+        return int(name["number"]) < self._rl.loader.drawn

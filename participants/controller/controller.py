@@ -37,27 +37,27 @@ from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import Anchor, InvariantError, Refused, Unavailable
 from quiesce.participants.cancellation import CallCanceller
 from quiesce.participants.controller import restoring
-from quiesce.participants.controller.acks import AckOutbox
-from quiesce.participants.controller.anchors import AnchorCheck
+from quiesce.participants.controller.cleanup import AckOutbox
+from quiesce.participants.controller.training_queue import AnchorCheck
 from quiesce.participants.controller.arrays import with_arrays
 from quiesce.participants.controller.costs import UNUSED, Costs
 from quiesce.participants.controller.dispatch import ChangeNotifier, DispatchGate
 from quiesce.participants.controller.forks import ForkedGroups
-from quiesce.participants.controller.gym_calls import GymCalls, Recovers, answer_of
-from quiesce.participants.controller.join import NOT_IN_GYM, mismatch
+from quiesce.participants.controller.dispatch import GymCalls, Recovers, answer_of
+from quiesce.participants.controller.restoring import NOT_IN_GYM, mismatch
 from quiesce.participants.controller.ledger import Ledger, Slot
 from quiesce.participants.controller.loader import Loader, starts_anew
 from quiesce.participants.controller.losses import RestoreLosses, discarded_work
-from quiesce.participants.controller.reconciler import Reconciler
+from quiesce.participants.controller.cleanup import Reconciler
 from quiesce.participants.controller.recoveries import Recoveries, Waiting
 from quiesce.participants.controller.restoring import GAVE_UP, RESTORED, ControllerState, balance
 from quiesce.participants.controller.results import Assemble, put_row
-from quiesce.participants.controller.rollout import MASKED, LedgerEntry
-from quiesce.participants.controller.routing import Route, candidates
+from quiesce.participants.controller.ledger import MASKED, LedgerEntry
+from quiesce.participants.controller.dispatch import Route, candidates
 from quiesce.participants.controller.state import Found, Loaded, Records, RlCut
 from quiesce.participants.controller.training_queue import TrainingQueue
 from quiesce.participants.controller.training_rows import Rollbacks, assemble, marked, owned
-from quiesce.participants.controller.turns import live_turns, tokens_in
+from quiesce.participants.controller.costs import live_turns, tokens_in
 from quiesce.participants.data_plane.packed import (
     PackedRow,
     get_packed,

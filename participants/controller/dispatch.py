@@ -1,10 +1,38 @@
-"""The gate that controls sending to servers, and a notifier for changes of controller state."""
+"""How the controller sends rollouts to Gym: when, to which server, and through which calls."""
 
 from __future__ import annotations
+
+
+
 
 import asyncio
 from collections.abc import Coroutine
 from typing import Any
+
+
+
+from collections.abc import Awaitable, Mapping, Sequence
+from typing import Protocol, TypeVar
+
+from quiesce.fsm.ports.outcome import Refused
+from quiesce.participants.gym.protocol.recovery import Outlook
+from quiesce.participants.gym.protocol.wire import Finished, RunReply, RunRequest
+
+
+
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
+
+from quiesce.fsm.ports.outcome import BadValue
+from quiesce.participants.controller.loader import Loader
+from quiesce.participants.controller.ledger import LedgerEntry
+from quiesce.participants.gym.protocol.ends import SANDBOX
+from quiesce.participants.gym.protocol.placement import home, service_of
+
+T = TypeVar("T")
+
+# --------------------------------------------------------------------------------------------------
+# The gate that controls sending to servers, and a notifier for changes of controller state.
 
 
 class ChangeNotifier:
@@ -96,3 +124,98 @@ class DispatchGate:
         """Wait until the gate is closed."""
         while not self.closed:
             await self._bell.heard().wait()
+
+
+# --------------------------------------------------------------------------------------------------
+# The protocols through which the controller calls Gym.
+
+
+class GymCalls(Protocol):
+    """The `NemoGymActor` methods that the controller needs. They raise Refused or Unavailable."""
+
+    async def agents(self) -> Sequence[str]:
+        """Return the names of the agent servers."""
+
+    async def run_rollout(self, server_name: str, request: RunRequest) -> RunReply:
+        """Run one rollout on this agent server, and return its reply."""
+
+    async def acknowledge(
+        self, results: Sequence[Finished], timeout_s: float, incarnation: int
+    ) -> None:
+        """Tell the agent servers to delete these results, which the trainer has stored."""
+
+    async def retire(self, rollouts: Sequence[str], timeout_s: float, incarnation: int) -> None:
+        """Cancel these rollouts on the servers, because their group was dropped."""
+
+
+class Recovers(Protocol):
+    """Optional actor methods for recovery from lost servers. A substitute may omit them."""
+
+    async def recover(self) -> Outlook:
+        """Check the servers' health, and have the remaining ones load what lost ones had saved."""
+
+    async def outlook(self) -> Outlook:
+        """Return what is known about the servers' health, without making any request."""
+
+
+class Reconciles(Protocol):
+    """Optional actor methods for cleanup. Without them, a missed `retire` leaks server state."""
+
+    async def inventory(self, timeout_s: float, incarnation: int) -> dict[str, tuple[str, ...]]:
+        """Return the ids of the rollouts that each server has state for, by server name."""
+
+    async def retire_on(
+        self, rollouts: Mapping[str, Sequence[str]], timeout_s: float, incarnation: int
+    ) -> None:
+        """Have each server forget the rollouts that are listed under its name."""
+
+
+async def answer_of(call: Awaitable[T]) -> T:
+    """Await a call to Gym, and convert any error to `Refused`.
+
+    An unexpected response to one call must not be treated as a bug that ends the job.
+    """
+    try:
+        return await call
+    except Refused:
+        raise
+    except Exception as error:
+        raise Refused("no_answer", repr(error)) from error
+
+
+# --------------------------------------------------------------------------------------------------
+# Chooses the agent servers that may run a rollout.
+
+
+Route = Callable[[Mapping[str, Any]], str]
+NO_ANSWER = "no_answer"  # The reason for a start-over when the server did not respond.
+
+
+def candidates(
+    entry: LedgerEntry, servers: Sequence[str], route: Route | None, loader: Loader
+) -> Sequence[str]:
+    """Return the agent servers that may take this run, best first.
+
+    A run with a history stays on its server. Any other can use every server that suits its task.
+    Siblings are spread over the servers, so one that is down would otherwise fail every group.
+    """
+    if not entry.begins_anew:
+        return (entry.server,)
+    if route is not None:
+        servers = _routed(loader.task(entry.prompt), route, servers)
+    own = entry.server if entry.server in servers else home(entry.rollout_id, servers)
+    first = servers.index(own) + (entry.reason == NO_ANSWER)
+    first += entry.reason == SANDBOX  # Sandboxes may be failing on only one host.
+    return (*servers[first:], *servers[:first])
+
+
+def _routed(task: Mapping[str, Any], route: Route, servers: Sequence[str]) -> list[str]:
+    """Return the replicas of the agent that `route` names, or raise `BadValue` (W39)."""
+    try:
+        agent = route(task)
+    except Exception as error:
+        raise BadValue("route(task)", f"raised {error!r}") from error
+    if replicas := [server for server in servers if service_of(server) == agent]:
+        return replicas
+    agents = ", ".join(sorted(set(map(service_of, servers))))
+    raise BadValue("route(task)", f"returned {agent!r}, but the agents are {agents}")

@@ -9,7 +9,7 @@ from attrs import asdict, define, field, frozen
 
 from quiesce.fsm.ports import strict
 from quiesce.participants.controller.ledger import Ledger
-from quiesce.participants.controller.rollout import LedgerEntry
+from quiesce.participants.controller.ledger import LedgerEntry
 from quiesce.participants.histories.forking import ForkPoint
 
 

@@ -9,7 +9,7 @@ from collections.abc import Mapping, Sequence, Sized
 from attrs import frozen
 
 from quiesce.fsm.ports.logs import logger
-from quiesce.participants.controller.anchors import SAME_NUMBER
+from quiesce.participants.controller.training_queue import SAME_NUMBER
 from quiesce.participants.controller.costs import RESTORE, STEP_MISMATCH, Costs
 from quiesce.participants.controller.state import Loaded
 from quiesce.participants.data_plane.packed import get_packed

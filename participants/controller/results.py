@@ -9,7 +9,7 @@ from collections.abc import Callable, Sequence
 from typing import Any, cast
 
 from quiesce.fsm.ports.outcome import InvariantError, Refused
-from quiesce.participants.controller.rollout import MASKED, LedgerEntry
+from quiesce.participants.controller.ledger import MASKED, LedgerEntry
 from quiesce.participants.controller.training_rows import (
     PACKED_ASSEMBLERS,
     Rollbacks,

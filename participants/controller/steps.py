@@ -15,8 +15,8 @@ from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import Refused
 from quiesce.fsm.ports.pause_block import enclosing_pause
 from quiesce.participants.controller.controller import RlController
-from quiesce.participants.controller.gym_calls import GymCalls
-from quiesce.participants.controller.join import OTHER_PROMPTS
+from quiesce.participants.controller.dispatch import GymCalls
+from quiesce.participants.controller.restoring import OTHER_PROMPTS
 from quiesce.participants.controller.pumps import RolloutPump
 from quiesce.participants.controller.restoring import GAVE_UP, RESTORED
 from quiesce.participants.controller.training_rows import digest_by_value

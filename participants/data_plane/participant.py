@@ -43,7 +43,7 @@ from quiesce.participants.data_plane.records import (
     content_of,
     data_of,
 )
-from quiesce.participants.data_plane.references import ChunkReferences
+from quiesce.participants.data_plane.records import ChunkReferences
 from quiesce.participants.data_plane.tokens import Chunk, PrefixTree
 
 # Pickles from earlier releases look these names up in this module.

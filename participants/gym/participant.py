@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+
+
+
 import asyncio
 import contextlib
 import math
@@ -33,15 +36,32 @@ from quiesce.participants.gym.client import topology
 from quiesce.participants.gym.client.actor import NemoGymActor
 from quiesce.participants.gym.client.client import past_failures, to_their_ends, together
 from quiesce.participants.gym.client.ray_handle import in_reach
-from quiesce.participants.gym.client.timings import Timing
+from quiesce.participants.gym.client.client import Timing
 from quiesce.participants.gym.protocol import merge, placement, weights, wire
 from quiesce.participants.gym.protocol.offload import offload_if_long
 from quiesce.participants.gym.protocol.recovery import Recall
 from quiesce.participants.gym.versions import VersionHistory, WeightsLog
 
-log = logger("quiesce.gym")
 
+
+from collections.abc import Callable, Mapping
+from functools import partial
+from typing import Any
+
+from quiesce.fsm.ports.outcome import SnapshotRejected
+from quiesce.fsm.ports.store import SavedPart
+from quiesce.participants.data_plane.participant import CAPTURE_ROW, INSPECTED
+from quiesce.participants.gym.protocol import merge, placement, wire
+from quiesce.participants.gym.servers.hold.part import Read
+from quiesce.participants.gym.servers.policy import ledger
+from quiesce.participants.gym.servers.program import saved as programs
+from quiesce.participants.gym.servers.resource import sessions
+from quiesce.participants.gym.servers.runs.saved import checked as checked_agent
+from quiesce.storage.format import names
+
+log = logger("quiesce.gym")
 T = TypeVar("T")
+
 DISCOVER_TIMEOUT_S = 30.0
 SAY_EVERY_S = 5.0
 CHECK_EVERY_S = 1.5  # between health checks, while a step of a hold is still running
@@ -491,9 +511,9 @@ class Gym(Participant):
         Raises:
             SnapshotRejected: A server would refuse its part.
         """
-        from quiesce.participants.gym import contents
+        
 
-        return contents.part(saved)
+        return part(saved)
 
     # -- the actors ----------------------------------------------------------------------------
 
@@ -621,3 +641,70 @@ def _control(attempt: Attempt | Restore) -> dict[str, Any]:
         "label": attempt.label,
         "timeout_s": left_s - min(1.0, left_s / 10),
     }
+
+
+# --------------------------------------------------------------------------------------------------
+# Reads Gym's part of a snapshot without any server, for `quiesce show` and `quiesce verify`.
+#
+# Each part is read by the same code that stages it at a restore, so whatever a server would refuse
+# is refused here too. The parts of third-party servers are skipped.
+
+
+# For each kind of server: the file that marks a part as ours, and the function that checks it.
+OURS: Mapping[str, tuple[str, Callable[[Read], tuple[Any, wire.Report]]]] = {
+    "agent": ("journals", checked_agent),
+    "policy": ("ledger", ledger.checked),
+    "resource": ("sessions", sessions.checked),
+}
+
+
+def part(saved: SavedPart) -> Mapping[str, Any]:
+    """Return {"rollouts": {rollout: position}, "finished": {rollout: server}, "sessions": count}.
+
+    Raises `SnapshotRejected` for a part that its server would refuse.
+    """
+    reports = _reports(saved)
+    rows = merge.rows(reports, {})
+    rollouts = {
+        name: {
+            "server": place["server"],
+            "run": place["attempt_index"],
+            "last_call": place["last_call"],
+            "rows": len(rows.get(name, ())),
+        }
+        for name, place in merge.standing_continuations(reports, {}).items()
+    }
+    return {
+        "rollouts": rollouts,
+        "finished": {
+            name: result["server"] for name, result in merge.finished(reports, {}).items()
+        },
+        "sessions": sum(len(report.revisions) for report in reports.values()),
+        "_reports": reports,
+        "_needs": {CAPTURE_ROW: {row: name for name in rollouts for row in rows.get(name, ())}},
+    }
+
+
+def _reports(saved: SavedPart) -> dict[str, wire.Report]:
+    """Check each server's part, and return its report by server name."""
+    parts: dict[tuple[str, str], set[str | None]] = {}
+    for entry in saved.files():
+        kind, server, file = placement.read_path(entry.path)
+        parts.setdefault((kind, server), set()).add(names.records_in(file))
+    reports: dict[str, wire.Report] = {}
+    for (kind, server), found in parts.items():
+        records, checked = OURS.get(kind, ("", None))
+        if kind == "agent" and programs.SAVE_POINTS in found:
+            checked = programs.checked
+        if checked is not None and records in found:
+            place = f"{kind}/{server}"
+            try:
+                _, reports[server] = checked(partial(_read, saved, place))
+            except ValueError as error:
+                raise SnapshotRejected(INSPECTED, f"gym/{place}", str(error)) from error
+    return reports
+
+
+def _read(saved: SavedPart, place: str, records: str) -> Any:
+    """Return the named records from one server's folder, `place`, in the saved part."""
+    return saved.records(f"{place}/{records}")

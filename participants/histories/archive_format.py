@@ -24,7 +24,7 @@ from quiesce.participants.histories.found import Head, StoredHistory, generated
 from quiesce.participants.histories.history import NO_JOURNAL, History
 from quiesce.participants.replay.journal import Record
 from quiesce.participants.replay.records import journal_of, record_of
-from quiesce.participants.replay.text_deltas import Patch, Patcher
+from quiesce.participants.replay.deltas import Patch, Patcher
 from quiesce.storage.format import jsontext
 
 VERSION = 2

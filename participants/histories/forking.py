@@ -27,7 +27,7 @@ from quiesce.participants.replay.journal import (
     Record,
 )
 from quiesce.participants.replay.records import journal_of, record_of
-from quiesce.participants.replay.rewinding import cut
+from quiesce.participants.replay.journal import cut
 
 
 @frozen(kw_only=True)

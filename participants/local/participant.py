@@ -17,11 +17,13 @@ from quiesce.fsm.ports.daemons import to_daemon
 from quiesce.fsm.ports.outcome import Refused, SnapshotRejected
 from quiesce.fsm.ports.participant import Attempt, Facts, Participant, Pause, Restore
 from quiesce.fsm.ports.store import Fence, LogAccess, SavedPart
-from quiesce.participants.local import log_entries, log_files, records
+from quiesce.participants.local import records
+from quiesce.participants.local import write_ahead
+from quiesce.participants.local import write_ahead
 from quiesce.participants.local.catch_up import Schedule
 from quiesce.participants.local.history import History
 from quiesce.participants.local.history_store import HistoryStore, log
-from quiesce.participants.local.log_entries import Cut
+from quiesce.participants.local.write_ahead import Cut
 from quiesce.participants.local.run import warn_once
 from quiesce.participants.local.write_ahead import WriteAhead
 
@@ -142,7 +144,7 @@ class LocalRollouts(HistoryStore, Participant):
             )
         if self._log_access is not None:
             await self._until_logged()  # a write in flight may still create an older file
-            await to_daemon(log_files.remove_older, self._log_access.root, attempt.fence)
+            await to_daemon(write_ahead.remove_older, self._log_access.root, attempt.fence)
 
     # Apply the state that a restore has read, if any, and admit recorded calls again.
     async def resume(self, attempt: Attempt | Restore) -> None:
@@ -235,7 +237,7 @@ def _recover(restore: Restore) -> _Recovered:
     cuts = [Cut(list(stored.histories.values()), schedule, position)]
     access = restore.log_access() if restore.log_access else None
     if access is not None:
-        cuts = log_entries.replay(access, cuts[0], snapshot.fence if snapshot else None)
+        cuts = write_ahead.replay(access, cuts[0], snapshot.fence if snapshot else None)
     return _Recovered(restore.fence, access, stored, cuts, has_log=cuts[-1].position != position)
 
 

@@ -9,7 +9,8 @@ from typing import Any
 
 from attrs import evolve, frozen
 
-from quiesce.participants.local import aliases, libraries
+from quiesce.participants.local import libraries
+from quiesce.participants.local import fingerprints
 from quiesce.participants.local.fingerprints import SCALARS, Fingerprint
 from quiesce.participants.local.outside_state import OutsideState
 from quiesce.participants.local.pickles import Holder
@@ -66,7 +67,7 @@ class SessionState:
     def begin_calls(self) -> None:
         """Note the shared attributes, so that the next export can tell which the calls changed."""
         if self._tracks_shared_parts:
-            self._shared_parts = aliases.pickle_shared_parts(self.holder)
+            self._shared_parts = fingerprints.pickle_shared_parts(self.holder)
 
     def remember_first(self) -> None:
         """Store the initial state for `reset`. Call this before the session's first call."""
@@ -97,9 +98,9 @@ class SessionState:
             fingerprint = self._fingerprint(seen)
             if reason := self._outside.find_change(self._paths(seen)):
                 raise Untrusted(reason)
-        now = aliases.pickle_shared_parts(self.holder) if self._shared_parts else {}
+        now = fingerprints.pickle_shared_parts(self.holder) if self._shared_parts else {}
         untouched = tuple(name for name, _ in now.items() & self._shared_parts.items())
-        if has_reply := aliases.shares_a_part(self.holder, reply):
+        if has_reply := fingerprints.shares_a_part(self.holder, reply):
             data = self.holder.export_with(reply)
         return Export(data, fingerprint, has_reply, untouched)
 
@@ -122,7 +123,7 @@ class SessionState:
             if self._outside is not None:
                 self._verify(export, self._outside)
                 if not only_verify and (
-                    name := aliases.reconnect(holder, before, reply, export.untouched)
+                    name := fingerprints.reconnect(holder, before, reply, export.untouched)
                 ):
                     raise Untrusted(f"{name!r} changes, and other code refers to it too")
         except Untrusted:
@@ -186,7 +187,7 @@ class SessionState:
             raise Untrusted(str(error)) from error
         if custom := [part for part in seen if libraries.may_omit_state(type(part))]:
             suspects["its state, at some depth,"] = custom
-        if aliases.has_views(seen):
+        if fingerprints.has_views(seen):
             raise Untrusted("two of its arrays share memory, and a pickle would separate them")
         digests = []
         for name, part in suspects.items():

@@ -1,6 +1,37 @@
-"""Appends the changes of local rollouts to a log, with group commit (E16, E19)."""
+"""The write-ahead log of local rollouts: its files, its entries and its writer (E16, E19)."""
 
 from __future__ import annotations
+
+
+
+
+import contextlib
+import hmac
+import re
+import weakref
+from collections.abc import Iterator
+from pathlib import Path
+
+from attrs import frozen
+
+from quiesce.fsm.ports.logs import logger
+from quiesce.fsm.ports.store import Fence, LogAccess
+from quiesce.storage.disk import durable
+
+
+
+from collections.abc import Iterable
+
+import msgspec
+from attrs import evolve, field, frozen
+
+from quiesce.fsm.ports.logs import logger
+from quiesce.fsm.ports.store import Fence, LogAccess
+
+from quiesce.participants.local.catch_up import Schedule, group_of
+from quiesce.participants.local.history import History
+
+
 
 import asyncio
 import secrets
@@ -14,10 +45,235 @@ from quiesce.fsm.ports.daemons import SerialDaemon, to_daemon
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.store import Fence, LogAccess
 from quiesce.participants.error_log import ThrottledLog
-from quiesce.participants.local.log_entries import Entry
-from quiesce.participants.local.log_files import POSITION_BYTES, LogFile
 
 log = logger("quiesce.local")
+
+# --------------------------------------------------------------------------------------------------
+# The files of the write-ahead log, which form a chain of authenticated records (E17).
+#
+#     journals/local_rollouts/<incarnation>-<sequence>_<position>.log
+#
+# A record consists of its length, its payload, and an HMAC of the payload and the previous record's
+# HMAC. That HMAC is the position after the record. Each restore and each snapshot starts a file,
+# which is named after its fence and the position that it continues from. No file is ever reopened,
+# so a torn record is always the end of its file.
+
+
+FOLDER = ("journals", "local_rollouts")
+LENGTH_BYTES, POSITION_BYTES = 8, 32
+_NAME = re.compile(r"([0-9]{6,12})-([0-9]{6,12})_([0-9a-f]{64})\.log")
+
+
+def _position_after(access: LogAccess, position: bytes, payload: bytes) -> bytes:
+    """Return the log position after a record: the HMAC of the previous one and the payload."""
+    return hmac.digest(access.key, position + payload, "sha256")
+
+
+class LogFile:
+    """One file of the log, which is created by its first `write`.
+
+    Attributes:
+        position: The position after the last record that was framed.
+    """
+
+    def __init__(self, access: LogAccess, fence: Fence, position: bytes) -> None:
+        self._access, self.position = access, position
+        self._name = f"{fence.incarnation:06}-{fence.sequence:06}_{position.hex()}.log"
+        self._fd: int | None = None
+        self._is_name_durable = False
+
+    def frame(self, payload: bytes) -> bytes:
+        """Return the next record. Records must be written in the order of these calls."""
+        self.position = _position_after(self._access, self.position, payload)
+        return len(payload).to_bytes(LENGTH_BYTES) + payload + self.position
+
+    def write(self, record: bytes) -> None:
+        """Append a record from `frame` without fsync, creating the file if needed."""
+        if self._fd is None:
+            with durable.opened(durable.open_below(self._access.root, FOLDER, make_from=0)) as fd:
+                self._fd = durable.create_file(self._name, fd)
+            weakref.finalize(self, durable.close, self._fd)
+        durable.write_all(self._fd, record, self._name)
+
+    def sync(self) -> None:
+        """Fsync the file and, the first time, its folders. It may run concurrently with `write`."""
+        assert self._fd is not None, "only a file that was written to is synced"
+        durable.fsync_and_close(durable.opened_again(self._fd, self._name), self._name)
+        if not self._is_name_durable:
+            for depth in range(len(FOLDER), 0, -1):
+                durable.fsync_directory(self._access.root.joinpath(*FOLDER[:depth]))
+            durable.fsync_root(self._access.root)
+            self._is_name_durable = True
+
+
+@frozen(order=True)
+class _Listed:
+    order: tuple[int, int]
+    start: bytes
+    name: str
+
+
+def read(access: LogAccess, position: bytes, since: Fence | None) -> Iterator[tuple[bytes, bytes]]:
+    """Yield the payload of each intact record after `position`, and the position after it.
+
+    Args:
+        since: The fence of the restored snapshot. Older files are ignored.
+    """
+    oldest = max((access.first_incarnation, 0), (0, 0) if since is None else _order(since))
+    files = [file for file in _listed(access.root) if file.order >= oldest]
+    newest_at = {file.start: file for file in files}
+    current, rest = None, memoryview(b"")
+    while True:
+        # A later process may have continued from the middle of a file, abandoning the rest.
+        if (file := newest_at.pop(position, None)) and (current is None or file > current):
+            current, rest = file, memoryview(_content(access.root, file.name))
+        end = LENGTH_BYTES + int.from_bytes(rest[:LENGTH_BYTES])
+        if current is None or len(rest) < end + POSITION_BYTES:
+            return
+        payload = bytes(rest[LENGTH_BYTES:end])
+        position = _position_after(access, position, payload)
+        if not hmac.compare_digest(position, rest[end : end + POSITION_BYTES]):
+            log.warning(
+                "The write-ahead log %s is damaged or was written with another key. Its last %d "
+                "bytes are ignored, and their turns run again.",
+                *(current.name, len(rest)),
+            )
+            return
+        yield payload, position
+        rest = rest[end + POSITION_BYTES :]
+
+
+def remove_older(root: Path, fence: Fence) -> None:
+    """Delete the files whose records the snapshot with this fence contains."""
+    for file in _listed(root):
+        if file.order < _order(fence):
+            durable.remove_below(root, (*FOLDER, file.name))
+
+
+def _listed(root: Path) -> list[_Listed]:
+    """Return the log files under this snapshot root, oldest first."""
+    names = []
+    with contextlib.suppress(FileNotFoundError):
+        names = durable.names_in(root.joinpath(*FOLDER))
+    found = filter(None, map(_NAME.fullmatch, names))
+    return sorted(_Listed((int(m[1]), int(m[2])), bytes.fromhex(m[3]), m[0]) for m in found)
+
+
+def _content(root: Path, name: str) -> bytes:
+    """Return the bytes of the log file with this name."""
+    with durable.opened(durable.open_below(root, FOLDER)) as folder:
+        return b"".join(durable.chunks_of(name, folder))
+
+
+def _order(fence: Fence) -> tuple[int, int]:
+    """Return a key that sorts fences from oldest to newest."""
+    return fence.incarnation, fence.sequence
+
+
+# --------------------------------------------------------------------------------------------------
+# The entries of the write-ahead log, each leading from one consistent cut to the next (E16).
+
+
+@frozen
+class Entry:
+    """The changes since the previous entry, which apply in the order of these attributes.
+
+    Attributes:
+        forgotten: Groups to remove from the schedule.
+        dropped: Rollouts to remove from the histories and the schedule.
+        replaced: Complete histories, which replace any earlier ones.
+        continued: Additions to existing histories.
+        unfinished: Rollouts that are being played.
+        finished: Rollouts that have ended, in order.
+        schedule: The complete schedule. It is long, so most entries only amend it.
+    """
+
+    forgotten: list[str] = field(factory=list)
+    dropped: list[str] = field(factory=list)
+    replaced: list[History] = field(factory=list)
+    continued: list[History] = field(factory=list)
+    unfinished: list[str] = field(factory=list)
+    finished: list[str] = field(factory=list)
+    schedule: Schedule | None = None
+
+
+@frozen
+class Cut:
+    """Everything that a snapshot taken at one position of the log would contain."""
+
+    histories: list[History]
+    schedule: Schedule
+    position: bytes
+
+
+def replay(access: LogAccess, start: Cut, since: Fence | None) -> list[Cut]:
+    """Return the last cut of each trainer checkpoint in the log, beginning with that of `start`.
+
+    A checkpoint drops the rollouts that it contains, so a trainer that resumes from an earlier
+    one needs an earlier cut (E18). Nothing is unpickled here.
+    """
+    cuts, state, position = [], _State(start), start.position
+    decode = msgspec.msgpack.Decoder(Entry).decode
+    try:
+        for payload, after in read(access, position, since):
+            entry = decode(payload)
+            if entry.schedule and entry.schedule.saved_step != state.schedule.saved_step:
+                cuts.append(state.cut(position))
+            state.apply(entry)
+            position = after
+    except (OSError, msgspec.DecodeError) as error:
+        log.warning("Could not read all of the write-ahead log (%s). Some turns run again.", error)
+    return [*cuts, state.cut(position)]
+
+
+class _State:
+    """The histories and schedule that result from applying log entries to a cut."""
+
+    def __init__(self, start: Cut) -> None:
+        self._histories = {history.name: history for history in start.histories}
+        self._set(start.schedule)
+
+    def _set(self, schedule: Schedule) -> None:
+        """Replace the record of consumed, finished and unfinished rollouts with `schedule`."""
+        self.schedule, self._consumed = schedule, dict(schedule.consumed)
+        self._finished = dict.fromkeys(schedule.finished)
+        self._unfinished = set(schedule.unfinished)
+
+    def apply(self, entry: Entry) -> None:
+        """Update the histories and the schedule with one log entry."""
+        for group in entry.forgotten:
+            self._consumed.pop(group, None)
+        self._drop(entry.dropped)
+        self._histories.update((history.name, history) for history in entry.replaced)
+        for gained in entry.continued:
+            self._histories[gained.name] = self._histories[gained.name].followed_by(gained)
+        self._unfinished.update(entry.unfinished)
+        self._finished.update(dict.fromkeys(entry.finished))
+        if entry.schedule is not None:
+            self._set(entry.schedule)
+
+    def _drop(self, names: Iterable[str]) -> None:
+        """Remove these rollouts from the histories and the schedule."""
+        for name in names:
+            self._histories.pop(name, None)
+            self._finished.pop(name, None)
+            self._unfinished.discard(name)
+
+    def cut(self, position: bytes) -> Cut:
+        """Return what a snapshot taken now, at this log position, would contain."""
+        waiting = sorted(self._unfinished - self._finished.keys())
+        schedule = evolve(
+            self.schedule,
+            consumed=dict(self._consumed),
+            finished=tuple(self._finished),
+            unfinished=tuple(name for name in waiting if group_of(name) not in self._consumed),
+        )
+        return Cut(list(self._histories.values()), schedule, position)
+
+
+# --------------------------------------------------------------------------------------------------
+# Appends the changes of local rollouts to a log, with group commit (E16, E19).
+
 
 PATIENCE_S = 5.0  # the longest wait for a write; a hung disk must not stop the rollouts
 SYNC_INTERVAL_S = 1.0  # a power failure loses this much; a killed process loses nothing

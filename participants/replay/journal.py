@@ -7,6 +7,14 @@ from the next recorded one is a mismatch (specs/adr/0015).
 
 from __future__ import annotations
 
+
+
+
+import ctypes
+import gc
+
+
+
 import itertools
 import os
 from collections.abc import Iterable, Iterator, Mapping
@@ -15,11 +23,39 @@ from typing import Generic, NamedTuple, Self, TypeVar
 from attrs import evolve, field, frozen
 
 from quiesce.participants.gym.protocol.credentials import without_credentials
-from quiesce.participants.gym.protocol.growing import kept_of
+from quiesce.participants.replay.deltas import kept_of
 from quiesce.participants.gym.protocol.reply import Reply, call_id, call_number
-from quiesce.participants.replay.excerpts import ReplyPatcher, RequestPatch, with_excerpts
-from quiesce.participants.replay.text_deltas import Patch
-from quiesce.participants.replay.untracked import untrack
+from quiesce.participants.replay.deltas import ReplyPatcher, RequestPatch, with_excerpts
+from quiesce.participants.replay.deltas import Patch
+
+
+
+from attrs import evolve
+
+T = TypeVar("T")
+
+# --------------------------------------------------------------------------------------------------
+# Removes records from garbage collector tracking, as Python does for tuples of plain values.
+#
+# Journals grow with every turn, and Python would visit each of their records in every collection.
+
+
+_untrack = ctypes.PYFUNCTYPE(None, ctypes.py_object)(("PyObject_GC_UnTrack", ctypes.pythonapi))
+
+
+def untrack(*records: object) -> None:
+    """Stop the garbage collector from tracking these records. Safe to repeat.
+
+    Pass only frozen records of plain values, which cannot be part of a cycle. Reference counting
+    still frees them.
+    """
+    for record in filter(gc.is_tracked, records):  # others, such as None, may have no GC header
+        _untrack(record)
+
+
+# --------------------------------------------------------------------------------------------------
+# The journal, which is the ordered record of a rollout's calls and events that a run replays.
+
 
 STEP = "step"  # `Entry.server` of a recorded step, which runs inside the agent's process
 REPLY, TIMER, JOB_EVENT, WAKE_UP = "reply", "timer", "job", "wake_up"  # kinds of events
@@ -28,7 +64,6 @@ SHARED = "shared-"  # marks the key of a row that a fork copied from its parent:
 GIVEN = "x-quiesce-given", "yes"  # the header of a reply supplied in place of the model's
 MAX_QUOTED_CALLS = 16  # how many recent replies a request is searched for repeats of
 _VERSIONS = itertools.count()
-T = TypeVar("T")
 
 
 class ReplayMismatch(Exception):
@@ -516,3 +551,53 @@ def _replies_of(entries: Iterable[Entry]) -> Iterator[tuple[int, Reply]]:
 def _last_known(turns: list[Entry]) -> Entry | None:
     """Return the last turn, unless a fork inherited it and so no policy server knows it."""
     return turns[-1] if turns and not turns[-1].shared else None
+
+
+# --------------------------------------------------------------------------------------------------
+# Truncates a journal to an earlier point in its history.
+
+
+def cut(record: Record, issued: int, heard: int) -> Record:
+    """Return the journal truncated to its first `issued` calls and first `heard` events.
+
+    The `abandoned` flags are cleared, because the replay abandons again any call that the loop had
+    abandoned by that point.
+    """
+    reads = record.reads
+    if heard < len(record.events):
+        at_us = record.events[heard].at_us
+        reads = {
+            name: Reads(seen.looks, tuple(tick for tick in seen.ticks if tick[1] <= at_us))
+            for name, seen in reads.items()
+        }
+    entries = (evolve(e, abandoned=False) if e.abandoned else e for e in record.entries[:issued])
+    turns = sum(entry.committed or entry.given for entry in record.entries[:issued])
+    forks = tuple(fork._replace(turns=min(fork.turns, turns)) for fork in record.forks)
+    committed = sum(entry.committed for entry in record.entries[:issued])
+    resumptions = tuple(one for one in record.resumptions if one.turns <= committed)
+    return evolve(
+        record, entries=tuple(entries), events=record.events[:heard], reads=reads, forks=forks,
+        resumptions=resumptions,
+    )  # fmt: skip
+
+
+def rewound(record: Record, number: int) -> Record:
+    """Return the journal as it was just before the loop received the reply to call `number`.
+
+    That call has no outcome in the result, and neither do later calls to the same server that the
+    loop had made by then. A replay therefore ends with the loop waiting for the reply.
+    """
+    keys = [event.key for event in record.events]
+    if (REPLY, number) in keys:
+        heard = keys.index((REPLY, number))
+        record = cut(record, record.events[heard].issued, heard)
+    else:
+        record = cut(record, len(record.entries), len(keys))
+    server = record.entries[number - 1].server
+
+    def then(entry: Entry) -> Entry:
+        """Return the entry, without its outcome if the loop must wait for it again."""
+        is_open = entry.server == server and entry.number >= number
+        return evolve(entry, outcome=None, revision=None) if is_open else entry
+
+    return evolve(record, entries=tuple(map(then, record.entries)))

@@ -14,7 +14,7 @@ from msgspec import Meta, Struct
 
 from quiesce.participants.gym.protocol.credentials import without_credentials
 from quiesce.participants.gym.protocol.reply import Reply
-from quiesce.participants.replay.excerpts import Excerpt, PatchedReply, Piece, body_bytes
+from quiesce.participants.replay.deltas import Excerpt, PatchedReply, Piece, body_bytes
 from quiesce.participants.replay.journal import (
     Address,
     Beginning,

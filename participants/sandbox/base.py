@@ -26,7 +26,7 @@ from quiesce.participants.sandbox.port import (
     State,
 )
 from quiesce.participants.sandbox.processes import ProcessWatch, runner_name
-from quiesce.participants.sandbox.requests import Send, ask
+from quiesce.participants.sandbox.port import Send, ask
 from quiesce.participants.sandbox.scratch import Claim, Scratch
 from quiesce.participants.sandbox.workspace import Layout, Workspace
 

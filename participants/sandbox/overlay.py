@@ -2,6 +2,40 @@
 
 from __future__ import annotations
 
+
+
+
+import contextlib
+import functools
+import os
+import re
+import subprocess
+import tempfile
+from pathlib import Path
+
+from quiesce.participants.sandbox import bubblewrap
+from quiesce.participants.sandbox.port import SandboxError
+
+
+
+import os
+import shutil
+import stat
+import subprocess
+import threading
+from pathlib import Path
+
+from quiesce.participants.sandbox.port import SandboxError
+
+
+
+import asyncio
+import contextlib
+import socket
+from collections.abc import Callable
+
+
+
 import asyncio
 import contextlib
 import os
@@ -15,13 +49,239 @@ from urllib.parse import urlsplit
 
 from quiesce.fsm.ports.daemons import to_daemon
 from quiesce.participants.sandbox import bubblewrap
-from quiesce.participants.sandbox import host as this_host
+
 from quiesce.participants.sandbox.base import INTERPRETER, OURS, Opened, ToolSandbox, inside_path
-from quiesce.participants.sandbox.image_copy import ImageCopier
+
 from quiesce.participants.sandbox.port import Launch, SandboxError
-from quiesce.participants.sandbox.relay import relay
+
 from quiesce.participants.sandbox.scratch import Scratch
 from quiesce.participants.sandbox.workspace import MAX_BYTES, Layout
+
+# --------------------------------------------------------------------------------------------------
+# Checks that this host can run an `OverlaySandbox`, and names the cause if it cannot (P25).
+
+
+PROC = Path("/proc")
+
+
+def check(bwrap: str, scratch: Path, *, overlay: bool) -> None:
+    """Raise SandboxError if this host cannot run an `OverlaySandbox`.
+
+    Args:
+        scratch: The scratch folder, which need not exist yet.
+        overlay: Whether the scratch folder must support overlays.
+    """
+    existing = next(folder for folder in (scratch, *scratch.parents) if os.path.exists(folder))
+    _check_scratch(existing)
+    _check_namespaces(bwrap)
+    if overlay:
+        _check_overlay(bwrap, existing)
+
+
+def _check_scratch(folder: Path) -> None:
+    """Raise SandboxError unless the folder allows writing, user xattrs and executing files."""
+    try:
+        with tempfile.TemporaryFile(dir=folder) as file:
+            try:
+                os.setxattr(file.fileno(), "user.quiesce", b"")
+            except OSError as error:
+                raise SandboxError(
+                    f"the file system of {folder} has no user attributes ({error.strerror}), which "
+                    "programs and overlays need. Put `scratch` on ext4, XFS or Btrfs, or on a "
+                    "tmpfs of Linux 6.6 or newer"
+                ) from None
+            if os.fstatvfs(file.fileno()).f_flag & os.ST_NOEXEC:
+                raise SandboxError(
+                    f"{folder} is mounted with noexec, so programs could run no file of theirs. "
+                    "Give another `scratch`"
+                )
+    except OSError as error:
+        raise SandboxError(
+            f"cannot write to {folder}: {error.strerror}. Give another `scratch`"
+        ) from None
+
+
+@functools.cache  # only a success is cached
+def _check_namespaces(bwrap: str) -> None:
+    """Raise SandboxError if bubblewrap cannot start a sandbox on this host."""
+    _try_out(bwrap)
+
+
+def _check_overlay(bwrap: str, folder: Path) -> None:
+    """Raise SandboxError if bubblewrap cannot mount an overlay from this folder."""
+    with tempfile.TemporaryDirectory(dir=folder) as trial:
+        lower, upper, work = (tempfile.mkdtemp(dir=trial) for _ in range(3))
+        _try_out(bwrap, ("/trial", "--overlay-src", lower, "--overlay", upper, work))
+
+
+def _try_out(bwrap: str, *mounts: bubblewrap.Mount) -> None:
+    """Run `true` in a sandbox with these extra mounts, and raise SandboxError if it fails."""
+    command = [*bubblewrap.confined(bwrap, [*bubblewrap.system(), *mounts]), "true"]
+    done = subprocess.run(command, env=bubblewrap.ENV, capture_output=True, check=False)
+    if done.returncode:
+        raise failure(bwrap, done.stderr.decode(errors="replace"))
+
+
+def failure(bwrap: str, output: str) -> SandboxError:
+    """Return an error with bubblewrap's output and its likely cause."""
+    cause = _cause(bwrap, output)
+    return SandboxError(f"bubblewrap cannot start: {output.strip()[-500:]}{cause and '. '}{cause}")
+
+
+def _cause(bwrap: str, output: str) -> str:
+    """Return the likely cause of bubblewrap's error output and how to fix it, or ""."""
+    if "mount proc" in output:
+        return (
+            f"Parts of /proc are masked here ({', '.join(_masked()[:3])}), so the kernel refuses "
+            "a new one. Run the container with `--security-opt systempaths=unconfined` in Docker, "
+            "or with `procMount: Unmasked` in Kubernetes"
+        )
+    if "overlay mount" in output:
+        return "With copy_image=False, `scratch` must be neither on NFS nor on an overlay"
+    if not re.search(r"namespace|unshare|[ug]id.map|RTM_NEW|make / slave", output):
+        return ""
+    for setting in ("user/max_user_namespaces", "kernel/unprivileged_userns_clone"):
+        if _read(f"sys/{setting}") == "0":
+            return f"User namespaces are turned off: raise the sysctl {setting.replace('/', '.')}"
+    profile = _read("self/attr/apparmor/current")
+    if profile.endswith("(enforce)"):
+        return (
+            f"The AppArmor profile {profile} confines this process. Allow it user namespaces and "
+            "mounts, or run the container with `--security-opt apparmor=unconfined`"
+        )
+    if _read("sys/kernel/apparmor_restrict_unprivileged_userns") == "1":
+        return (
+            f"AppArmor restricts user namespaces. Give {bwrap} a profile with the rule `userns,`, "
+            "or set the sysctl kernel.apparmor_restrict_unprivileged_userns to 0"
+        )
+    if "Seccomp:\t2" in _read("self/status"):
+        return "A seccomp filter, such as a container's default, may forbid user namespaces"
+    return "It needs user namespaces"
+
+
+def _masked() -> list[str]:
+    """Return the mount points that hide parts of /proc."""
+    points = [line.split()[4] for line in _read("self/mountinfo").splitlines()]
+    return [point for point in points if point.startswith("/proc/") and "binfmt_misc" not in point]
+
+
+def _read(name: str) -> str:
+    """Return the text of a file below /proc, or "" if it cannot be read."""
+    with contextlib.suppress(OSError):
+        return (PROC / name).read_text(errors="replace").strip()
+    return ""
+
+
+# --------------------------------------------------------------------------------------------------
+# Copies an image for one sandbox.
+#
+# Only a copy behaves like an ordinary file system. An unprivileged overlay cannot rename the
+# image's folders, and breaks its hard links on write (P25).
+
+
+class ImageCopier:
+    """A thread-safe copier of images. Where reflinks are supported, the copies share their data."""
+
+    def __init__(self, bwrap: str) -> None:
+        # An image may have files that their owner cannot read without this capability.
+        capable = [bwrap, "--unshare-user", "--cap-add", "CAP_DAC_OVERRIDE", "--bind", "/", "/"]
+        self._prefix = [] if os.geteuid() == 0 else capable
+        self._lock, self._promised_bytes = threading.Lock(), 0
+
+    def copy(self, image: Path, target: Path) -> None:
+        """Copy the image into `target`. Raise SandboxError if space is short or the copy fails."""
+        size_bytes = int(self._run(image, "du", "-sB1", image).split()[0])
+        with self._lock:
+            # A full disk would fail the commands of running programs, and lower their rewards.
+            free_bytes = shutil.disk_usage(target).free - self._promised_bytes
+            if free_bytes < 2 * size_bytes:
+                raise SandboxError(
+                    f"no room for a copy of {image}: it has {size_bytes} bytes, and {target} has "
+                    f"{max(free_bytes, 0)} left. Give a larger `scratch`, or copy_image=False"
+                )
+            self._promised_bytes += size_bytes
+        try:
+            self._run(
+                image, "cp", "-aT", "--reflink=auto", "--no-preserve=ownership", image, target
+            )
+        finally:
+            with self._lock:
+                self._promised_bytes -= size_bytes
+        target.chmod(target.stat().st_mode | stat.S_IRWXU)
+
+    def _run(self, image: Path, *command: str | Path) -> bytes:
+        """Run a command that can read the whole image. Return stdout or raise SandboxError."""
+        done = subprocess.run([*self._prefix, *command], capture_output=True, check=False)
+        if done.returncode:
+            why = done.stderr.decode(errors="replace").strip()[-300:]
+            raise SandboxError(f"cannot copy the image {image}: {why}")
+        return done.stdout
+
+
+# --------------------------------------------------------------------------------------------------
+# Relays connections from a sandbox's network to the same port on the host's loopback.
+
+
+# Per port and sandbox. Further connections wait, and use no descriptor on the host.
+MAX_CONNECTIONS = 256
+PIECE_BYTES = 1 << 16
+
+
+async def relay(listener: socket.socket, accepted: Callable[[], None] = lambda: None) -> None:
+    """Relay the listener's connections until cancelled, calling `accepted` for each."""
+    room = asyncio.Semaphore(MAX_CONNECTIONS)
+    listener.setblocking(False)
+    async with asyncio.TaskGroup() as connections:
+        while await room.acquire():
+            try:
+                inner = await _accepted(listener)
+            except OSError:  # out of descriptors for now
+                room.release()
+                await asyncio.sleep(0.1)
+                continue
+            accepted()
+            task = connections.create_task(_carry(inner, listener.getsockname()))
+            task.add_done_callback(lambda _, inner=inner: inner.close())  # type: ignore[misc]
+            task.add_done_callback(lambda _: room.release())
+
+
+async def _accepted(listener: socket.socket) -> socket.socket:
+    """Accept a connection. `loop.sock_accept` would leak one that arrives as it is cancelled."""
+    loop, ready = asyncio.get_running_loop(), asyncio.Event()
+    loop.add_reader(listener, ready.set)
+    try:
+        await ready.wait()
+    finally:
+        loop.remove_reader(listener)
+    inner, _ = listener.accept()
+    inner.setblocking(False)
+    return inner
+
+
+async def _carry(inner: socket.socket, address: tuple[str, int]) -> None:
+    """Connect to `address`, and copy bytes both ways between it and `inner` until both end."""
+    with contextlib.suppress(OSError), socket.socket() as outer:
+        outer.setblocking(False)
+        await asyncio.get_running_loop().sock_connect(outer, address)
+        async with asyncio.TaskGroup() as both:
+            both.create_task(_pump(inner, outer))
+            both.create_task(_pump(outer, inner))
+
+
+async def _pump(source: socket.socket, sink: socket.socket) -> None:
+    """Copy bytes from `source` to `sink` until EOF or an error, then send EOF to `sink`."""
+    loop = asyncio.get_running_loop()
+    with contextlib.suppress(OSError):
+        sink.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        while piece := await loop.sock_recv(source, PIECE_BYTES):
+            await loop.sock_sendall(sink, piece)
+    with contextlib.suppress(OSError):
+        sink.shutdown(socket.SHUT_WR)
+
+
+# --------------------------------------------------------------------------------------------------
+# Sandboxes that run on this host, using bubblewrap.
+
 
 Folder = Path | str
 ANSWER_BYTES = 1 << 29  # limit on the tool's response, enough to list about two million files
@@ -76,7 +336,7 @@ class OverlaySandbox(ToolSandbox):
         paths = [read_only] if isinstance(read_only, str | os.PathLike) else read_only
         self._read_only = [_existing("read_only", path) for path in paths]
         self._bwrap = bubblewrap.find()
-        this_host.check(self._bwrap, self._scratch.path.parent, overlay=not copy_image)
+        check(self._bwrap, self._scratch.path.parent, overlay=not copy_image)
         self._copy = ImageCopier(self._bwrap).copy if copy_image else None
         self._digests = defaultdict[Path, dict[str, str]](dict)  # by image
         self._running: dict[Path, contextlib.AsyncExitStack] = {}
@@ -130,7 +390,7 @@ class OverlaySandbox(ToolSandbox):
         if not fds:
             await process.wait()
             output = await to_daemon(errors.read_text, "utf-8", "replace")
-            raise this_host.failure(self._bwrap, output)
+            raise failure(self._bwrap, output)
         for fd in fds:
             os.set_inheritable(fd, False)
         host.setblocking(False)

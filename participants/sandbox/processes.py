@@ -24,7 +24,7 @@ from msgspec import Struct
 
 from quiesce.participants.sandbox.inside.processes import DOOR, OTHER
 from quiesce.participants.sandbox.port import IncompleteState, Launch, SandboxError
-from quiesce.participants.sandbox.requests import Send, ask
+from quiesce.participants.sandbox.port import Send, ask
 
 POLL_S = 0.05
 GRACE_S = 1.0  # for a short-lived process to end, before a save point is refused

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from quiesce.fsm.ports.config import Duration, seconds
-from quiesce.fsm.ports.escaping import plain
+from quiesce.fsm.ports.logs import plain
 from quiesce.participants.testing.loop_check.report import STARTED_OVER, WRONG, Cut, LoopReport
 
 

@@ -9,7 +9,7 @@ from functools import partial
 from typing import Any
 
 from quiesce.batch.results_file import ResultsFile
-from quiesce.batch.summary import Result
+from quiesce.batch.results_file import Result
 from quiesce.batch.task_log import TaskLog
 from quiesce.fsm.ports.daemons import to_daemon
 from quiesce.jobs.controllers import JobController

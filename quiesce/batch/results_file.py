@@ -1,6 +1,19 @@
-"""`results.jsonl`: one line for each rollout. It alone decides which tasks are finished."""
+"""The results of a run: their statistics, and the file that decides which tasks are done."""
 
 from __future__ import annotations
+
+
+
+
+import json
+import math
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+
 
 from collections.abc import Collection, Iterator, Sequence
 from itertools import chain
@@ -9,10 +22,148 @@ from pathlib import Path
 import msgspec
 
 from quiesce.batch.line_file import LineFile
-from quiesce.batch.summary import Result, Summary
+
 from quiesce.jobs.errors import JobError
 
-FILE = "results.jsonl"
+# --------------------------------------------------------------------------------------------------
+# The result of a rollout, and the statistics of a run, in constant memory.
+
+
+SUMMARY_FILE = "summary.json"
+
+
+class Result(msgspec.Struct, kw_only=True):
+    """One line of `results.jsonl`.
+
+    Each column has one type, because Arrow cannot load a file whose types change from line to line.
+    So `task` and `result`, which may have any shape, are JSON texts.
+    """
+
+    id: str
+    task_index: int
+    sample: int
+    status: str  # "ok" or "failed"
+    reward: float | None = None
+    error: str = ""
+    turns: int = 0
+    prompt_tokens: int = 0
+    generated_tokens: int = 0
+    task: str
+    result: str = "null"
+
+    @property
+    def failed(self) -> bool:
+        return self.status != "ok"
+
+
+class Summary:
+    """Sums up the results of a run, task by task.
+
+    Args:
+        samples: The number of rollouts of each task.
+        pass_reward: The least reward with which a rollout passes.
+    """
+
+    def __init__(self, samples: int, pass_reward: float = 1.0) -> None:
+        self.samples, self._pass_reward = samples, pass_reward
+        self.tasks = self.failed = self.turns = self.prompt_tokens = self.generated_tokens = 0
+        self.first_failure: Result | None = None
+        self._scored_tasks, self._mean, self._squares = 0, 0.0, 0.0
+        powers = (2**power for power in range(samples.bit_length()))
+        self._passes = dict.fromkeys(sorted({*powers, samples}), 0.0)
+
+    def add(self, results: Sequence[Result]) -> None:
+        """Add the results of all samples of one task to the statistics."""
+        self.tasks += 1
+        for result in results:
+            self.turns += result.turns
+            self.prompt_tokens += result.prompt_tokens
+            self.generated_tokens += result.generated_tokens
+            if result.failed:
+                self.failed += 1
+                self.first_failure = self.first_failure or result
+        rewards = [result.reward for result in results if result.reward is not None]
+        if rewards:
+            # The samples of a task are correlated, so the task is the unit (Welford's method).
+            mean = math.fsum(rewards) / len(rewards)
+            self._scored_tasks += 1
+            delta = mean - self._mean
+            self._mean += delta / self._scored_tasks
+            self._squares += delta * (mean - self._mean)
+        if passed := sum(reward >= self._pass_reward for reward in rewards):
+            # The unbiased estimator of Chen et al. (2021), arXiv:2107.03374.
+            for k in self._passes:
+                self._passes[k] += 1 - math.comb(self.samples - passed, k) / math.comb(
+                    self.samples, k
+                )
+
+    @property
+    def mean_reward(self) -> float | None:
+        """The mean of the tasks' mean rewards, or None if no task has a reward."""
+        return self._mean if self._scored_tasks else None
+
+    @property
+    def standard_error(self) -> float | None:
+        """The standard error of `mean_reward`, or None with fewer than two scored tasks."""
+        count = self._scored_tasks
+        return math.sqrt(self._squares / (count - 1) / count) if count > 1 else None
+
+    @property
+    def pass_at_k(self) -> dict[int, float]:
+        """The estimated pass@k for each power of two k, and for the number of samples."""
+        passes = self._passes if self._scored_tasks else {}
+        return {k: total / self.tasks for k, total in passes.items()}
+
+    def facts(self, costs: Mapping[str, float]) -> dict[str, Any]:
+        """Return the statistics and `costs` as the content of `summary.json`."""
+        return {
+            "tasks": self.tasks,
+            "rollouts": self.tasks * self.samples,
+            "failed": self.failed,
+            "mean_reward": self.mean_reward,
+            "standard_error": self.standard_error,
+            "pass_reward": self._pass_reward,
+            "pass_at_k": self.pass_at_k,
+            "turns": self.turns,
+            "prompt_tokens": self.prompt_tokens,
+            "generated_tokens": self.generated_tokens,
+            "costs": dict(costs),
+        }
+
+    def write(self, folder: Path, costs: Mapping[str, float]) -> None:
+        """Replace `summary.json` atomically, so that a kill or a full disk leaves a valid file."""
+        draft = folder / f"{SUMMARY_FILE}.tmp"
+        draft.write_text(json.dumps(self.facts(costs), indent=2) + "\n")
+        draft.replace(folder / SUMMARY_FILE)
+
+    def lines(self, costs: Mapping[str, float]) -> Iterator[str]:
+        """Yield the lines of the summary that is printed at the end of a run."""
+        rollouts = self.tasks * self.samples
+        yield f"tasks        {self.tasks:,} ({rollouts:,} rollouts, {self.failed:,} failed)"
+        if self.mean_reward is not None:
+            error = self.standard_error
+            spread = "" if error is None else f" +- {error:.2g} (standard error)"
+            left_out = ", without the failed rollouts" if self.failed else ""
+            yield f"mean reward  {self.mean_reward:.4g}{spread}{left_out}"
+            passes = ", ".join(f"pass@{k} {share:.3f}" for k, share in self.pass_at_k.items())
+            yield f"passed       {passes} (reward >= {self._pass_reward:g})"
+        tokens = f"{self.prompt_tokens:,} prompt, {self.generated_tokens:,} generated"
+        known = self.prompt_tokens or self.generated_tokens or not self.turns
+        yield f"tokens       {tokens if known else 'not reported'}, in {self.turns:,} turns"
+        turns, start_overs = int(costs["turns_redone"]), int(costs["start_overs"])
+        if turns or start_overs:
+            yield f"redone       at least {turns:,} turns; {start_overs:,} rollouts started over"
+        else:
+            yield "redone       none recorded"
+        if self.first_failure is not None:
+            yield f"first error  {self.first_failure.id}: {self.first_failure.error:.300}"
+
+
+# --------------------------------------------------------------------------------------------------
+# `results.jsonl`: one line for each rollout. It alone decides which tasks are finished.
+
+
+RESULTS_FILE = "results.jsonl"
 MAX_TASKS = 1 << 32
 # Hugging Face `datasets` takes the type of each column from the first 10 MB of a file.
 MAX_UNSCORED_START_BYTES = 8 << 20
@@ -56,7 +207,7 @@ class ResultsFile:
     """
 
     def __init__(self, folder: Path, summary: Summary, *, retry_failed: bool = False) -> None:
-        self._file, self.summary, self.finished = LineFile(folder / FILE), summary, IndexSet()
+        self._file, self.summary, self.finished = LineFile(folder / RESULTS_FILE), summary, IndexSet()
         self._unscored_start_bytes = 0
         try:
             self._file.open()

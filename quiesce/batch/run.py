@@ -2,6 +2,30 @@
 
 from __future__ import annotations
 
+
+
+
+import asyncio
+import contextlib
+import hashlib
+import json
+import sys
+import threading
+import time
+from collections.abc import Iterator
+from pathlib import Path
+
+from tqdm import tqdm
+from tqdm.contrib.logging import logging_redirect_tqdm
+
+from quiesce.batch.results_file import Summary
+from quiesce.batch.task_files import TaskFile
+from quiesce.batch.task_log import line_of
+from quiesce.fsm.ports.daemons import to_daemon
+from quiesce.fsm.ports.logs import logger
+
+
+
 import asyncio
 import contextlib
 from collections.abc import Iterator
@@ -9,10 +33,10 @@ from pathlib import Path
 
 from quiesce.batch import results_file
 from quiesce.batch.collector import Collector
-from quiesce.batch.progress import Scan, show_progress
+
 from quiesce.batch.results_file import ResultsFile
 from quiesce.batch.settings import Settings
-from quiesce.batch.summary import Summary
+from quiesce.batch.results_file import Summary
 from quiesce.batch.task_files import TaskFile
 from quiesce.batch.task_log import TaskLog
 from quiesce.engine import Engine
@@ -23,6 +47,108 @@ from quiesce.jobs.runtime import Runtime, config_of, default_notices, saving
 from quiesce.storage.folder.store import FolderStore
 
 log = logger("quiesce.run")
+
+# --------------------------------------------------------------------------------------------------
+# Counts the tasks of a file in the background, and shows how far a run has come.
+
+
+FILE = "tasks.digest"
+REFRESH_S, LOG_EVERY_S = 0.2, 30.0
+
+
+class Scan:
+    """One pass through a task file, which counts its tasks and finds its errors early."""
+
+    def __init__(self, tasks: TaskFile, folder: Path) -> None:
+        self._tasks, self._path = tasks, folder / FILE
+        self._stopped, self._allowed = threading.Event(), threading.Event()
+        self._allowed.set()
+        self._digest, self._note = "", ""
+        self.total: int | None = None
+
+    async def run(self) -> None:
+        """Read the entire file in a thread. Raises TaskFileError."""
+        try:
+            await to_daemon(self._read)
+        finally:
+            self._stopped.set()
+            self.resume()
+
+    def pause(self) -> None:
+        """Make the thread that reads the task file wait until `resume` is called."""
+        self._allowed.clear()
+
+    def resume(self) -> None:
+        """Let the thread that reads the task file continue after `pause`."""
+        self._allowed.set()
+
+    def report(self) -> None:
+        """Say how the file has changed since the last start, and remember it for the next."""
+        if self._note:
+            log.warning("%s", self._note)
+        self._path.write_text(json.dumps([self.total, self._digest]))
+
+    def _read(self) -> None:
+        """Count and hash all tasks, and note whether the file changed since the last start."""
+        known, known_digest = 0, ""
+        with contextlib.suppress(OSError, ValueError, TypeError):
+            known, known_digest = json.loads(self._path.read_text())
+        digest, count, same = hashlib.sha256(), 0, False
+        for count, task in enumerate(self._tasks, 1):
+            if not self._allowed.is_set():  # much cheaper than wait()
+                self._allowed.wait()
+            if self._stopped.is_set():
+                return
+            digest.update(line_of(task))
+            same = same or (count == known and digest.hexdigest() == known_digest)
+        self.total, self._digest = count, digest.hexdigest()
+        if known and not same:
+            self._note = (
+                f"{self._tasks.path} has changed in tasks that had not started. It had {known:,} "
+                f"tasks and now has {count:,}, which are played as they are now."
+            )
+        elif known and count > known:
+            self._note = f"{count - known:,} tasks were appended to {self._tasks.path}."
+
+
+async def show_progress(summary: Summary, scan: Scan) -> None:
+    """Show a bar on a terminal, and otherwise a line now and then, until cancelled."""
+    with _open_progress_bar(summary.tasks, scan.total) as bar:
+        logged_s = time.monotonic()
+        try:
+            while True:
+                _update_progress_bar(bar, summary, scan)
+                if not sys.stderr.isatty() and time.monotonic() - logged_s >= LOG_EVERY_S:
+                    logged_s = time.monotonic()
+                    print(bar, file=sys.stderr, flush=True)
+                await asyncio.sleep(REFRESH_S)
+        finally:
+            _update_progress_bar(bar, summary, scan)
+
+
+@contextlib.contextmanager
+def _open_progress_bar(done: int, total: int | None) -> Iterator[tqdm]:
+    with contextlib.ExitStack() as stack:
+        # Tasks finish in bursts, so the rate is the mean since the start.
+        options = {"initial": done, "total": total, "unit": "task", "smoothing": 0}
+        if sys.stderr.isatty():
+            stack.enter_context(logging_redirect_tqdm())
+            yield stack.enter_context(tqdm(**options, dynamic_ncols=True))
+        else:
+            nowhere = stack.enter_context(open("/dev/null", "w"))
+            yield stack.enter_context(tqdm(**options, file=nowhere, ncols=0))
+
+
+def _update_progress_bar(bar: tqdm, summary: Summary, scan: Scan) -> None:
+    bar.n, bar.total = summary.tasks, scan.total
+    reward = [] if summary.mean_reward is None else [f"reward {summary.mean_reward:.3g}"]
+    failed = [f"{summary.failed} failed"] if summary.failed else []
+    bar.set_postfix_str(", ".join(reward + failed))
+
+
+# --------------------------------------------------------------------------------------------------
+# One invocation of `quiesce run`, from checking its folder to writing its summary.
+
 
 SCAN_FIRST_S = 2.0  # a small file is checked completely before anything starts
 LONG_READ_BYTES = 20 * 10**6  # reading this many bytes of results delays a restart by seconds
@@ -144,12 +270,12 @@ class Run:
                 f"{earlier.samples}, or use another --out."
             )
         changes = self._settings.changes_since(earlier)
-        if changes and (self.folder / results_file.FILE).exists():
+        if changes and (self.folder / results_file.RESULTS_FILE).exists():
             log.warning("Earlier results were made with other settings: %s.", "; ".join(changes))
 
     def _announce_long_read(self) -> None:
         """Log that earlier results are being checked, if there are enough to take a while."""
-        path = self.folder / results_file.FILE
+        path = self.folder / results_file.RESULTS_FILE
         if path.exists() and (size := path.stat().st_size) >= LONG_READ_BYTES:
             log.info("Checking %d MB of earlier results against the task file.", size // 10**6)
 

@@ -5,24 +5,24 @@ from __future__ import annotations
 import os
 import sys
 
-from quiesce.cli.adopting import ADOPT
+from quiesce.cli.adopt import ADOPT
 from quiesce.cli.command import INTERRUPTED, OK, REFUSED, Command, Failed, say
 from quiesce.cli.demo import DEMO
-from quiesce.cli.listing import LIST
+from quiesce.cli.list_snapshots import LIST
 from quiesce.cli.locations import explained
-from quiesce.cli.parsing import parse
-from quiesce.cli.planning import PLAN
-from quiesce.cli.pruning import PRUNE
-from quiesce.cli.reading import ROLLOUT
-from quiesce.cli.replaying import REPLAY
+from quiesce.cli.command import parse
+from quiesce.cli.plan import PLAN
+from quiesce.cli.prune import PRUNE
+from quiesce.cli.rollout import ROLLOUT
+from quiesce.cli.replay import REPLAY
 from quiesce.cli.rollouts import ROLLOUTS
-from quiesce.cli.running import FORK, RUN
-from quiesce.cli.showing import SHOW
-from quiesce.cli.signing import SIGN
+from quiesce.cli.run import FORK, RUN
+from quiesce.cli.show import SHOW
+from quiesce.cli.sign import SIGN
 from quiesce.cli.state_machines import CHECK, DIAGRAM
 from quiesce.cli.status import STATUS
-from quiesce.cli.tracing import TRACE
-from quiesce.cli.verifying import VERIFY
+from quiesce.cli.trace import TRACE
+from quiesce.cli.verify import VERIFY
 from quiesce.fsm.ports.outcome import SnapshotRejected
 
 # The subcommands, in the order in which `quiesce --help` lists them.

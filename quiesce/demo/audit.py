@@ -11,7 +11,7 @@ from itertools import pairwise
 
 from attrs import field, frozen
 
-from quiesce.demo.effects import Effect
+from quiesce.demo.events import Effect
 
 
 @frozen

@@ -10,8 +10,8 @@ from attrs import field, frozen
 
 from quiesce.demo.audit import Audit, Evidence, audit
 from quiesce.demo.options import Options
-from quiesce.demo.paths import Places
-from quiesce.demo.story import Story
+from quiesce.demo.options import Places
+from quiesce.demo.report import Story
 from quiesce.participants.gym.protocol.wire import Kind
 
 
@@ -97,5 +97,5 @@ class Env(Protocol):
         return
 
     def audit(self, _spec: Deployment, evidence: Evidence, _found: Mapping[str, Any], /) -> Audit:
-        """Audit the job. The last argument is the trainer's output (quiesce.demo.evidence)."""
+        """Audit the job. The last argument is the trainer's output (quiesce.demo.trainer)."""
         return audit(evidence)

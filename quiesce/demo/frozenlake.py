@@ -20,7 +20,7 @@ from starlette.requests import Request
 from starlette.responses import JSONResponse
 from starlette.routing import Route
 
-from quiesce.demo.effects import EffectLog
+from quiesce.demo.events import EffectLog
 from quiesce.demo.options import MAX_TURNS
 from quiesce.fsm.ports import strict
 from quiesce.participants.gym.protocol import wire

@@ -14,7 +14,7 @@ import sys
 from pathlib import Path
 from typing import Any
 
-from quiesce.fsm.ports.extras import pip_install
+from quiesce.fsm.ports.importing import pip_install
 
 MODEL = "SmolLM2-135M-Instruct.Q4_1.gguf"
 CONTEXT_TOKENS = 1024  # a prompt of the demo has about 100

@@ -9,6 +9,45 @@ exits.
 
 from __future__ import annotations
 
+
+
+
+import hashlib
+import itertools
+import json
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+from typing import Any
+
+from quiesce.fsm.ports.outcome import Anchor
+from quiesce.storage.disk import durable
+
+
+
+import json
+from collections.abc import Iterable, Mapping
+from itertools import islice
+from typing import Any
+
+from quiesce.participants.controller.ledger import Ledger
+from quiesce.participants.controller.training_rows import owned
+
+
+
+import asyncio
+import json
+import statistics
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+
+
+from quiesce.fsm.ports.outcome import Anchor
+from quiesce.participants.controller.controller import RlController
+from quiesce.participants.controller.training_rows import digest
+
+
+
 import asyncio
 import json
 import logging
@@ -22,9 +61,9 @@ from typing import Any
 from attrs import frozen
 
 from quiesce import Config, Engine, FolderStore, Participant, Restored
-from quiesce.demo import evidence, local_ray, sabotage
-from quiesce.demo.anchors import BOOTSTRAP, Anchors
-from quiesce.demo.effects import read_effects
+from quiesce.demo import local_ray, sabotage
+
+from quiesce.demo.events import read_effects
 from quiesce.demo.events import EventLog
 from quiesce.demo.options import (
     GENERATIONS,
@@ -34,7 +73,7 @@ from quiesce.demo.options import (
     REWIND_LIFE,
     Options,
 )
-from quiesce.demo.pumps import TrainPump
+
 from quiesce.demo.spec import Spec, write_whole
 from quiesce.gym import receiving
 from quiesce.participants.controller.controller import RlController
@@ -48,7 +87,287 @@ from quiesce.participants.gym.client.client import GymServer
 from quiesce.participants.gym.client.ray_handle import in_reach
 from quiesce.participants.gym.participant import Gym
 from quiesce.participants.histories.archive import FOLDER as KEPT_ROLLOUTS
-from quiesce.storage.folder.catalog import read_catalog
+from quiesce.storage.folder.maintenance import read_catalog
+
+# --------------------------------------------------------------------------------------------------
+# The demo trainer's checkpoints, one durable file per optimizer step.
+#
+# Each file lists the rows that its step used, so that the audit can count every training row once.
+# It is written under a temporary name and then renamed, so a step is either durable or absent.
+
+
+BOOTSTRAP = Anchor(0, "bootstrap")  # the initial weights, before the first step
+MAX_BYTES = 1 << 28
+
+
+class Anchors:
+    """The `step_<n>.json` files in `root`. Going back renames later steps to `aside_*`."""
+
+    def __init__(self, root: Path) -> None:
+        self.root = root
+        root.mkdir(parents=True, exist_ok=True)
+        for leftover in root.glob("tmp_*"):
+            durable.remove_file(leftover)
+
+    def write(self, step: int, body: Mapping[str, Any]) -> Anchor:
+        """Write a step's checkpoint durably. Repeating it with the same body is harmless.
+
+        Raises FileExistsError if the step exists with another body, or OSError if the disk fails.
+        """
+        path, text = self._path(step), json.dumps(body, sort_keys=True)
+        anchor = Anchor(step, hashlib.sha256(text.encode()).hexdigest())
+        if durable.exists(path):
+            if self._checked(step)[0] != anchor:
+                raise FileExistsError(f"{path} is of another step {step}; set it aside first")
+            return anchor
+        draft = self.root / f"tmp_{path.name}"
+        draft.unlink(missing_ok=True)
+        content = json.dumps({"sha256": anchor.fingerprint, "body": text})
+        durable.write_file(draft, content.encode())
+        durable.rename_noreplace(draft, path)
+        durable.fsync_directory(self.root)
+        return anchor
+
+    def newest(self) -> Anchor:
+        """Return the last durable step, or `BOOTSTRAP`. Raises ValueError for a damaged file."""
+        steps = self.steps()
+        return self._checked(steps[-1])[0] if steps else BOOTSTRAP
+
+    def steps(self) -> list[int]:
+        """Return the steps that have a checkpoint file, in ascending order."""
+        names = (path.stem.removeprefix("step_") for path in self.root.glob("step_*.json"))
+        return sorted(int(name) for name in names)
+
+    def read(self, step: int) -> dict[str, Any]:
+        """Return a step's body. Raises ValueError if it is missing or damaged."""
+        return self._checked(step)[1]
+
+    def load(self, anchor: Anchor) -> None:
+        """Go back to this checkpoint, and set later ones aside.
+
+        Raises ValueError if it is missing, damaged or has another fingerprint.
+        """
+        if anchor.step and self._checked(anchor.step)[0] != anchor:
+            raise ValueError(f"{self._path(anchor.step)} is not the checkpoint {anchor}")
+        for step in self.steps():
+            if step > anchor.step:
+                durable.rename_noreplace(self._path(step), next(self._aside(step)))
+        durable.fsync_directory(self.root)
+
+    def _path(self, step: int) -> Path:
+        """Return the path of a step's checkpoint file."""
+        return self.root / f"step_{step:06}.json"
+
+    def _aside(self, step: int) -> Iterator[Path]:
+        """Yield unused `aside_*` paths to which a step's checkpoint can be renamed."""
+        names = (self.root / f"aside_{step:06}_{number}.json" for number in itertools.count(1))
+        return (path for path in names if not durable.exists(path))
+
+    def _checked(self, step: int) -> tuple[Anchor, dict[str, Any]]:
+        """Read a checkpoint's anchor and body. Raises ValueError if it is missing or damaged."""
+        path = self._path(step)
+        try:
+            content = json.loads(durable.read_file(path, MAX_BYTES))
+            text, fingerprint = content["body"], content["sha256"]
+            if hashlib.sha256(text.encode()).hexdigest() != fingerprint:
+                raise ValueError("its digest does not match")
+            return Anchor(step, fingerprint), json.loads(text)
+        except (ValueError, KeyError, TypeError, FileNotFoundError) as error:
+            raise ValueError(f"{path} is not a whole checkpoint: {error}") from error
+
+
+# --------------------------------------------------------------------------------------------------
+# Exports the trainer's final state as plain data, for the audit in another process.
+
+
+Rows = Mapping[str, Mapping[str, Any]]  # training rows by rollout
+Steps = Mapping[int, Rows]  # the rows that each durable training step used, by step
+
+UNTRAINED = frozenset({"sealed", "claimed"})
+
+
+def gather(
+    drawn: Iterable[str], ledger: Ledger, rows: Rows, steps: Steps, capture: Iterable[str]
+) -> dict[str, Any]:
+    """Collect the evidence, given the `rows` and `capture` keys that remain in the data plane.
+
+    A finished rollout is counted from the ledger until it is trained, and then from its durable
+    step.
+    """
+    entries, captured = list(ledger.entries()), sorted(capture)
+    trained = [(name, row) for step in steps.values() for name, row in step.items()]
+    used = [(name, row["result"]) for name, row in trained]
+    waiting = [entry.rollout_id for entry in entries if entry.state in UNTRAINED]
+    finished = [*used, *((name, _result(rows.get(name))) for name in waiting)]
+    return {
+        "finished": [_finish(name, result) for name, result in finished],
+        "rewards": {name: result["reward"] for name, result in finished},
+        "chained": {
+            **{name: row.get("chained", 0) for name, row in trained},
+            **{name: chained(row) for name, row in rows.items()},
+        },
+        "dropped": _dropped(set(drawn) - {name for name, _ in used}, ledger),
+        "rows": sorted(rows),
+        "trained": {str(step): sorted(step_rows) for step, step_rows in steps.items()},
+        "capture": captured,
+        "capture_named": sorted({key for entry in entries for key in entry.rows}),
+    }
+
+
+def chained(row: Mapping[str, Any]) -> int:
+    """Return how many of a training row's calls, from the first on, form one prefix chain.
+
+    In a chain, each prompt begins with the previous call's prompt and reply.
+    """
+    prompts, replies = iter(row.get("prompt_token_ids", ())), iter(row.get("token_ids", ()))
+    lengths = list(zip(row.get("prompt_lengths", ()), row.get("choice_lengths", ()), strict=False))
+    history: list[int] = []
+    for calls, (asked, said) in enumerate(lengths):
+        prompt = list(islice(prompts, asked))
+        if prompt[: len(history)] != history:
+            return calls
+        history = [*prompt, *islice(replies, said)]
+    return len(lengths)
+
+
+def rows_of(rollouts: Iterable[str], evidence: Mapping[str, Any]) -> dict[str, dict[str, int]]:
+    """Count each rollout's remaining training rows, trained rows and remaining capture rows."""
+    trained = [name for names in evidence["trained"].values() for name in names]
+    return {
+        name: {
+            "training": evidence["rows"].count(name),
+            "trained": trained.count(name),
+            "capture": len(owned(evidence["capture"], [name])[name]),
+        }
+        for name in rollouts
+    }
+
+
+def _dropped(untrained: set[str], ledger: Ledger) -> list[str]:
+    """Return the missing rollouts if they account exactly for the dropped groups, or else [].
+
+    The ledger keeps the number of groups that it dropped, but not their names.
+    """
+    here = {entry.rollout_id for entry in ledger.entries() if entry.state != "dropped"}
+    missing = sorted(untrained - here)
+    groups = {name.partition("_")[0] for name in missing}
+    return missing if len(groups) == sum(ledger.totals.dropped.values()) else []
+
+
+def _result(row: Mapping[str, Any] | None) -> Mapping[str, Any]:
+    """Return a row's result, or an empty one if the row is missing, which the audit reports."""
+    if row is None:
+        return {"turns": 0, "token": "", "reward": 0.0}
+    result: dict[str, Any] = json.loads(row["result"])
+    return result
+
+
+def _finish(rollout: str, result: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a finished rollout's id, its number of turns and its last effect's token."""
+    said = result.get("info", result)  # NeMo Gym puts such extra fields under "info".
+    return {"rollout": rollout, "turns": said["turns"], "token": said["token"]}
+
+
+# --------------------------------------------------------------------------------------------------
+# The demo's training loop, which claims complete groups, pretends to learn and checkpoints.
+
+
+def advantages(rewards: Sequence[float]) -> list[float]:
+    """Return each reward's distance from its group's mean, in standard deviations."""
+    mean, spread = statistics.fmean(rewards), statistics.pstdev(rewards)
+    return [0.0 if spread == 0 else (reward - mean) / spread for reward in rewards]
+
+
+class TrainPump:
+    """Runs one optimizer step at a time. The policy version equals the step number.
+
+    Args:
+        groups_per_step: How many complete groups a step uses. The last step uses what is left.
+        notes_chains: Whether to record, for the audit, how many calls of each row form one prefix
+            chain.
+    """
+
+    def __init__(
+        self,
+        rl: RlController,
+        anchors: Anchors,
+        *,
+        groups_per_step: int,
+        notes_chains: bool = False,
+    ) -> None:
+        if groups_per_step < 1:
+            raise ValueError("groups_per_step must be at least 1")
+        self.rl, self.anchors, self.groups_per_step = rl, anchors, groups_per_step
+        self.anchor, self._notes_chains = anchors.newest(), notes_chains
+
+    def load(self, anchor: Anchor | None) -> None:
+        """Continue from the checkpoint that a restore named (R6).
+
+        Raises ValueError if it is missing or damaged, or does not match the anchor or the ledger's
+        step.
+        """
+        if anchor is not None:
+            self.anchors.load(anchor)
+        self.anchor = self.anchors.newest()
+        if self.anchor.step != self.rl.step:
+            raise ValueError(
+                f"the checkpoint is of step {self.anchor.step}, the ledger of step {self.rl.step}"
+            )
+
+    async def run(self, steps: int | None = None) -> None:
+        """Train until step `steps` is durable, or until no more groups will arrive."""
+        while steps is None or self.rl.step < steps:
+            heard = self.rl.bell.heard()
+            step, groups = self.rl.step + 1, self._next_groups()
+            if groups == 0:
+                return
+            if await self.rl.claim(step, groups) is None:
+                await heard.wait()
+            else:
+                await self._train(step)
+
+    def _next_groups(self) -> int:
+        """Return how many groups the next step waits for, or 0 if there is no next step."""
+        if not self.rl.loader.exhausted:
+            return self.groups_per_step
+        return min(self.groups_per_step, self.rl.open_groups)
+
+    async def _train(self, step: int) -> None:
+        """Pretend to train on the step's rows, and commit the step by writing its checkpoint."""
+        rows = await self.rl.rows(step)
+        body = learn(step, rows, self.anchor)
+        if self._notes_chains:
+            for rollout_id, row in rows.items():
+                body["rows"][rollout_id]["chained"] = chained(row)
+
+        async def write_anchor() -> None:
+            """Write the checkpoint in a thread, and wait for it even if cancelled."""
+            writing = asyncio.ensure_future(asyncio.to_thread(self.anchors.write, step, body))
+            try:
+                self.anchor = await asyncio.shield(writing)
+            finally:
+                await asyncio.wait({writing})  # No checkpoint may appear after a cancellation.
+
+        await self.rl.commit(step, write_anchor)
+
+
+def learn(step: int, rows: Mapping[str, Mapping[str, Any]], before: Anchor) -> dict[str, Any]:
+    """Build a step's checkpoint, with enough about each row for the audit to count it once."""
+    groups: dict[str, list[str]] = {}
+    for rollout_id, row in rows.items():
+        groups.setdefault(row["group"], []).append(rollout_id)
+    used = {}
+    for members in groups.values():
+        values = advantages([rows[rollout_id]["reward"] for rollout_id in members])
+        for rollout_id, advantage in zip(members, values, strict=True):
+            row = rows[rollout_id]
+            result = json.loads(row["result"])
+            used[rollout_id] = {"digest": digest(row), "advantage": advantage, "result": result}
+    return {"step": step, "version": step, "parent": before.fingerprint, "rows": used}
+
+
+# --------------------------------------------------------------------------------------------------
+# The demo's trainer process: data plane, NemoGym actor, controller, engine and pumps.
 
 
 @frozen
@@ -189,10 +508,10 @@ class Trainer:
         rows = await self.plane.get_rows(TRAIN, await self.plane.keys(TRAIN))
         capture = await self.plane.keys(CAPTURE)
         drawn = self.spec.rollouts
-        found = evidence.gather(drawn, self.rl.ledger, rows, self._steps(), capture)
+        found = gather(drawn, self.rl.ledger, rows, self._steps(), capture)
         if self.spec.options.sabotage == "double_rollout":
             sabotage.double_rollout(found["finished"])
-        found["rows_of"] = evidence.rows_of(drawn, found)
+        found["rows_of"] = rows_of(drawn, found)
         write_whole(self.spec.places.evidence, json.dumps(found))
 
     def _steps(self) -> dict[int, dict[str, Any]]:

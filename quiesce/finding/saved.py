@@ -2,6 +2,47 @@
 
 from __future__ import annotations
 
+
+
+
+import contextlib
+import json
+from collections.abc import Collection, Iterator
+from importlib.util import find_spec
+from typing import Any
+
+from attrs import evolve
+
+from quiesce.fsm.ports.store import SavedPart
+from quiesce.participants.controller.ledger import MASKED
+from quiesce.participants.data_plane.packed import unpack_row
+from quiesce.participants.data_plane.participant import INSPECTED
+from quiesce.participants.data_plane.plane import CAPTURE, TRAIN, Row
+from quiesce.participants.data_plane.records import Record, SavedRows, content_of
+from quiesce.participants.gym.protocol.ends import OUTAGES, Outage
+from quiesce.participants.histories.found import StoredHistory, generated
+from quiesce.participants.transfer_queue.contents import CHECKPOINT
+
+
+
+from collections.abc import Iterator
+from typing import Any
+
+from attrs import frozen
+
+from quiesce.fsm.ports import strict
+from quiesce.fsm.ports.store import SavedPart
+from quiesce.participants.gym.protocol import placement
+from quiesce.participants.gym.servers.hold.chunked_records import part_in, put_together
+from quiesce.participants.gym.servers.resource.request_log import (
+    NOTHING_ASKED,
+    LoggedRequests,
+    SavedLog,
+)
+from quiesce.storage.format import names
+
+
+
 from collections.abc import Iterator, Mapping
 from functools import partial
 from pathlib import Path
@@ -10,13 +51,13 @@ from typing import Any
 from attrs import evolve
 
 from quiesce import inspection
-from quiesce.finding import rows
+
 from quiesce.finding.archive_files import Warn
-from quiesce.finding.servers import servers_with, sessions_of
+
 from quiesce.fsm.ports.outcome import SnapshotRejected
 from quiesce.fsm.ports.store import SavedPart
-from quiesce.participants.controller.join import BEGAN_AFTER
-from quiesce.participants.controller.rollout import LedgerEntry
+from quiesce.participants.controller.restoring import BEGAN_AFTER
+from quiesce.participants.controller.ledger import LedgerEntry
 from quiesce.participants.gym.protocol import placement, wire
 from quiesce.participants.gym.servers.program.saved import SAVE_POINTS
 from quiesce.participants.gym.servers.runs import saved as agents
@@ -28,8 +69,108 @@ from quiesce.participants.local import records as local_records
 from quiesce.participants.local.catch_up import group_of
 from quiesce.rehearsal import predict_restore
 from quiesce.storage.folder.reader import opened, read_manifest
-from quiesce.storage.format.compatibility import check_formats
+from quiesce.storage.format.manifest import check_formats
 from quiesce.storage.format.manifest import Manifest
+
+# --------------------------------------------------------------------------------------------------
+# Reads rollouts' training rows and token-capture rows from a snapshot's data plane part.
+
+
+def training_rows(plane: SavedPart) -> Iterator[tuple[str, Row]]:
+    """Yield each rollout's id with its packed training row."""
+    return ((record.key, content_of(record)[1]) for record in _records(plane, TRAIN))
+
+
+def capture_rows(plane: SavedPart, keys: Collection[str]) -> dict[str, Row]:
+    """Return the token-capture rows that exist for these keys."""
+    records = _records(plane, CAPTURE) if keys else ()
+    return {it.key: unpack_row(content_of(it)[1]) for it in records if it.key in keys}
+
+
+def pickled_capture_rows(plane: SavedPart, keys: Collection[str]) -> dict[str, Row]:
+    """Return token-capture rows from TransferQueue's own pickled checkpoint.
+
+    The result is empty if there is no such checkpoint, or TransferQueue is not installed.
+    """
+    has_checkpoint = any(f"/{CHECKPOINT}/" in entry.path for entry in plane.files())
+    if not (keys and has_checkpoint and find_spec("transfer_queue")):
+        return {}
+    from quiesce.participants.transfer_queue.checkpoint import rows_in
+
+    return rows_in(plane, CAPTURE, keys)
+
+
+def with_training_row(found: StoredHistory, row: Row) -> StoredHistory:
+    """Add what a training row says about a rollout. A trainer's own rows may lack any column."""
+    history, turns = found.history, row.get("turns")
+    if history.result is None and history.error is None:
+        cause = next((cause for cause in OUTAGES if cause == row.get(MASKED)), None)
+        error = None if cause is None else str(Outage(cause, "its row is masked"))
+        history = evolve(history, finished=True, result=_result(row), error=error)
+    turns = turns if type(turns) is int else found.turns
+    parent = row["parent"] if isinstance(row.get("parent"), str) else found.parent
+    return evolve(found, history=history, turns=turns, tokens=generated(row), parent=parent)
+
+
+def _result(row: Row) -> Any:
+    """Return the result stored in a training row, or else only its reward, or else None."""
+    with contextlib.suppress(KeyError, TypeError, ValueError):
+        return json.loads(row["result"])
+    return {"reward": row["reward"]} if "reward" in row else None
+
+
+def _records(plane: SavedPart, partition: str) -> Iterator[Record]:
+    """Yield the saved records of one data plane partition, if the snapshot has it."""
+    saved = SavedRows(plane, INSPECTED)
+    if saved.has(partition):
+        yield from saved.records(partition)
+
+
+# --------------------------------------------------------------------------------------------------
+# Reads the folders of Gym servers in a snapshot.
+
+
+@frozen
+class Server:
+    """One server's files in a snapshot."""
+
+    gym: SavedPart
+    kind: str
+    name: str
+
+    def read(self, records: str) -> Iterator[Any]:
+        """Iterate over this server's saved records of one kind, such as "sessions"."""
+        return self.gym.records(f"{self.kind}/{self.name}/{records}")
+
+
+def servers_with(gym: SavedPart, kind: str, records: str) -> list[Server]:
+    """Return the servers of this kind that saved such records. Others may be third-party ones."""
+    files = (placement.read_path(entry.path) for entry in gym.files())
+    found = {name for its, name, file in files if (its, names.records_in(file)) == (kind, records)}
+    return [Server(gym, kind, name) for name in sorted(found)]
+
+
+def sessions_of(server: Server) -> Iterator[dict[str, Any]]:
+    """Yield each session in the form of one line of sessions.jsonl, with its parts joined.
+
+    Raises:
+        ValueError: A record is invalid.
+    """
+
+    def parts() -> Iterator[tuple[str, int, dict[str, Any], LoggedRequests]]:
+        """Yield each saved piece of a session as (rollout id, number, line, requests)."""
+        for record in server.read("sessions"):
+            line, number, (asked, events) = part_in(record, 2)
+            log = line.get("requests")
+            log = NOTHING_ASKED if log is None else strict.read(SavedLog, log, "a session")
+            yield line["rollout_id"], number, line, LoggedRequests.of(log, (asked, events))
+
+    for line, saved in put_together(parts()):
+        yield line | {"requests": strict.write(saved.whole.saved())}
+
+
+# --------------------------------------------------------------------------------------------------
+# Reads the rollouts of one snapshot by joining its parts. Checksums are verified on reading.
 
 
 def rollouts_in(
@@ -147,18 +288,18 @@ class _Snapshot:
 
     def _add_rows(self, plane: SavedPart) -> None:
         """Merge in the rollouts' training rows and per-call token rows from the data plane."""
-        for name, row in rows.training_rows(plane):
+        for name, row in training_rows(plane):
             if name in self._found:
-                self._found[name] = rows.with_training_row(self._found[name], row)
+                self._found[name] = with_training_row(self._found[name], row)
         wanted = {
             name: keys
             for name, keys in self._row_keys.items()
             if self._forkable or self._found[name].state == "finished"
         }
         needed = {key for keys in wanted.values() for key in keys}
-        captured = rows.capture_rows(plane, needed)
+        captured = capture_rows(plane, needed)
         if self._forkable:  # plain inspection must never unpickle anything
-            captured |= rows.pickled_capture_rows(plane, needed)
+            captured |= pickled_capture_rows(plane, needed)
         for name, keys in wanted.items():
             its = {key: captured[key] for key in keys if key in captured}
             if its and self._found[name].history.finished:

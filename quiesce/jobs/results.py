@@ -10,7 +10,7 @@ from typing import Any
 from attrs import evolve, field, frozen
 
 from quiesce.participants.controller import training_rows
-from quiesce.participants.controller.rollout import MASKED
+from quiesce.participants.controller.ledger import MASKED
 from quiesce.participants.controller.trajectory import Trajectory, trajectories
 from quiesce.participants.data_plane.packed import PackedRow, unpack_row
 from quiesce.participants.data_plane.plane import Row

@@ -6,6 +6,36 @@ object. The caller has to check (F9.3).
 
 from __future__ import annotations
 
+
+
+
+import os
+import re
+from datetime import UTC, datetime, timedelta
+from functools import partial
+from typing import TYPE_CHECKING, Any
+from urllib.parse import urlsplit
+
+from obstore.store import ObjectStore, S3Store, from_url
+
+from quiesce.fsm.ports.importing import install_command
+from quiesce.fsm.ports.logs import logger
+from quiesce.fsm.ports.secrets import redacted_url
+from quiesce.storage.disk.paths import unexpanded
+
+
+
+
+import errno
+import re
+
+from obstore.exceptions import PermissionDeniedError, UnauthenticatedError
+from obstore.store import AzureStore, GCSStore, ObjectStore, S3Store
+
+from quiesce.fsm.ports.secrets import redacted
+
+
+
 import contextlib
 import errno
 import os
@@ -20,13 +50,219 @@ from obstore.exceptions import AlreadyExistsError, BaseError, GenericError, Prec
 from obstore.store import LocalStore, MemoryStore, ObjectStore
 
 from quiesce.fsm.ports.secrets import redacted_url
-from quiesce.storage.bucket.clients import client_of, without_bulk_delete
-from quiesce.storage.bucket.errors import as_os_error, is_unsupported, status_of, summary
-from quiesce.storage.disk.parallel import MAX_THREADS, run_parallel
+
+
+from quiesce.storage.disk.tree import MAX_THREADS, run_parallel
 from quiesce.storage.format.manifest import LIMIT_BYTES
 
+
+
+
 if TYPE_CHECKING:
+    from botocore.session import Session
+    from obstore.store import S3Credential
     from obstore import UpdateVersion
+
+log = logger("quiesce.storage")
+
+# --------------------------------------------------------------------------------------------------
+# Creates the obstore client for a URL.
+#
+# obstore reads only environment variables, so botocore is used to read the AWS profiles in ~/.aws,
+# including SSO, roles and credential processes (F9.9).
+
+
+# botocore renews credentials at least ten minutes before they expire, and obstore requests new ones
+# five minutes before the expiry given here. obstore's Boto3CredentialProvider would cache them for
+# 25 minutes, which is too long.
+_CREDENTIALS_LAST = timedelta(minutes=6)
+_FILES = {"AWS_CONFIG_FILE": "~/.aws/config", "AWS_SHARED_CREDENTIALS_FILE": "~/.aws/credentials"}
+_ENDPOINT = ("AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT")
+
+
+def client_of(url: str) -> ObjectStore:
+    """Create a client without sending a request. Raises ValueError or obstore's errors."""
+    if "://" not in url:
+        raise ValueError("give a URL such as s3://bucket/run7; a folder needs a FolderStore")
+    if why := unexpanded(urlsplit(redacted_url(url)).netloc):
+        raise ValueError(why)
+    if url.startswith("file://~"):
+        url = f"file://{os.path.expanduser(url.removeprefix('file://'))}"
+    if not url.startswith(("s3://", "s3a://")):
+        return from_url(url)
+    options = _profile_options(urlsplit(url).netloc) if _has_profile() else {}
+    endpoint = options.get("endpoint") or _variable(*_ENDPOINT)
+    if endpoint.startswith("http://") and not _variable("AWS_ALLOW_HTTP"):
+        options["client_options"] = {"allow_http": True}
+    return S3Store.from_url(url, **options)
+
+
+def without_bulk_delete(store: ObjectStore) -> ObjectStore:
+    """Return a client that never uses bulk deletes, which some S3-compatible stores lack.
+
+    By default, obstore deletes even a single S3 object with a bulk request.
+    """
+    if not isinstance(store, S3Store):
+        return store
+    return S3Store(
+        prefix=store.prefix,
+        config={**store.config, "disable_bulk_delete": True},
+        client_options=store.client_options,
+        retry_config=store.retry_config,
+        credential_provider=store.credential_provider,
+    )
+
+
+def _variable(*names: str) -> str:
+    """Return the first non-empty value of these environment variables, or ""."""
+    return next(filter(None, map(os.environ.get, names)), "")
+
+
+def _has_profile() -> bool:
+    """Return whether an AWS profile is selected, or an AWS configuration file exists."""
+    files = [os.path.expanduser(_variable(name) or default) for name, default in _FILES.items()]
+    return bool(_variable("AWS_PROFILE", "AWS_DEFAULT_PROFILE")) or any(map(os.path.exists, files))
+
+
+def _profile_options(bucket: str) -> dict[str, Any]:
+    """Return the client options from the AWS profile that no environment variable overrides."""
+    try:
+        from botocore.exceptions import BotoCoreError
+        from botocore.session import Session
+    except ImportError:
+        log.warning(
+            "AWS profiles are not read without botocore: %s", install_command("object-store")
+        )
+        return {}
+    session, has_keys = Session(), _variable("AWS_ACCESS_KEY_ID")
+    try:
+        profile = session.get_scoped_config()
+    except BotoCoreError as error:
+        if not has_keys:
+            raise ValueError(f"{error}: check AWS_PROFILE and ~/.aws") from None
+        log.warning("%s; using the environment variables alone", error)
+        return {}
+    options: dict[str, Any] = {}
+    if not has_keys:
+        _warn_of_decorated_keys(profile)
+        options["credential_provider"] = partial(_credentials, session)
+    if profile.get("region") and not _variable("AWS_REGION", "AWS_DEFAULT_REGION"):
+        options["region"] = profile["region"]
+    services = session.full_config.get("services", {}).get(profile.get("services"), {})
+    endpoint = (services.get("s3") or {}).get("endpoint_url") or profile.get("endpoint_url")
+    if endpoint and not _variable(*_ENDPOINT):
+        if (profile.get("s3") or {}).get("addressing_style") == "virtual":
+            options["virtual_hosted_style_request"] = True
+            endpoint = endpoint.rstrip("/").replace("://", f"://{bucket}.", 1)
+        options["endpoint"] = endpoint
+    for name in ("region", "endpoint"):
+        if set(options.get(name, "")) & set(" \t\"'"):
+            raise ValueError(
+                f"the {name} of the AWS profile has quotes or a comment after it, which AWS's "
+                "tools read as part of the value: remove them in ~/.aws/config"
+            )
+    return options
+
+
+def _warn_of_decorated_keys(profile: dict[str, Any]) -> None:
+    """Warn if a credential appears to include quotes or a trailing comment.
+
+    This is not an error, because a service other than AWS may issue such a secret.
+    """
+    for name in ("aws_access_key_id", "aws_secret_access_key", "aws_session_token"):
+        if re.search(r"""\A["']|\s[#;]""", str(profile.get(name, ""))):
+            log.warning(
+                "%s of the AWS profile has quotes or a comment after it, which AWS's tools read as "
+                "part of the value: remove them in ~/.aws/credentials",
+                name,
+            )
+
+
+def _credentials(session: Session) -> S3Credential:
+    """Return botocore's current credentials in obstore's format, or raise LookupError."""
+    found = session.get_credentials()
+    if found is None:
+        raise LookupError("no credentials were found")
+    keys = found.get_frozen_credentials()
+    return {
+        "access_key_id": keys.access_key,
+        "secret_access_key": keys.secret_key,
+        "token": keys.token,
+        "expires_at": datetime.now(UTC) + _CREDENTIALS_LAST,
+    }
+
+
+# --------------------------------------------------------------------------------------------------
+# Converts obstore's errors to OSError, with the store's response and advice for the user.
+#
+# obstore has exception classes for only a few statuses, so the rest are parsed from its messages.
+
+
+_CREDENTIALS = {
+    S3Store: "a URL takes credentials from AWS_ACCESS_KEY_ID, from AWS_PROFILE and ~/.aws (for "
+    "SSO: aws sso login), or from the machine's role; an S3Store of your own reads ~/.aws only "
+    "with credential_provider=obstore.auth.boto3.Boto3CredentialProvider()",
+    GCSStore: "set GOOGLE_APPLICATION_CREDENTIALS, or give a GCSStore with "
+    "credential_provider=obstore.auth.google.GoogleCredentialProvider()",
+    AzureStore: "set AZURE_STORAGE_ACCOUNT_KEY, or AZURE_USE_AZURE_CLI=true after az login, or "
+    "give an AzureStore with credential_provider=obstore.auth.azure.AzureCredentialProvider()",
+}
+# A client without credentials requests them from its machine, at one of these paths.
+_NO_CREDENTIALS = re.compile("/latest/api/token|/computeMetadata/|/oauth2/token|ExpiredToken")
+_WRONG_REGION = re.compile("configured region|AuthorizationHeaderMalformed|IllegalLocation")
+_NO_BUCKET = re.compile("NoSuchBucket|ContainerNotFound")
+
+
+def status_of(error: BaseException) -> int | None:
+    """Return the HTTP status in the error's message, or None if there is none."""
+    match = re.search("status code: ([0-9]{3})", str(error))
+    return int(match[1]) if match else None
+
+
+def is_unsupported(error: BaseException) -> bool:
+    """Return whether the error means that the store does not support this kind of request."""
+    return (
+        isinstance(error, NotImplementedError)
+        or status_of(error) in (405, 501)
+        or "<Code>NotImplemented<" in str(error)
+    )
+
+
+def summary(error: BaseException) -> str:
+    """Summarize the error in one line.
+
+    Only the code and message of an XML error are included, because the rest may echo a token.
+    """
+    text = str(error).partition("\n\nDebug source")[0]
+    first = re.split(r"\n|<\?xml|<Error", text, maxsplit=1)[0].rstrip(": \ufeff")
+    return redacted(": ".join([first, *re.findall("<(?:Code|Message)>([^<\n]+)", text)]))
+
+
+def as_os_error(error: BaseException, store: ObjectStore, step: str, where: str) -> OSError:
+    """Convert an obstore error to an OSError with advice.
+
+    The default errno, EREMOTEIO, blames the network and so never rejects a snapshot (F3.5).
+    """
+    code, why = errno.EREMOTEIO, summary(error)
+    if _NO_BUCKET.search(why):
+        why += "; check the name of the bucket, or create it"
+    elif _WRONG_REGION.search(why):
+        why += "; set AWS_REGION to the region of the bucket (the default is us-east-1)"
+    elif (
+        isinstance(error, PermissionDeniedError | UnauthenticatedError)
+        or status_of(error) in (401, 403)
+        or _NO_CREDENTIALS.search(why)
+    ):
+        code = errno.EACCES
+        why += "".join(f"; {how}" for kind, how in _CREDENTIALS.items() if isinstance(store, kind))
+    elif isinstance(error, FileNotFoundError):
+        code, why = errno.ENOENT, "no such object"
+    return OSError(code, f"{step}: {why}", where)
+
+
+# --------------------------------------------------------------------------------------------------
+# All requests that quiesce sends to an object store.
+
 
 PIECE_BYTES = 8 << 20
 CONFLICT_PAUSES_S = (0.05, 0.1, 0.2, 0.4, 0.8, 1.6, 3.2)

@@ -24,8 +24,8 @@ from quiesce.fsm.ports.outcome import SnapshotRejected
 from quiesce.fsm.ports.store import Fence, FileEntry
 from quiesce.storage.bucket.requests import Bucket
 from quiesce.storage.disk import durable, tree
-from quiesce.storage.disk.cancellable import CancellableLock
-from quiesce.storage.disk.parallel import run_parallel
+from quiesce.storage.disk.durable import CancellableLock
+from quiesce.storage.disk.tree import run_parallel
 from quiesce.storage.disk.paths import unexpanded
 from quiesce.storage.folder.access import Access
 from quiesce.storage.folder.draft import FolderDraft
@@ -34,7 +34,7 @@ from quiesce.storage.folder.reader import manifest_bytes, manifest_in
 from quiesce.storage.folder.root import Root, incarnation_name, is_lineage
 from quiesce.storage.format import names
 from quiesce.storage.format.manifest import LIMIT_BYTES, Manifest
-from quiesce.storage.parts.new_file import NewFile
+from quiesce.storage.parts.part import NewFile
 from quiesce.storage.parts.part import checked
 
 log = logger("quiesce.storage")

@@ -7,6 +7,15 @@ for data that was lost.
 
 from __future__ import annotations
 
+
+
+
+import ctypes
+import errno
+import os
+
+
+
 import contextlib
 import errno
 import fcntl
@@ -20,9 +29,42 @@ from functools import cache
 from pathlib import Path
 
 from quiesce.fsm.ports.logs import logger
-from quiesce.storage.disk.renameat2 import renameat2 as _renameat2
+
+
+
+import contextlib
+import os
+
+
+
+import errno
+import threading
+from collections.abc import Callable
 
 log = logger("quiesce.storage")
+
+# --------------------------------------------------------------------------------------------------
+# Wraps the renameat2 system call, because Python has no rename that refuses to overwrite.
+
+
+_RENAME_NOREPLACE, _AT_FDCWD = 1, -100
+_libc = ctypes.CDLL(None, use_errno=True)
+
+
+def renameat2(source: str, target: str) -> int:
+    """Rename with RENAME_NOREPLACE, and return 0 or the errno."""
+    if not hasattr(_libc, "renameat2"):  # glibc before 2.28, older musl
+        return errno.ENOSYS
+    done: int = _libc.renameat2(
+        _AT_FDCWD, os.fsencode(source), _AT_FDCWD, os.fsencode(target), _RENAME_NOREPLACE
+    )
+    return ctypes.get_errno() if done else 0
+
+
+# --------------------------------------------------------------------------------------------------
+# The low-level file operations of the storage package.
+
+
 _ENOTSUPP = 524  # a kernel-internal errno that network file systems leak
 _UNSUPPORTED = (errno.EINVAL, errno.ENOSYS, errno.EOPNOTSUPP, _ENOTSUPP)
 DIRECTORY = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
@@ -397,7 +439,7 @@ def rename_noreplace(source: Path, target: Path) -> None:
     reused (F6).
     """
     with step("rename", f"{source} -> {target}"):
-        code = _renameat2(os.fspath(source), os.fspath(target))
+        code = renameat2(os.fspath(source), os.fspath(target))
         if code in _NO_NOREPLACE:
             _warn_once(f"{target.parent}: no RENAME_NOREPLACE here; looking first instead")
             if exists(target):
@@ -449,3 +491,74 @@ def opened(fd: int) -> Iterator[int]:
         yield fd
     finally:
         close(fd)
+
+
+# --------------------------------------------------------------------------------------------------
+# Starts flushing written data early, so that a later fsync has less to wait for.
+
+
+def begin_writeback(fd: int, offset: int, size_bytes: int) -> None:
+    """Hint that the kernel should start writing this range to disk. Nothing is guaranteed.
+
+    On Linux, POSIX_FADV_DONTNEED starts writeback and never drops pages that are still dirty.
+    """
+    with contextlib.suppress(OSError):
+        os.posix_fadvise(fd, offset, size_bytes, os.POSIX_FADV_DONTNEED)
+
+
+# --------------------------------------------------------------------------------------------------
+# A lock that lets one thread cancel another's writes without closing a file under them.
+#
+# A closed descriptor's number is soon reused, so a write in flight could go to the wrong file.
+
+
+class CancellableLock:
+    """A lock to hold around each operation, which any thread can cancel without blocking.
+
+    Args:
+        let_go: Releases the resources. It is called after `cancel`, as soon as the lock is free,
+            and may be called more than once.
+    """
+
+    def __init__(self, let_go: Callable[[], None]) -> None:
+        self._let_go = let_go
+        self._work = threading.Lock()
+        self._cancelled = False
+
+    def check(self) -> None:
+        """Raise OSError(ECANCELED) if the lock was cancelled."""
+        if self._cancelled:
+            raise OSError(errno.ECANCELED, "given up: its attempt is over, or its store is closed")
+
+    def cancel(self) -> None:
+        """Let the operation in flight finish, and refuse all later ones."""
+        self._cancelled = True
+        self._clean_up_if_cancelled_and_idle()
+
+    def idle(self, within_s: float) -> bool:
+        """Wait until the lock is free, and return False on a timeout."""
+        if not self._work.acquire(timeout=within_s):
+            return False
+        self._work.release()
+        return True
+
+    def __enter__(self) -> None:
+        self._work.acquire()
+        try:
+            self.check()
+        except OSError:
+            self.__exit__()
+            raise
+
+    def __exit__(self, *_: object) -> None:
+        self._work.release()
+        self._clean_up_if_cancelled_and_idle()
+
+    def _clean_up_if_cancelled_and_idle(self) -> None:
+        # `cancel` sets the flag before it tries the lock, and a worker checks the flag after it
+        # releases the lock. So at least one of them calls `let_go`.
+        if self._cancelled and self._work.acquire(blocking=False):
+            try:
+                self._let_go()
+            finally:
+                self._work.release()

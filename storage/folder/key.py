@@ -16,7 +16,7 @@ from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.secrets import KEY, environment
 from quiesce.storage.disk import durable
 from quiesce.storage.disk.paths import given_path
-from quiesce.storage.format.keys import is_blank, normalized
+from quiesce.storage.format.manifest import is_blank, normalized
 
 log = logger("quiesce.storage")
 

@@ -11,7 +11,7 @@ from typing import Any
 
 import msgspec
 
-from quiesce.fsm.ports.escaping import plain
+from quiesce.fsm.ports.logs import plain
 from quiesce.fsm.ports.strict import encoded
 
 MAX_NAMED = 10  # duplicate keys to list in an error message

@@ -5,6 +5,22 @@ The manifest is written last, and is read and strictly validated before any othe
 
 from __future__ import annotations
 
+
+
+
+import hashlib
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+from quiesce.storage.format.jsontext import as_read, canonical
+
+
+
+import codecs
+import re
+
+
+
 import hashlib
 import hmac
 import json
@@ -26,10 +42,121 @@ from quiesce.fsm.ports.store import (
     SavedSnapshot,
 )
 from quiesce.fsm.ports.strict import read, write
-from quiesce.storage.format.fingerprint import fingerprint
+
 from quiesce.storage.format.jsontext import as_read, canonical, strict_loads
-from quiesce.storage.format.keys import doubt, normalized
+
 from quiesce.storage.format.names import MANIFEST
+
+
+
+from collections.abc import Iterable, Mapping
+from typing import Any
+
+from quiesce.fsm.ports.outcome import OTHER_RELEASE, SnapshotRejected
+from quiesce.storage.format import names
+
+# --------------------------------------------------------------------------------------------------
+# Hashes and compares topologies, which must be equal at save and at restore.
+
+
+_AT_MOST = 5  # differences to list; the rest are only counted
+
+
+def fingerprint(topology: Mapping[str, Any]) -> str:
+    """Return the hex SHA-256 of the topology's canonical JSON, which ignores key order.
+
+    Raises ValueError or TypeError for a value that JSON cannot represent.
+    """
+    return hashlib.sha256(canonical(as_read(topology))).hexdigest()
+
+
+def difference(saved: Mapping[str, Any], now: Mapping[str, Any]) -> str:
+    """Describe how two topologies differ, or return "" if they are equal."""
+    found = list(_differences(as_read(saved), as_read(now), ""))
+    if not found:
+        return ""
+    more = f"; and {len(found) - _AT_MOST} more" if len(found) > _AT_MOST else ""
+    return "; ".join(found[:_AT_MOST]) + more
+
+
+def _differences(saved: Any, now: Any, path: str) -> Iterator[str]:
+    """Yield a message for each nested value that differs, with its dotted key below `path`."""
+    if isinstance(saved, Mapping) and isinstance(now, Mapping):
+        for key in sorted(saved.keys() | now.keys()):
+            below = f"{path}.{key}" if path else str(key)
+            if key not in now:
+                yield f"{below} was {saved[key]!r}, is now absent"
+            elif key not in saved:
+                yield f"{below} was absent, is now {now[key]!r}"
+            else:
+                yield from _differences(saved[key], now[key], below)
+    elif canonical(saved) != canonical(now):
+        yield f"{path} was {saved!r}, is now {now!r}"
+
+
+# --------------------------------------------------------------------------------------------------
+# Normalizes a text key, so that it is the same however an editor or shell saved it (F10.2).
+
+
+# UTF-32 comes first: its little-endian mark starts with UTF-16's.
+_ENCODINGS = {
+    rb"\xff\xfe\0\0|\0\0\xfe\xff": "utf-32",
+    rb"\xff\xfe|\xfe\xff": "utf-16",
+    rb"([^\0]\0)+\Z": "utf-16-le",
+    rb"(\0[^\0])+\0?\Z": "utf-16-be",
+}
+_INVISIBLE = re.compile("[\ufeff\u200b]|\x1a\\Z")
+_QUOTES = ('""', "''", "\u201c\u201d", "\u2018\u2019")
+_DOUBTS = {
+    r"\A\Z": "has only blanks or quotes",
+    r"\A\{\\rtf": "was saved as rich text",
+    r"\n": "has several lines",
+    r"\A(export )?\w+ ?[=:] ?[^=]": "starts with a name, as in NAME=value",
+    r"\A\$[{(A-Za-z_]": "looks like an unexpanded variable",
+    r"\A[~.]{0,2}/[^+=]*\Z": "looks like a path (a file goes in QUIESCE_KEY_FILE)",
+    r"\A[\"']|[\"']\Z": "has an unmatched quote",
+    r"\s": "has a blank inside",
+}
+
+
+def normalized(key: bytes) -> bytes:
+    """Return the bytes to sign with, which are a text key's bare UTF-8 or a binary key as is."""
+    text = _text(key)
+    return text.encode() if text else key
+
+
+def is_blank(key: bytes) -> bool:
+    """Return whether the key is text with nothing but blanks or a pair of quotes."""
+    return _text(key) == ""
+
+
+def doubt(key: bytes) -> str | None:
+    """Return why this may not be the intended key, or None. The reason never quotes the key."""
+    if (text := _text(key)) is None:
+        return "is not plain text"
+    return next((why for pattern, why in _DOUBTS.items() if re.search(pattern, text)), None)
+
+
+def _text(key: bytes) -> str | None:
+    """Return the key as text without surrounding blanks or quotes, or None if it is binary."""
+    wide = next((name for start, name in _ENCODINGS.items() if re.match(start, key)), None)
+    try:
+        # Stripping a final line break leaves half a character in big-endian text.
+        text = codecs.getincrementaldecoder(wide)().decode(key) if wide else key.decode()
+    except UnicodeError:
+        return None
+    text = _INVISIBLE.sub("", text)
+    if not "".join(text.split()).isprintable():
+        return None
+    text = text.strip()
+    if text[:1] + text[1:][-1:] in _QUOTES:
+        text = text[1:-1]
+    return "\n".join(filter(None, map(str.strip, text.splitlines())))
+
+
+# --------------------------------------------------------------------------------------------------
+# Encodes, signs and decodes the manifest, which lists what a snapshot holds.
+
 
 SCHEMA_VERSION = 1
 LIMIT_BYTES = MANIFEST_BYTES
@@ -229,3 +356,64 @@ def _why(digest: bytes, key: bytes | None) -> tuple[str, str]:
         f"its signature does not match the key{cause}: it was signed with another key, or edited",
         f"{GIVE_KEY}. If the key is right, {DAMAGED}",
     )
+
+
+# --------------------------------------------------------------------------------------------------
+# Checks that a snapshot matches this root, topology and set of participants.
+
+
+OTHER_ROOT = (
+    "restore it with a FolderStore on its own root, or put back the root.json that was lost"
+)
+OTHER_TOPOLOGY = "start the job as it was, or start from the trainer's checkpoint"
+
+
+def check_fit(
+    manifest: Manifest, root: str, topology: Mapping[str, Any], formats: Mapping[str, int]
+) -> None:
+    """Raise `SnapshotRejected` if the root, a format version or the topology differs."""
+    check_root(manifest, root)
+    check_formats(manifest, formats, sorted(manifest.formats.keys() | formats.keys()))
+    topology = _as_far_as_saved(topology, manifest.topology)
+    if manifest.fingerprint != fingerprint(topology):
+        why = difference(manifest.topology, topology)
+        raise SnapshotRejected(manifest.id, "topology", why, OTHER_TOPOLOGY)
+
+
+def _as_far_as_saved(now: Any, saved: Any) -> Any:
+    """Return the topology `now`, with `restart_only` wherever the saved one has that mode.
+
+    A snapshot holds no state of a `restart_only` server, so its current mode is irrelevant (R10).
+    """
+    if not (isinstance(now, Mapping) and isinstance(saved, Mapping)):
+        return now
+    if saved.get("mode") == "restart_only":
+        return {**now, "mode": saved["mode"]}
+    return {name: _as_far_as_saved(facts, saved.get(name)) for name, facts in now.items()}
+
+
+def check_root(manifest: Manifest, root: str) -> None:
+    """Raise `SnapshotRejected` unless the snapshot was written in the root with this uuid."""
+    if manifest.fence.root != root:
+        why = f"it was written in root {manifest.fence.root}, this is root {root}"
+        raise SnapshotRejected(manifest.id, names.MANIFEST, why, OTHER_ROOT)
+
+
+def check_formats(manifest: Manifest, formats: Mapping[str, int], of: Iterable[str]) -> None:
+    """Raise `SnapshotRejected` if a participant in `of` was saved in another format version.
+
+    `formats` holds the version that each participant of this program reads.
+    """
+    for name in of:
+        saved, now = manifest.formats.get(name), formats.get(name)
+        if saved != now:
+            why = _describe_version_mismatch(saved, now)
+            raise SnapshotRejected(manifest.id, f"participant {name!r}", why, OTHER_RELEASE)
+
+
+def _describe_version_mismatch(saved: int | None, now: int | None) -> str:
+    if saved is None:
+        return f"not in the snapshot; this program has it, with format version {now}"
+    if now is None:
+        return f"in the snapshot with format version {saved}; this program has no such participant"
+    return f"format version {saved} in the snapshot; this program reads version {now}"

@@ -15,7 +15,7 @@ from quiesce.participants.gym.servers.http import sse
 from quiesce.participants.gym.servers.policy.formats import FORMATS
 from quiesce.participants.gym.servers.policy.formats.scripted import response_to
 from quiesce.participants.histories.history import requests_of
-from quiesce.participants.replay.text_deltas import Patcher
+from quiesce.participants.replay.deltas import Patcher
 from tests.branches.job import PARENT, Job
 from tests.recovery.job import simulated
 

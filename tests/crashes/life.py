@@ -8,7 +8,7 @@ from pathlib import Path
 from attrs import frozen
 
 from quiesce.fsm.ports.store import Draft, Publication, Wanted
-from quiesce.storage.folder.catalog import read_catalog
+from quiesce.storage.folder.maintenance import read_catalog
 from quiesce.storage.folder.reader import verify_snapshot
 from quiesce.storage.folder.root import Root
 from quiesce.storage.folder.store import FolderStore

@@ -17,7 +17,7 @@ from obstore.store import MemoryStore as Objects
 
 from quiesce.fsm.ports.store import Publication
 from quiesce.storage.bucket.store import BucketStore
-from quiesce.storage.folder import publish
+from quiesce.storage.folder import draft
 from quiesce.storage.folder.reader import read_manifest, verify_snapshot
 from tests.faults.network import Fault, FaultyNetwork
 from tests.folders import folders, newest, save, sealed
@@ -28,7 +28,7 @@ MOST_REQUESTS = 200  # a controller that starts, restores, saves and prunes has 
 
 @pytest.fixture(autouse=True)
 def _look_again_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(publish, "LOOK_AGAIN_S", 0.0)
+    monkeypatch.setattr(draft, "LOOK_AGAIN_S", 0.0)
 
 
 async def controller(objects: Objects, disk: Path) -> BucketStore:

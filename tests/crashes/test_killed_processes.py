@@ -18,7 +18,7 @@ import pytest
 pytest.importorskip("gymnasium", reason="the job uses parts of the demo (extra demo)")
 
 from quiesce import storage
-from quiesce.storage.folder.catalog import read_catalog
+from quiesce.storage.folder.maintenance import read_catalog
 from tests.kills import matrix
 from tests.kills.job import Job
 from tests.kills.processes import SERVERS

@@ -23,7 +23,7 @@ from quiesce.fsm.ports.outcome import (
     Skipped,
     SnapshotRejected,
 )
-from quiesce.storage.folder.pruning import Pruned, Rule, prune
+from quiesce.storage.folder.maintenance import Pruned, Rule, prune
 from quiesce.storage.folder.reader import verify_snapshot
 from quiesce.storage.folder.store import FolderStore
 from tests.cluster import ROLLOUTS, TURNS, Cluster

@@ -14,7 +14,7 @@ from attrs import frozen
 
 from quiesce.fsm.ports.outcome import SnapshotRejected
 from quiesce.storage.disk import durable
-from quiesce.storage.folder.publish import Publisher
+from quiesce.storage.folder.draft import Publisher
 from quiesce.storage.folder.root import Root
 from quiesce.storage.parts import part
 from tests.crashes.test_nth_operation import disturbed_save

@@ -19,7 +19,7 @@ import pytest
 from quiesce.fsm.ports.outcome import SnapshotRejected
 from quiesce.storage.disk import durable
 from quiesce.storage.folder.root import Root
-from quiesce.storage.parts.new_file import NewFile
+from quiesce.storage.parts.part import NewFile
 from tests import sampling
 from tests.crashes.disk import FILE_SYSTEMS, Disk, State, skip_without
 from tests.crashes.life import Life, Step, check

@@ -31,7 +31,8 @@ from quiesce.fsm.ports.outcome import (
     Skipped,
     SnapshotRejected,
 )
-from quiesce.storage.disk import durable, parallel
+from quiesce.storage.disk import durable
+from quiesce.storage.disk import tree
 from tests.cluster import Cluster
 from tests.crashes.trainer import SERVERS
 from tests.faults.disk import NoThreads
@@ -117,8 +118,8 @@ def _status(process: BaseProcess, key: str) -> str:
 
 def _begin(work: str, root: Path) -> None:
     logging.disable()
-    parallel.DAEMONS = NoThreads()  # type: ignore[assignment]
-    parallel.QUICK_S = float("inf")
+    tree.DAEMONS = NoThreads()  # type: ignore[assignment]
+    tree.QUICK_S = float("inf")
     watch.threading = SimpleNamespace(Thread=_NoThread)  # type: ignore[assignment]
     codes: list[int] = []
 

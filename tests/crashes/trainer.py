@@ -12,7 +12,7 @@ from pathlib import Path
 from quiesce.fsm.ports.outcome import Saved, SaveOutcome, Unresolved
 from quiesce.fsm.tables import hold
 from quiesce.storage.disk import durable
-from quiesce.storage.folder.publish import LOOK_AGAIN_S
+from quiesce.storage.folder.draft import LOOK_AGAIN_S
 from quiesce.storage.folder.reader import verify_snapshot
 from quiesce.storage.folder.store import FolderStore
 from quiesce.storage.parts.part import SavedFolder

@@ -12,8 +12,8 @@ from typing import Any
 import pytest
 
 from quiesce import watch
-from quiesce.storage.disk import cancellable
-from quiesce.storage.folder import executor
+from quiesce.storage.disk import durable
+from quiesce.storage.folder import store
 from tests.http_faults.processes import DISK_S, ProcessLoop
 
 LOOK_AGAIN_S = 1.0
@@ -124,6 +124,6 @@ class _Thread:
 
 
 def install(patch: pytest.MonkeyPatch) -> None:
-    for module in (cancellable, executor):
+    for module in (durable, store):
         patch.setattr(module, "threading", SimpleNamespace(Lock=_Lock))
     patch.setattr(watch, "threading", SimpleNamespace(Thread=_Thread))

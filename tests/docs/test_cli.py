@@ -9,8 +9,8 @@ import pytest
 
 from quiesce import Preempted
 from quiesce.cli import COMMANDS, command
-from quiesce.cli.parsing import parsers
-from quiesce.cli.running import SOME_FAILED
+from quiesce.cli.command import parsers
+from quiesce.cli.run import SOME_FAILED
 from tests.docs import nights
 from tests.fresh import REPOSITORY
 

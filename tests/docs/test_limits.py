@@ -5,7 +5,8 @@ from __future__ import annotations
 import pytest
 
 from quiesce import history
-from quiesce.cli import command, listing
+from quiesce.cli import command
+from quiesce.cli import list_snapshots
 from quiesce.fsm.ports import store, strict
 from quiesce.participants.controller import recovery_steps
 from quiesce.participants.data_plane import plane as data_plane
@@ -30,7 +31,7 @@ ROWS = [
     ("Manifest", f"{store.MANIFEST_BYTES // MIB} MiB"),
     ("Files per participant", part.MAX_OPEN),
     ("Recorded replies", sessions.MAX_ANSWERS),
-    ("Snapshot size", f"{listing.CHECKED_BYTES >> 30} GiB"),
+    ("Snapshot size", f"{list_snapshots.CHECKED_BYTES >> 30} GiB"),
     ("`attempts.jsonl`", f"{history.LIMIT_BYTES // MIB} MiB"),
     ("Folder depth", tree.MAX_LEVELS),
     ("Line length", command.MAX_LETTERS),

@@ -20,7 +20,8 @@ from attrs import evolve, frozen
 
 from quiesce import Saved, Skipped, SkipReason, watch
 from quiesce.cli import main as cli
-from quiesce.storage.disk import durable, parallel, tree
+from quiesce.storage.disk import durable, tree
+from quiesce.storage.disk import tree
 from tests.docs.snippets import prints_as_said
 from tests.faults.disk import NoThreads
 from tests.folders import folders
@@ -47,7 +48,7 @@ class Night(jobs.Job):
         log.set_level("INFO", "quiesce")
         for module in (durable, tree, watch):
             patch.setattr(module, "os", _Os(self.full))
-        patch.setattr(parallel, "DAEMONS", NoThreads())  # a thread would not say whose it is
+        patch.setattr(tree, "DAEMONS", NoThreads())  # a thread would not say whose it is
         patch.setattr(shutil, "disk_usage", self._disk_usage)
 
     def _disk_usage(self, _: Path) -> Any:

@@ -14,7 +14,8 @@ import pytest
 from attrs import frozen
 
 from quiesce import watch
-from quiesce.storage.disk import durable, parallel, tree
+from quiesce.storage.disk import durable, tree
+from quiesce.storage.disk import tree
 
 # fmt: off
 COUNTED = frozenset({
@@ -79,8 +80,8 @@ class FaultyDisk:
             patch.setattr(module, "os", shim)
         patch.setattr(durable, "_renameat2", self._renameat2(durable._renameat2))
         patch.setattr(durable, "fcntl", _Fcntl(self))
-        patch.setattr(parallel, "DAEMONS", NoThreads())
-        patch.setattr(parallel, "QUICK_S", float("inf"))
+        patch.setattr(tree, "DAEMONS", NoThreads())
+        patch.setattr(tree, "QUICK_S", float("inf"))
 
     def call(self, name: str, function: Callable[..., Any], *arguments: Any, **options: Any) -> Any:
         fails = self._fails(name)

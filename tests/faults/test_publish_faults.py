@@ -16,7 +16,7 @@ import pytest
 
 from quiesce.fsm.ports.store import Publication
 from quiesce.storage.disk import durable, tree
-from quiesce.storage.folder import publish
+from quiesce.storage.folder import draft
 from quiesce.storage.folder.reader import list_snapshots, verify_snapshot
 from quiesce.storage.folder.store import FolderStore
 from tests.faults.disk import COUNTED
@@ -31,7 +31,7 @@ async def one_saved(root: Path) -> None:
 
 @pytest.fixture(autouse=True)
 def _look_again_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(publish, "LOOK_AGAIN_S", 0.0)
+    monkeypatch.setattr(draft, "LOOK_AGAIN_S", 0.0)
 
 
 def test_no_operation_escapes_the_shim() -> None:

@@ -16,7 +16,7 @@ import httpx
 import pytest
 
 from quiesce.participants.gym.protocol.reply import Reply
-from quiesce.participants.gym.servers.agent.streams import response_of
+from quiesce.participants.gym.servers.agent.calls import response_of
 from quiesce.participants.gym.servers.http import sse
 from quiesce.participants.gym.servers.policy import capture
 from quiesce.participants.replay.context import current_run

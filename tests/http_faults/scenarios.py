@@ -12,7 +12,7 @@ from attrs import evolve, frozen
 
 from quiesce.fsm.ports.outcome import Aborted, RestoreFailed, Saved, SaveOutcome, Skipped
 from quiesce.participants.gym.protocol import wire
-from quiesce.storage.folder.catalog import read_catalog
+from quiesce.storage.folder.maintenance import read_catalog
 from tests.http_faults.faults import ANSWERS, FAULTS, NEXT_S
 from tests.http_faults.job import (
     GROUP,

@@ -11,7 +11,7 @@ from starlette.requests import Request
 
 from quiesce import Aborted, Config, Saved, SaveOutcome
 from quiesce.participants.gym.protocol import wire
-from quiesce.storage.folder.catalog import read_catalog
+from quiesce.storage.folder.maintenance import read_catalog
 from quiesce.watch import described
 from tests.gym_world import Counter
 from tests.http_faults import scenarios

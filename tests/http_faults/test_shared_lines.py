@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from quiesce import Config, Saved
-from quiesce.fsm.running.budget import now_s
+from quiesce.fsm.running.timing import now_s
 from quiesce.inspection import verify
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.servers.hold import chunked_records

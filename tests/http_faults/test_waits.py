@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from quiesce import Attempt, Config, Engine, Participant, Saved
-from quiesce.fsm.running.budget import now_s
+from quiesce.fsm.running.timing import now_s
 from tests.http_faults.job import MODEL_S, Job
 from tests.http_faults.processes import run
 

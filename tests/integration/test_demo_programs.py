@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from quiesce.demo.events import Follow
-from quiesce.demo.paths import Places
+from quiesce.demo.options import Places
 from quiesce.demo.programs import sandboxes
 from tests.integration.test_demo import LIMIT_S, demo
 from tests.sandboxes import needs_bubblewrap

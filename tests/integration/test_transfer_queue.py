@@ -530,7 +530,7 @@ def test_after_a_load_that_failed_only_a_fresh_start_will_do(
 
 POLICY_SERVER = """
 import asyncio, sys
-from quiesce.participants.transfer_queue.sink import TransferQueueSink
+from quiesce.participants.transfer_queue.cluster import TransferQueueSink
 
 async def main():
     sink = TransferQueueSink(sys.argv[1], timeout_s=20)

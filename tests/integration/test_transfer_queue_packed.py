@@ -25,7 +25,8 @@ pytestmark = [
 pytest.importorskip("ray")
 torch = pytest.importorskip("torch")
 
-from quiesce.participants.transfer_queue import calls, cells, packed_rows, sweeping  # noqa: E402
+from quiesce.participants.transfer_queue import calls, cells, packed_rows
+from quiesce.participants.transfer_queue import packed_rows  # noqa: E402
 
 tq = pytest.importorskip("transfer_queue")
 
@@ -446,10 +447,10 @@ async def test_only_one_process_sweeps_until_its_lock_expires(
 ) -> None:
     plane = new_plane()
     await plane.clear(CAPTURE, await play(plane, "a", range(1)))
-    await calls.find(cells.CHUNKS, [f"{sweeping.LOCK}{time.time() - 60} other"], create=True)
+    await calls.find(cells.CHUNKS, [f"{packed_rows.LOCK}{time.time() - 60} other"], create=True)
     await plane.sweep()
     assert await stored_tokens() == TURN
-    monkeypatch.setattr(sweeping, "LOCK_EXPIRY_S", 59)
+    monkeypatch.setattr(packed_rows, "LOCK_EXPIRY_S", 59)
     await plane.sweep()
     assert await chunk_keys() == []
 

@@ -7,8 +7,8 @@ from email.utils import format_datetime
 import httpx
 import pytest
 
-from quiesce.jobs import hosted_api
-from quiesce.jobs.hosted_api import HostedApi, retry_after_s
+from quiesce.jobs import servers
+from quiesce.jobs.servers import HostedApi, retry_after_s
 
 KEY = "sk-0123456789"
 
@@ -21,8 +21,8 @@ def clock(monkeypatch):
     async def sleep(seconds):
         now[0] += seconds
 
-    monkeypatch.setattr(hosted_api, "time", type("Time", (), {"monotonic": lambda: now[0]}))
-    monkeypatch.setattr(hosted_api, "asyncio", type("Asyncio", (), {"sleep": sleep}))
+    monkeypatch.setattr(servers, "time", type("Time", (), {"monotonic": lambda: now[0]}))
+    monkeypatch.setattr(servers, "asyncio", type("Asyncio", (), {"sleep": sleep}))
     return now
 
 
@@ -81,4 +81,4 @@ async def test_a_long_limit_reaches_the_agent_and_holds_back_the_next_call(clock
 async def test_without_retry_after_only_a_rate_limit_is_repeated(clock, status, is_repeated):
     api = HostedApi(httpx.MockTransport(lambda request: httpx.Response(status)), None)
     assert (await asyncio.wait_for(post(api), 60)).status_code == status
-    assert (clock[0] > hosted_api.MAX_WAIT_S / 2) == is_repeated
+    assert (clock[0] > servers.MAX_WAIT_S / 2) == is_repeated

@@ -14,12 +14,12 @@ from typing import Any
 
 import httpx
 
-from quiesce.demo.anchors import Anchors
+from quiesce.demo.trainer import Anchors
 from quiesce.demo.events import Follow
 from quiesce.demo.processes import Group, free_ports
 from quiesce.history import HISTORY
 from quiesce.participants.gym.protocol import wire
-from quiesce.storage.folder.catalog import read_catalog
+from quiesce.storage.folder.maintenance import read_catalog
 from quiesce.storage.folder.reader import verify_snapshot
 from tests.http_faults.job import result_of
 from tests.kills.places import Places

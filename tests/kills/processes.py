@@ -16,8 +16,8 @@ from typing import Any
 from attrs import frozen
 
 from quiesce import Anchor, Config, Engine, FolderStore, Participant
-from quiesce.demo.anchors import BOOTSTRAP, Anchors
-from quiesce.demo.pumps import TrainPump
+from quiesce.demo.trainer import BOOTSTRAP, Anchors
+from quiesce.demo.trainer import TrainPump
 from quiesce.demo.spec import write_whole
 from quiesce.demo.trainer import log_to_stderr
 from quiesce.participants.controller.controller import RlController

@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
 from quiesce.fsm.ports.outcome import Unavailable
-from quiesce.participants.controller.rollout import HELD, UNFINISHED, LedgerEntry
+from quiesce.participants.controller.ledger import HELD, UNFINISHED, LedgerEntry
 from quiesce.participants.controller.training_rows import owner
 from quiesce.participants.data_plane.plane import CAPTURE, TRAIN
 from quiesce.participants.gym.protocol.wire import RunReply, RunRequest

@@ -34,13 +34,13 @@ from quiesce.fsm.ports.outcome import (
 )
 from quiesce.fsm.ports.store import Fence
 from quiesce.fsm.ports.token import RestoreToken
-from quiesce.fsm.running.leftovers import PUBLISH
+from quiesce.fsm.running.locks import PUBLISH
 from quiesce.fsm.tables.restore import RESTORE
 from quiesce.fsm.tables.save import SAVE, SAVE_RELEASE_AT_CUT, SAVE_STAY_PAUSED
 from quiesce.participants.testing.memory import Fault
 from quiesce.participants.testing.virtual_time import VirtualTimeLoop
 from quiesce.storage.format.names import order_of, snapshot_name
-from quiesce.storage.memory.faults import PublishFault
+from quiesce.storage.memory.store import PublishFault
 from quiesce.storage.memory.store import MemoryStore
 from tests import sampling
 from tests.world import CONFIG, HOOKS, NAMES, RELEASES, Controller, World

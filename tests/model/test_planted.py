@@ -22,7 +22,7 @@ from quiesce.fsm.ports.store import Fence, Publication
 from quiesce.fsm.running.engine import SnapshotEngine
 from quiesce.fsm.running.execution import UNSTOPPABLE, Execution
 from quiesce.fsm.running.operation import HookFailed, Operation
-from quiesce.fsm.running.release import Release
+from quiesce.fsm.running.operation_steps import Release
 from quiesce.fsm.running.restore_steps import RestoreSteps
 from quiesce.fsm.running.save_steps import SaveSteps
 from quiesce.participants.testing.memory import Fault, MemoryParticipant

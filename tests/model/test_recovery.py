@@ -6,7 +6,7 @@ import pytest
 
 from quiesce.fsm.checking.explore import explore
 from quiesce.fsm.checking.model.recovery import FAULTS, Recovery
-from quiesce.fsm.checking.model.recovery_world import ALL_GUARDS, Guard
+from quiesce.fsm.checking.model.recovery import ALL_GUARDS, Guard
 from quiesce.fsm.tables.recover import RECOVER
 from quiesce.fsm.tables.table import Row
 from tests.model.test_mutants import row_mutants

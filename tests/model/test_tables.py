@@ -7,7 +7,7 @@ import itertools
 import pytest
 from attrs import evolve
 
-from quiesce.fsm.checking.model.step_actions import SAVE_PROGRAMS, must_know
+from quiesce.fsm.checking.model.world import SAVE_PROGRAMS, must_know
 from quiesce.fsm.running.machine import IllegalEvent, Machine
 from quiesce.fsm.running.save_steps import SaveSteps
 from quiesce.fsm.tables.hold import HOLD

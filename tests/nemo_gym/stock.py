@@ -20,8 +20,8 @@ from omegaconf.errors import OmegaConfBaseException
 
 from quiesce.participants.gym.servers.http.asgi import App
 from quiesce.participants.gym.servers.nemo.inventory import Inventory
-from quiesce.participants.gym.servers.nemo.places import reads_sessions
-from quiesce.participants.gym.servers.nemo.settings import Settings
+from quiesce.participants.gym.servers.nemo.inventory import reads_sessions
+from quiesce.participants.gym.servers.nemo.wrapping import Settings
 from quiesce.participants.gym.servers.nemo.wrapping import resource_server
 from quiesce.participants.gym.servers.policy.formats import chat, responses
 from quiesce.participants.gym.servers.policy.formats.reply_format import Generation

@@ -25,7 +25,7 @@ from unittest.mock import patch
 import httpx
 from attrs import asdict
 
-from quiesce.participants.gym.servers.nemo.known import DICTIONARIES, MADE_AGAIN
+from quiesce.participants.gym.servers.nemo.inventory import DICTIONARIES, MADE_AGAIN
 from quiesce.participants.gym.servers.policy.formats import responses
 from quiesce.participants.gym.servers.policy.formats.reply_format import Generation
 from quiesce.participants.testing.session_check import _Check

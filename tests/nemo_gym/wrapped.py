@@ -23,7 +23,7 @@ from starlette.testclient import TestClient
 
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.servers.nemo import checkpointed
-from quiesce.participants.gym.servers.nemo.settings import CAPTURE, ROOT, TOKEN
+from quiesce.participants.gym.servers.nemo.wrapping import CAPTURE, ROOT, TOKEN
 from quiesce.participants.gym.servers.policy.server import PolicyServer
 
 served: list[str] = []

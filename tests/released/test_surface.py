@@ -10,7 +10,7 @@ import pytest
 from attrs import asdict
 
 from quiesce import Config
-from quiesce.participants.gym.servers.nemo.moved import Unpickler
+from quiesce.participants.gym.servers.nemo.pickling import Unpickler
 from tests.released import HERE, RELEASES, surface
 from tests.released.surface import lacking
 

@@ -26,7 +26,7 @@ from quiesce.fsm.tables.save import OK
 from quiesce.participants.testing.memory import Fault
 from quiesce.participants.testing.virtual_time import VirtualTimeLoop
 from quiesce.storage.format.lineage import left_behind
-from quiesce.storage.memory.faults import PublishFault
+from quiesce.storage.memory.store import PublishFault
 from tests.world import CONFIG, NAMES, World
 
 

@@ -45,7 +45,7 @@ from quiesce.gym import (
 )
 from quiesce.object_store import BucketStore
 from quiesce.participants.gym.client.client import GymClient
-from quiesce.participants.gym.servers.nemo.settings import Settings
+from quiesce.participants.gym.servers.nemo.wrapping import Settings
 from quiesce.storage.folder.key import key_of
 from tests.gym_world import Rows, Upstream, play
 from tests.integration.http_support import serving

@@ -25,7 +25,7 @@ from attrs import evolve
 
 from quiesce import Config, Engine, FolderStore, cli, inspection
 from quiesce.fsm.ports import outcome
-from quiesce.fsm.ports.escaping import plain
+from quiesce.fsm.ports.logs import plain
 from quiesce.fsm.ports.logs import logger
 from quiesce.participants.gym.servers.http.listening import allowed_host, tell_without_token
 from quiesce.participants.testing.conformance.rules import Broken

@@ -5,15 +5,16 @@ from __future__ import annotations
 import inspect
 import textwrap
 
-from quiesce.participants.controller import join, training_rows
+from quiesce.participants.controller import training_rows
+from quiesce.participants.controller import restoring
 from quiesce.participants.controller.controller import RlController
-from quiesce.participants.controller.reconciler import Reconciler
+from quiesce.participants.controller.cleanup import Reconciler
 from quiesce.participants.controller.recovery_steps import RecoverySteps
 from quiesce.participants.gym.client.actor import NemoGymActor
 from quiesce.participants.gym.client.health import Health
 from quiesce.participants.gym.client.retire_queue import RetireQueue
 from quiesce.participants.gym.servers.policy.updates import Updates
-from quiesce.participants.gym.servers.resource.codec_adapter import CodecAdapter
+from quiesce.participants.gym.servers.resource.sessions import CodecAdapter
 
 # Each edit has a function, a text in its source, and the text that replaces it.
 BUGS = {
@@ -23,7 +24,7 @@ BUGS = {
     "wrong row: states": [(CodecAdapter.puts, "rollout_id, state)\n", "rollout_id, state[:-1])\n")],
     "wrong row: policy_version": [(Updates.current, "else self.version", "else 0")],
     "start-over": [(RecoverySteps.recall, "outlook = self._outlook", "return FAILED")],
-    "a snapshot silently lacks a rollout": [(join.join, "part is None", "True")],
+    "a snapshot silently lacks a rollout": [(restoring.join, "part is None", "True")],
     "left out of a snapshot": [
         (RlController.until_recovered, 'not hasattr(self.gym, "recover")', "True"),
         (RlController.check_recovered, "self._missed - before", "()"),

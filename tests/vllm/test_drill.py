@@ -23,7 +23,7 @@ pytest.importorskip("gymnasium", reason="the demo's lake is Gymnasium's (extra d
 from quiesce.demo.options import GENERATIONS, Options
 from quiesce.demo.supervisor import Supervisor
 from quiesce.participants.data_plane.plane import TRAIN
-from quiesce.storage.folder.catalog import read_catalog
+from quiesce.storage.folder.maintenance import read_catalog
 from quiesce.storage.folder.reader import opened, read_manifest
 from tests.drill import drill
 from tests.model_servers.servers import Servers, chosen

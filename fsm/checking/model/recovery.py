@@ -11,34 +11,318 @@ session either way. Restores are modelled in `rollout.py`.
 
 from __future__ import annotations
 
+
+
+
+from enum import Enum
+from typing import NamedTuple
+
+
+
 from collections.abc import Iterator
 
-from quiesce.fsm.checking.model.firing import Firing
-from quiesce.fsm.checking.model.recovery_calls import Calls
-from quiesce.fsm.checking.model.recovery_world import (
-    AGENT,
-    ALL_GUARDS,
-    BUSY,
-    LOOP,
-    NO_ANSWER,
-    NO_SNAPSHOT,
-    POLICY,
-    REFUSED,
-    SERVER_AWAY,
-    SERVER_LOST,
-    STRANDED,
-    TOOLS,
-    Guard,
-    Move,
-    Neighbour,
-    Run,
-    Snapshot,
-    World,
-    history_of,
-)
+from attrs import frozen
+
+
+
+from collections.abc import Iterator
+
+from quiesce.fsm.checking.model.world import Firing
+
+
 from quiesce.fsm.tables.recover import AWAY, LOST, RECOVER, SILENT
 from quiesce.fsm.tables.save import FAILED, OK
 from quiesce.fsm.tables.table import Table
+
+# --------------------------------------------------------------------------------------------------
+# The recovery model's state: what the trainer and three servers know of one rollout.
+
+
+AGENT, POLICY, TOOLS = "the agent server", "the policy server", "the resource server"
+LOOP = (TOOLS, POLICY, TOOLS)  # the servers that the loop calls, in order
+# The reasons why a run has no result. Only the first two mean that a server is unreachable.
+NO_ANSWER, SERVER_AWAY = "no answer", "server_away"
+BUSY, SERVER_LOST, REFUSED = "busy", "server_lost", "a refusal"
+# Its agent server is unreachable and has no replica, so another agent takes the task.
+STRANDED = "stranded"
+
+
+class Guard(Enum):
+    """The rules of specs/recover.md that a test can disable."""
+
+    KEPT_REPLIES = "L4: a call that is made again gets the kept reply"
+    CHAIN = "L5: a session is compared by its chain, not only by its revision"
+    STALE_REFUSAL = "L6: neighbours refuse run n once they have heard of run n+1"
+    PRESENT_RUN = "L6: only the ledger's present run is sealed"
+    ONE_WRITER = "L6: a call that a given-up policy server may have is repeated by the next run"
+    FORGETTING = "L7: a server that comes back forgets everything"
+
+
+ALL_GUARDS = frozenset(Guard)
+
+# A session's requests and responses, in order. Its length is the session's revision, and the tuple
+# itself stands in for its digest, the chain.
+History = tuple[tuple[int, int], ...]
+
+
+class Call(NamedTuple):
+    """One entry of a journal.
+
+    Attributes:
+        row: For a model call, the run number under which its capture row is stored.
+        on: For a tool call, the session state that really produced the response. Only the checker
+            knows it.
+    """
+
+    asked: int
+    answer: int
+    row: int = -1
+    on: History = ()
+
+
+Journal = tuple[Call, ...]
+
+
+def history_of(journal: Journal) -> History:
+    """Return the session state that this journal depends on."""
+    calls = zip(LOOP, journal, strict=False)
+    return tuple([(call.asked, call.answer) for callee, call in calls if callee == TOOLS])
+
+
+class Run(NamedTuple):
+    """A run on an agent server. `ended` is the reason if it has ended without a result."""
+
+    number: int
+    lineage: int
+    recovering: bool
+    journal: Journal = ()
+    ended: str = ""
+
+    @property
+    def finished(self) -> bool:
+        return len(self.journal) == len(LOOP)
+
+    @property
+    def callee(self) -> str | None:
+        """The server that the run calls next, or None if it makes no more calls."""
+        return None if self.ended or self.finished else LOOP[len(self.journal)]
+
+
+class Snapshot(NamedTuple):
+    lineage: int = -1
+    journal: Journal = ()
+    session: History = ()
+
+
+NO_SNAPSHOT = Snapshot()
+
+
+class Neighbour(NamedTuple):
+    """A policy or resource server.
+
+    Attributes:
+        run: The last run that called it.
+        kept: A policy server's cached response.
+        spare: The snapshot that a resource server has read, or None before its first recall.
+    """
+
+    run: int = 0
+    lineage: int = 0
+    kept: Call | None = None
+    session: History = ()
+    spare: Snapshot | None = None
+
+
+class World(NamedTuple):
+    """The state of the controller's ledger and of the three servers.
+
+    Attributes:
+        state: The state in RECOVER.
+        faults: How many faults may still happen. `whims` and `saves` count down likewise.
+        number: The number of the ledger's current run, whose lineage is `lineage`.
+        sent: Whether that run was sent to the agent server.
+        why: Why that run returned no result.
+        trained: The run number of each training row.
+        spare: The snapshot that the agent server has read.
+        away: The unreachable servers.
+        waited: The unreachable servers because of which a run has already ended.
+        given_up: Whether the run's agent server has been declared lost.
+        zombie: The run on an agent server that was declared lost.
+        zombie_is_back: Whether that server has rejoined the job.
+        late_row: The run for which a policy server that was declared lost is still generating.
+        rows: The run number of each write of a capture row.
+        work: The generations and tool effects so far, or None once repeating any is justified.
+    """
+
+    state: str
+    faults: int
+    whims: int
+    saves: int
+    number: int = 0
+    lineage: int = 0
+    sent: bool = False
+    why: str = ""
+    start_overs: int = 0
+    trained: tuple[int, ...] = ()
+    dropped: bool = False
+    run: Run | None = None
+    spare: Snapshot = NO_SNAPSHOT
+    policy: Neighbour = Neighbour()
+    tools: Neighbour = Neighbour()
+    away: frozenset[str] = frozenset()
+    waited: frozenset[str] = frozenset()
+    given_up: bool = False
+    zombie: Run | None = None
+    zombie_is_back: bool = False
+    late_row: int | None = None
+    rows: tuple[int, ...] = ()
+    snapshot: Snapshot = NO_SNAPSHOT
+    work: tuple[str, ...] | None = ()
+    broken: str = ""
+
+    def tidied(self) -> World:
+        """Drop unreferenced capture rows, and run numbers that can no longer cause a refusal."""
+        runs = [run for run in (self.run, self.zombie) if run]
+        journals = [self.snapshot.journal, self.spare.journal, *(run.journal for run in runs)]
+        calls = [self.policy.kept, *(call for journal in journals for call in journal)]
+        named = {call.row for call in calls if call} | {run.number for run in runs if not run.ended}
+        stale = self.zombie.number if self.zombie else self.number
+        policy, tools = (
+            at._replace(run=0) if 0 < at.run <= stale else at for at in (self.policy, self.tools)
+        )
+        rows = tuple([row for row in self.rows if row in named])
+        late_row = self.late_row if self.late_row in named else None
+        return self._replace(policy=policy, tools=tools, rows=rows, late_row=late_row)
+
+    def whim(self) -> World:
+        """Return the world with one of its allowed nondeterministic choices used up."""
+        return self._replace(whims=self.whims - 1, work=None)
+
+    def worked(self, server: str) -> World:
+        """Return the world with one more generation or tool effect counted for `server`."""
+        work = None if self.work is None else tuple(sorted([*self.work, server]))
+        return self._replace(work=work)
+
+    def captured(self, run: int) -> World:
+        """Return the world with one more token row written under this run number."""
+        return self._replace(rows=tuple(sorted([*self.rows, run])))
+
+
+Move = tuple[str, World]
+
+
+# --------------------------------------------------------------------------------------------------
+# Models a run's next call, and how the policy or resource server handles it (L4, L5).
+
+
+Outcome = tuple[str, World, Run]  # the move's description, and the resulting world and run
+
+
+@frozen
+class Calls:
+    guards: frozenset[Guard]
+
+    def outcomes(self, world: World, run: Run) -> Iterator[Outcome]:
+        """Yield each way in which the run's next model or tool call can go."""
+        if (callee := run.callee) is None:
+            return
+        if callee in world.away:
+            if callee not in world.waited:  # waiting again would only increase the run number
+                waited = world._replace(waited=world.waited | {callee})
+                yield f"waits a minute for {callee}", waited, run._replace(ended=SERVER_AWAY)
+            return
+        known = world.policy if callee == POLICY else world.tools
+        if run.number < known.run:
+            if Guard.STALE_REFUSAL in self.guards:
+                yield f"is stale for {callee}", world, run._replace(ended=REFUSED)
+                return
+            world = world._replace(broken=f"L6: the run number goes back on {callee}")
+        if run.lineage > known.lineage:
+            known = Neighbour(lineage=run.lineage, spare=known.spare)
+        known = known._replace(run=run.number)
+        call = self._model_call if callee == POLICY else self._tool_call
+        yield from call(world, run, known, 0)
+        if run.recovering and world.whims:
+            for label, after, its in call(world.whim(), run, known, 1):
+                yield f"asks something else, and {label}", after, its
+
+    def _has_kept(self, run: Run) -> bool:
+        """Return whether a repeated call of this run can get the server's cached response."""
+        return run.recovering and Guard.KEPT_REPLIES in self.guards
+
+    def _model_call(
+        self, world: World, run: Run, policy: Neighbour, asked: int
+    ) -> Iterator[Outcome]:
+        """Yield the cached or a newly generated response to the request `asked`."""
+        label, call = "gets the kept reply of the model", policy.kept
+        if call is None or call.asked != asked or not self._has_kept(run):
+            world = world.captured(run.number).worked(POLICY)
+            # The model samples, so each generation has different tokens.
+            label, call = "gets a generation", Call(asked, world.rows.count(run.number), run.number)
+        yield label, world._replace(policy=policy._replace(kept=call)), _heard(run, call)
+
+    # -- sessions ------------------------------------------------------------------------------
+
+    def _tool_call(self, world: World, run: Run, tools: Neighbour, asked: int) -> Iterator[Outcome]:
+        """Yield how the tool request `asked` is applied, or why its session does not fit."""
+        world, history = world._replace(tools=tools), history_of(run.journal)
+        before, later = tools.session[: len(history)], tools.session[len(history) :]
+        fits = len(before) == len(history) and self._is_on(before, run)
+        if fits and not later:
+            for label, after, answer in _applied(world, asked, 0):
+                yield label, after, _heard(run, Call(asked, answer, on=before))
+        elif fits and later[0][0] == asked and self._has_kept(run):
+            yield "gets the kept reply of a tool", world, _heard(run, Call(*later[0], on=before))
+        elif run.recovering and tools.spare is not None:
+            saved = tools.spare.session if tools.spare.lineage == run.lineage else ()
+            yield from self._rebuilding(world, run, saved)
+        else:
+            yield "finds another session", world, run._replace(ended=SERVER_LOST)
+
+    def _is_on(self, session: History, run: Run) -> bool:
+        """Return whether the run's history passed through this state, as the server can tell."""
+        passed = history_of(run.journal)[: len(session)]
+        by_chain = run.recovering and Guard.CHAIN in self.guards
+        return passed == session if by_chain else len(passed) == len(session)
+
+    def _rebuilding(self, world: World, run: Run, saved: History) -> Iterator[Outcome]:
+        """Yield one step of rebuilding the session that the journal depends on."""
+        session = world.tools.session
+        start = max((state for state in (session, saved, ()) if self._is_on(state, run)), key=len)
+        if start != session:
+            rewound = world._replace(tools=world.tools._replace(session=start))
+            yield f"has its session rewound to revision {len(start)}", rewound, run
+            return
+        index = [at for at, callee in enumerate(LOOP) if callee == TOOLS][len(session)]
+        then = run.journal[index]
+        for label, after, answer in _applied(world, then.asked, then.answer):
+            if answer == then.answer:
+                yield f"asks again, and {label}", after, run
+            else:
+                back = run._replace(journal=run.journal[:index], ended=SERVER_LOST)
+                yield f"asks again, {label}, and goes back", after, back
+
+
+def _applied(world: World, asked: int, usual: int) -> Iterator[tuple[str, World, int]]:
+    """Yield the results of running a tool request: its `usual` response, or the other one."""
+
+    def answering(world: World, answer: int) -> World:
+        session = (*world.tools.session, (asked, answer))
+        return world._replace(tools=world.tools._replace(session=session)).worked(TOOLS)
+
+    yield "has a tool applied", answering(world, usual), usual
+    if world.whims and world.number:  # before any recovery, the two responses are equivalent
+        yield "gets another answer of a tool", answering(world.whim(), 1 - usual), 1 - usual
+
+
+def _heard(run: Run, call: Call) -> Run:
+    """Return the run with this completed call appended to its journal."""
+    return run._replace(journal=(*run.journal, call))
+
+
+# --------------------------------------------------------------------------------------------------
+# A model of one rollout whose servers are lost, using the RECOVER table (specs/recover.md).
+
 
 FAULTS, WHIMS, SAVES, MAX_START_OVERS = 2, 1, 1, 1
 RUNS_PER_FAULT = 3  # one each for the outage, a missing session and a differing response

@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from quiesce.fsm.checking.model.server import NEWER, OURS, TAKE, Server
-from quiesce.fsm.checking.model.step_actions import (
+from quiesce.fsm.checking.model.world import NEWER, OURS, TAKE, Server
+from quiesce.fsm.checking.model.world import (
     AFTER_CUT,
     BEFORE_ACTIVATION,
     BEFORE_BLOCK,

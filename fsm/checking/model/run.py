@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from quiesce.fsm.checking.model.firing import Firing
+from quiesce.fsm.checking.model.world import Firing
 from quiesce.fsm.tables import run
 from quiesce.fsm.tables.table import PARKED, Table
 

@@ -1,10 +1,359 @@
-"""The model's state at one moment of a save, a pause or a restore."""
+"""The model's state: its Gym servers, and the actions of each step."""
 
 from __future__ import annotations
 
+
+
+
+from collections import Counter
+
+from quiesce.fsm.tables.table import Row, Table
+
+
+
+from collections.abc import Iterable, Mapping
+
+from quiesce.fsm.tables.pause import PAUSE
+from quiesce.fsm.tables.restore import RESTORES
+from quiesce.fsm.tables.save import SAVES
+from quiesce.fsm.tables.table import Table, TableError
+
+
+
+import enum
 from typing import NamedTuple
 
-from quiesce.fsm.checking.model.server import Server
+
+
+from quiesce.fsm.tables import hold
+from quiesce.fsm.tables.table import Row, Table
+
+
+
+from typing import NamedTuple
+
+# --------------------------------------------------------------------------------------------------
+# Records which rows of a table a model has fired.
+
+
+class Firing:
+    """A base class for models that fire a table's rows.
+
+    Attributes:
+        fired: The rows fired so far. The set may be shared with the model of another table.
+        outcomes: How often each outcome was reached.
+    """
+
+    def __init__(self, table: Table, fired: set[tuple[str, Row]] | None = None) -> None:
+        self.table = table
+        self.fired = set[tuple[str, Row]]() if fired is None else fired
+        self.outcomes = Counter[str]()
+        self._rows = {(row.source, row.event): row for row in table.rows()}
+
+    @property
+    def rows_fired(self) -> set[tuple[str, Row]]:
+        """The rows fired so far, each with the name of its table."""
+        return self.fired
+
+    def fire(self, state: str, event: str) -> Row | None:
+        """Record and return the row for this state and event, or None if the table has none."""
+        row = self._rows.get((state, event))
+        if row is not None:
+            self.fired.add((self.table.name, row))
+        return row
+
+
+# --------------------------------------------------------------------------------------------------
+# The actions of each step, called its program, in the order in which the engine performs them.
+#
+# They mirror save_steps.py, pause_steps.py and restore_steps.py in fsm/running, and for the order
+# among Gym servers, participants/gym/client/actor.py.
+#
+# An action is either a message to a rank of servers, written `verb whom`, or something that the
+# controller does itself. Callers stand for agent servers, and callees for policy and resource
+# servers (S5).
+
+
+Programs = Mapping[str, tuple[str, ...]]
+
+# Callees resume first (S5). No renewal may re-arm a released lease (H3).
+_RELEASE = ("stop renewal", "resume callees", "resume callers", "open dispatch")
+
+SAVE_PROGRAMS: Programs = {
+    "precopy": ("copy ahead",),
+    "pause": ("stop dispatch",),
+    # A server is marked as told before its message is sent (S6).
+    "prepare": (
+        "start renewal",
+        "tell callers",
+        "prepare callers",
+        "tell callees",
+        "prepare callees",
+    ),
+    "drain": ("drain callers", "drain callees"),
+    "commit": ("commit callers", "commit callees"),
+    # Gym is not called under the barrier (S3). The hold check comes after the cut (S4).
+    "cut": ("take barrier", "cut", "drop barrier", "check everyone"),
+    "seal": ("seal",),
+    "publish": ("rename",),
+    # A hold may have been lost since the cut, which did not matter until now (S11).
+    "stay": ("stop renewal", "start renewal", "check everyone", "wait"),
+    "resume": _RELEASE,
+    # A release never waits for the disk (S6).
+    "abort": (*_RELEASE, "claim"),
+    "discard": ("claim",),
+    # A pause adds these two steps to those above. Its hold check comes after the block (U4).
+    "hold": ("begin block", "end block"),
+    "confirm": ("check everyone",),
+}
+
+RESTORE_PROGRAMS: Programs = {
+    "discover": ("choose",),
+    "fence": (
+        "begin anew",  # the choice to go back is durable before any server is told (R9)
+        "start renewal",
+        "tell callers",
+        "fence callers",
+        "tell callees",
+        "fence callees",
+        "drain callers",
+        "drain callees",
+    ),
+    "load_data_plane": ("load rows",),
+    "restore_gym": ("stage callees", "stage callers"),
+    # The first process only renews, until it is told to stop (R8).
+    "hand_over": ("wait",),
+    "take_over": ("start renewal", "take over", "check everyone"),
+    # The check is the last point at which an expired lease can still cause a rollback (R1).
+    "load_controller": ("load controller", "check everyone", "record"),
+    "resume": ("stop renewal", "activate callees", "activate callers", "open dispatch"),
+    # The choice stays in force until all servers have resumed their earlier work (R9).
+    "rollback": ("stop renewal", "rollback callees", "rollback callers", "withdraw"),
+}
+
+
+def must_know(programs: Programs, tables: Iterable[Table]) -> None:
+    """Raise `TableError` for a step without a program, since its table could not be checked."""
+    for table in tables:
+        for line in table.lines:
+            if line.step is not None and line.step not in programs:
+                raise TableError(
+                    f"table {table.name!r}: state {line.name!r} runs step {line.step!r}, which the "
+                    f"model does not know: write its actions in fsm/checking/model/world.py"
+                )
+
+
+must_know(SAVE_PROGRAMS, (*SAVES, PAUSE))
+must_know(RESTORE_PROGRAMS, RESTORES)
+
+
+def _actions_of(programs: Programs, *steps: str) -> tuple[str, ...]:
+    return tuple(action for step in steps for action in programs[step])
+
+
+# What must have been done before the block of a pause (U1), before the rename, and before anything
+# is activated (R1).
+BEFORE_BLOCK = _actions_of(SAVE_PROGRAMS, "pause", "prepare", "drain")
+BEFORE_PUBLISH = _actions_of(SAVE_PROGRAMS, "pause", "prepare", "drain", "commit", "cut", "seal")
+BEFORE_ACTIVATION = _actions_of(
+    RESTORE_PROGRAMS, "discover", "fence", "load_data_plane", "restore_gym", "load_controller"
+)
+# After the cut, the parts describe one instant, so a lost hold can no longer spoil them (S4).
+_SAVING = list(SAVE_PROGRAMS)
+AFTER_CUT = frozenset(_SAVING[_SAVING.index("cut") + 1 : _SAVING.index("publish")])
+# For each target of an action, the values of `Server.callee` that it selects.
+RANKS = {"callers": (False,), "callees": (True,), "everyone": (False, True)}
+UNDOING = frozenset({"abort", "rollback", "discard"})
+RELEASING = UNDOING | {"resume"}
+RELEASES = frozenset({"resume", "activate", "rollback"})
+ON_DISK = frozenset({"seal", "rename", "claim"})
+REPEATED = frozenset({"check everyone"})  # any other action is done once in an attempt
+AT_ONCE = frozenset(
+    {"start renewal", "stop renewal", "tell callers", "tell callees", "take barrier"}
+    | {"drop barrier", "open dispatch", "begin block"}
+)
+
+
+# --------------------------------------------------------------------------------------------------
+# A model of one Gym server: its HOLD phase, its newest fence and the messages in flight to it.
+#
+# `Gate` handles those messages as participants/gym/servers/hold/gate.py does.
+
+
+UNKNOWN, OURS, NEWER = 0, 1, 2  # fences, oldest first
+DOWN = "down"  # its process is gone; not a phase of HOLD
+WRITING, TAKE = "writing", "take"  # a commit in progress; the fence of a newer controller
+ASKED, YES, NO, LOST = "asked", "yes", "no", "lost"
+# The model's messages that hold.py lists under another name, that of their route.
+_ROUTES = {"stage": "restore", TAKE: "fence"}
+
+
+class Broken(Exception):
+    """A rule was broken in the middle of a move; the message is the rule."""
+
+
+class Guard(enum.Enum):
+    """The checks that the engine and the gate add to the tables. A test disables each in turn."""
+
+    EPOCH = "the answer of an earlier step is dropped"
+    OLDER_FENCE = "a message with an older fence is refused (H1)"
+    ENDED_FENCE = "a message of a hold that has ended is refused (H1)"
+    MUST_STAND = "a commit that is written asks whether its hold still stands (H3)"
+    PHASE = "a message that does not fit the phase is refused (H2)"
+    ONLY_STAGED = "an activation is confirmed only where something was staged (R1)"
+    CHECK_PHASE = "the hold check asks for the phase (S4)"
+    CHECK_MOVED = "the hold check asks whether anything moved (S4)"
+    CLAIMED = "a folder that somebody claimed is not renamed (S2)"
+
+
+class Server(NamedTuple):
+    """The state of one server.
+
+    Attributes:
+        callee: Whether it is a callee rather than a caller.
+        ended: How the hold of `fence` ended, if it has.
+        box: The messages in flight to it.
+        reply: The state of its response to the latest message.
+        still: It has drained, and nothing has changed since.
+        part: Its part in the draft is complete.
+        active: This restore has activated it.
+    """
+
+    callee: bool
+    phase: str = hold.OPEN
+    fence: int = UNKNOWN
+    ended: str = ""
+    box: tuple[str, ...] = ()
+    reply: str = ""
+    told: bool = False
+    still: bool = False
+    part: bool = False
+    active: bool = False
+
+    @property
+    def closed(self) -> bool:
+        """Whether the server is up, but accepts no new work."""
+        return self.phase not in (hold.OPEN, DOWN)
+
+    def without(self, message: str) -> Server:
+        """Return the server with one copy of this message no longer in flight."""
+        box = list(self.box)
+        box.remove(message)
+        return self._replace(box=tuple(box))
+
+    def sent(self, message: str) -> Server:
+        """Return the server with this message in flight to it."""
+        return self._replace(box=tuple(sorted((*self.box, message))))
+
+
+class Gate(Firing):
+    """Handles messages as a real server's gate does, using the same table."""
+
+    def __init__(self, table: Table, guards: frozenset[Guard], fired: set[tuple[str, Row]]) -> None:
+        super().__init__(table, fired)
+        self._messages, self._guards = hold.messages(table), guards
+        self.finished = {hold.COMMITTED, hold.STAGED}  # the phases that a hold check accepts
+
+    def handle(self, server: Server, message: str) -> tuple[Server, bool | None]:
+        """Return the server's new state and whether it accepts, or None if it responds later."""
+        if server.phase == DOWN:
+            return server, False
+        if message == WRITING:
+            return self._written(server)
+        admitted = self._admit(server, message)
+        if admitted is None:
+            # For a release, a stale fence counts as success, because the hold has ended (H1).
+            return server, message in ("resume", "rollback")
+        if message == "drain":
+            return self._drain(admitted)
+        if message == "check":
+            return admitted, self._stands(admitted)
+        return self._perform(admitted, message)
+
+    def lapse(self, server: Server) -> Server:
+        """Return the server after its lease has expired, which reopens it."""
+        return self._fire(server, hold.LAPSE)._replace(ended=hold.LAPSE)
+
+    # -- fencing (H1) --------------------------------------------------------------------------
+
+    def _admit(self, server: Server, message: str) -> Server | None:
+        """Return the server with the message's fencing token applied, or None if it is stale."""
+        fence = NEWER if message == TAKE else OURS
+        if fence > server.fence:
+            if server.fence != UNKNOWN:
+                server = self._fire(server, hold.NEWER)
+            return server._replace(fence=fence, ended="")
+        if fence < server.fence and Guard.OLDER_FENCE in self._guards:
+            return None
+        if server.ended and Guard.ENDED_FENCE in self._guards and _is_refused(server, message):
+            return None
+        return server
+
+    # -- message handlers ----------------------------------------------------------------------
+
+    def _perform(self, server: Server, message: str) -> tuple[Server, bool | None]:
+        """Handle a message that takes effect once. A repeat gets the recorded response."""
+        event = self._messages[_ROUTES.get(message, message)].event
+        if message == TAKE and (server.phase, event) not in self._rows:
+            raise Broken(f"H1: a newer fence is refused by a server that is {server.phase}")
+        if server.ended and message in RELEASES:
+            return server, True
+        if self._is_misplaced(server, message):
+            return server, False
+        if message == "commit":
+            return server.sent(WRITING), None
+        after = self._fire(server, event)
+        if message in RELEASES:
+            activated = message == "activate" and server.phase == hold.STAGED
+            after = after._replace(ended=event, active=server.active or activated)
+        return after, True
+
+    def _is_misplaced(self, server: Server, message: str) -> bool:
+        """Return whether the server's current phase does not accept this message."""
+        guard = Guard.PHASE
+        if message == "activate":
+            message, guard = ("resume", guard) if server.active else (message, Guard.ONLY_STAGED)
+        taken_in = self._messages[_ROUTES.get(message, message)].taken_in
+        return guard in self._guards and server.phase not in taken_in
+
+    def _drain(self, server: Server) -> tuple[Server, bool]:
+        """Finish the work in flight, and return the server and whether it accepts the drain."""
+        if server.phase in hold.STOPPING:
+            return self._fire(server, hold.QUIET)._replace(still=True), True
+        return server, server.phase in self._messages["drain"].taken_in
+
+    def _written(self, server: Server) -> tuple[Server, bool]:
+        """Finish a commit, and return the server and whether the commit succeeded."""
+        stands = server.fence == OURS and not server.ended and server.closed
+        if Guard.MUST_STAND in self._guards and not stands:
+            return server, False
+        return self._fire(server, hold.COMMIT)._replace(part=True), True
+
+    def _stands(self, server: Server) -> bool:
+        """Return whether the server is still paused in the expected phase, and unchanged."""
+        finished = server.phase in self.finished
+        moved = not server.still and server.closed and Guard.CHECK_MOVED in self._guards
+        return (finished or Guard.CHECK_PHASE not in self._guards) and not moved
+
+    def _fire(self, server: Server, event: str) -> Server:
+        """Take the event's transition, or raise `Broken` if the table has none."""
+        row = self.fire(server.phase, event)
+        if row is None:
+            raise Broken(f"HOLD has no row for {event!r} in {server.phase!r}")
+        return server._replace(phase=row.target, still=server.still and row.target != hold.OPEN)
+
+
+def _is_refused(server: Server, message: str) -> bool:
+    """Return whether a server whose hold has already ended rejects this message."""
+    if message not in RELEASES:
+        return True
+    event = hold.RESUME if message == "activate" else message
+    return bool(hold.refusal_after(server.ended, event, restoring=message != "resume"))
+
+
+# --------------------------------------------------------------------------------------------------
+# The model's state at one moment of a save, a pause or a restore.
+
 
 OVER = "over"  # the operation has ended or its controller has crashed; not a table state
 # the renewal's states; NOTICED means `hold_lost` is queued

@@ -7,6 +7,15 @@ and return plain attrs data. The order between kinds of server comes only from `
 
 from __future__ import annotations
 
+
+
+
+from collections.abc import Iterable
+
+from quiesce.fsm.ports.store import Fence
+
+
+
 import asyncio
 import contextlib
 from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
@@ -30,15 +39,57 @@ from quiesce.participants.gym.client.client import (
 )
 from quiesce.participants.gym.client.failover import Failover
 from quiesce.participants.gym.client.health import Health
-from quiesce.participants.gym.client.held_servers import HeldServers
-from quiesce.participants.gym.client.presence import Presence
+
+from quiesce.participants.gym.client.health import Presence
 from quiesce.participants.gym.client.retire_queue import RetireQueue
-from quiesce.participants.gym.client.timings import Timing
+from quiesce.participants.gym.client.client import Timing
 from quiesce.participants.gym.protocol import branching, merge, placement, recovery, weights, wire
 from quiesce.participants.gym.protocol.credentials import bearer
 from quiesce.participants.gym.protocol.deltas import DeltaReceiver, DeltaSender, completed
 from quiesce.participants.gym.protocol.recovery import Outlook, Recall
-from quiesce.participants.gym.protocol.tracked import TrackedDict
+from quiesce.participants.gym.protocol.deltas import TrackedDict
+
+T = TypeVar("T")
+
+# --------------------------------------------------------------------------------------------------
+# Tracks which servers were sent a hold, so that the release reaches all of them.
+
+
+class HeldServers:
+    """The servers that were sent the newest hold, and which of them confirmed it (S6)."""
+
+    def __init__(self) -> None:
+        # By fence and server name, the instance id of the process that confirmed the hold. It is ""
+        # if the server reported no id, and None if it has not confirmed.
+        self._told: dict[Fence, dict[str, str | None]] = {}
+
+    def add(self, fence: Fence, name: str) -> None:
+        """Record that this server is being asked to pause, and forget any other fence's servers."""
+        self._told = {fence: self._told.get(fence, {})}  # a newer hold ends the older (H1)
+        self._told[fence].setdefault(name, None)
+
+    def confirm(self, fence: Fence, name: str, instance: str = "") -> None:
+        """Record that this server has confirmed its pause, with the id of its process."""
+        if name in self._told.get(fence, ()):
+            self._told[fence][name] = instance
+
+    def remove(self, fence: Fence, name: str) -> None:
+        """Record that this server has resumed."""
+        self._told.get(fence, {}).pop(name, None)
+
+    def confirmed(self, fence: Fence | None) -> dict[str, str]:
+        """Return the process instance id, or "", of each server that confirmed this pause."""
+        told = {} if fence is None else self._told.get(fence, {})
+        return {name: instance for name, instance in told.items() if instance is not None}
+
+    def to_release(self, fence: Fence, everybody: Iterable[str]) -> frozenset[str]:
+        """Return the servers to release, or all if the fence is unknown, as after a restart."""
+        return frozenset(self._told.get(fence, everybody))
+
+
+# --------------------------------------------------------------------------------------------------
+# The NemoGym actor, through which the trainer makes all HTTP requests to Gym servers.
+
 
 M = TypeVar("M", bound=wire.Control)
 P = TypeVar("P", bound=wire.Precopy)
@@ -54,7 +105,6 @@ POLL_PAUSE_S = 0.02  # between polls, to avoid a busy loop if a server responds 
 # These codes mean that the hold has ended or never began, so a release has succeeded (H1, H3).
 LET_GO = frozenset({wire.STALE_FENCE, wire.LEASE_EXPIRED, wire.FOREIGN_ROOT})
 OFFER_TIMEOUT_S = 60.0
-T = TypeVar("T")
 
 
 class NemoGymActor:

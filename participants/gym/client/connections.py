@@ -2,6 +2,30 @@
 
 from __future__ import annotations
 
+
+
+
+import asyncio
+import select
+import ssl
+from collections import deque
+from collections.abc import AsyncIterator, Callable, Mapping
+from socket import (
+    IPPROTO_TCP,
+    SO_KEEPALIVE,
+    SOL_SOCKET,
+    TCP_KEEPCNT,
+    TCP_KEEPIDLE,
+    TCP_KEEPINTVL,
+    TCP_USER_TIMEOUT,
+)
+from typing import Any
+
+import h11
+import httpx
+
+
+
 import functools
 import logging
 import math
@@ -17,8 +41,261 @@ from attrs import define
 
 from quiesce.fsm.ports.secrets import redacted
 from quiesce.participants.gym.client import tls
-from quiesce.participants.gym.client.http1 import Http1Connection
+
 from quiesce.participants.gym.protocol.reply import UNCOMPRESSED
+
+# --------------------------------------------------------------------------------------------------
+# One HTTP/1.1 connection, directly on asyncio.
+#
+# It has the timeouts and errors of httpx's own transport, whose pool, locks and layers for other
+# event loops more than double the CPU time of a request.
+
+
+NEXT_ADDRESS_S = 0.25  # the delay before a host's next address is tried in parallel
+RETRY_PAUSE_S = 0.5  # before the second retry of connecting; it doubles for each further one
+MAX_HEAD_BYTES = 100 * 1024
+MAX_UNREAD_CHUNKS = 4  # beyond this, reading pauses until the consumer catches up
+# A run is one request that may take hours, and a machine that loses power does not close its
+# connections. Without TCP keepalive the caller would wait forever, even after that machine is back
+# at the same address. The first probe that the rebooted machine receives ends the call, so probes
+# are frequent (L15).
+KEEP_ALIVE = (
+    (SOL_SOCKET, SO_KEEPALIVE, 1),
+    (IPPROTO_TCP, TCP_KEEPIDLE, 5),
+    (IPPROTO_TCP, TCP_KEEPINTVL, 5),
+    (IPPROTO_TCP, TCP_KEEPCNT, 11),
+    (IPPROTO_TCP, TCP_USER_TIMEOUT, 60_000),  # ms; no probes are sent while data is unacknowledged
+)
+
+
+class Http1Connection(httpx.AsyncBaseTransport):
+    """One connection to one server, opened when it is needed. After an error, the caller closes it.
+
+    Args:
+        tls: Returns the context for https.
+        socket: The path of the Unix socket that the server listens on.
+        retries: How often to repeat a failed attempt to connect.
+    """
+
+    def __init__(
+        self, tls: Callable[[], ssl.SSLContext], socket: str | None = None, retries: int = 0
+    ) -> None:
+        self._tls, self._socket, self._retries = tls, socket, retries
+        self._protocol: _Protocol | None = None
+
+    @property
+    def over(self) -> bool:
+        """Whether the connection was opened, and cannot take another request."""
+        return self._protocol is not None and not self._protocol.is_reusable()
+
+    async def handle_async_request(self, request: httpx.Request) -> httpx.Response:
+        """Return the response as soon as its head has arrived. Raises httpx.TransportError."""
+        timeouts = request.extensions.get("timeout", {})
+        if self._protocol is None or self.over:
+            await self.aclose()
+            self._protocol = await self._connect(request.url, timeouts.get("connect"))
+        return await self._protocol.exchange(request, timeouts)
+
+    async def aclose(self) -> None:
+        protocol, self._protocol = self._protocol, None
+        if protocol is not None:
+            protocol.transport.abort()
+
+    async def _connect(self, url: httpx.URL, timeout_s: float | None) -> _Protocol:
+        """Open the connection, retrying with backoff if that fails."""
+        if url.scheme not in ("http", "https"):
+            raise httpx.UnsupportedProtocol("The URL must begin with http:// or https://.")
+        for retry in range(self._retries):
+            try:
+                return await self._connect_once(url, timeout_s)
+            except (httpx.ConnectError, httpx.ConnectTimeout):
+                await asyncio.sleep(RETRY_PAUSE_S * 2 ** (retry - 1) if retry else 0)
+        return await self._connect_once(url, timeout_s)
+
+    async def _connect_once(self, url: httpx.URL, timeout_s: float | None) -> _Protocol:
+        """Try once to connect, and convert a failure to the matching httpx error."""
+        try:
+            async with asyncio.timeout(timeout_s):
+                return await self._open(url)
+        except TimeoutError as error:
+            raise httpx.ConnectTimeout(_reason(error)) from error
+        except OSError as error:
+            raise httpx.ConnectError(_reason(error)) from error
+
+    async def _open(self, url: httpx.URL) -> _Protocol:
+        """Open the Unix socket or a TCP connection with keep-alive, using TLS for https."""
+        loop, host = asyncio.get_running_loop(), url.raw_host.decode("ascii")
+        tls = self._tls() if url.scheme == "https" else None
+        if self._socket is not None:
+            _, protocol = await loop.create_unix_connection(
+                _Protocol, self._socket, ssl=tls, server_hostname=host if tls else None
+            )
+            return protocol
+        port = url.port or (443 if tls else 80)
+        # Skip happy eyeballs for an IP address. In asyncio it takes several tasks, and if it is
+        # cancelled it leaves the winning socket to the garbage collector.
+        delay_s = None if _is_ip_address(host) else NEXT_ADDRESS_S
+        transport, protocol = await loop.create_connection(
+            _Protocol, host, port, ssl=tls, happy_eyeballs_delay=delay_s
+        )
+        for option in KEEP_ALIVE if not transport.is_closing() else ():
+            transport.get_extra_info("socket").setsockopt(*option)
+        return protocol
+
+
+class _Protocol(asyncio.Protocol):
+    """Sends requests and parses responses with h11.
+
+    Unlike asyncio's streams, it keeps the data that arrived before an error, such as an early
+    refusal.
+    """
+
+    transport: asyncio.Transport
+
+    def __init__(self) -> None:
+        self._http = h11.Connection(h11.CLIENT, MAX_HEAD_BYTES)
+        self._unread = deque[bytes]()
+        self._changed = asyncio.Event()
+        self._is_writable, self._is_lost = True, False
+        self._error: Exception | None = None
+
+    def connection_made(self, transport: Any) -> None:
+        self.transport = transport
+
+    def data_received(self, data: bytes) -> None:
+        self._unread.append(data)
+        if len(self._unread) == MAX_UNREAD_CHUNKS:
+            self.transport.pause_reading()
+        self._changed.set()
+
+    def connection_lost(self, error: Exception | None) -> None:
+        self._is_lost, self._error = True, None if self._is_lost else error
+        self._changed.set()
+
+    def eof_received(self) -> None:
+        self.connection_lost(None)  # asyncio would first wait until everything is sent
+
+    def pause_writing(self) -> None:
+        self._is_writable = False
+
+    def resume_writing(self) -> None:
+        self._is_writable = True
+        self._changed.set()
+
+    def is_reusable(self) -> bool:
+        """Return whether the connection is open and idle, with no unexpected data to read."""
+        if self._is_lost or self._unread or self._http.our_state is not h11.IDLE:
+            return False
+        if self.transport.is_closing() or self._http.trailing_data[0]:
+            return False
+        # A busy event loop may not have seen yet that the server closed the connection.
+        poll = select.poll()
+        poll.register(self.transport.get_extra_info("socket"), select.POLLIN)
+        return not poll.poll(0)
+
+    async def exchange(self, request: httpx.Request, timeouts: Mapping[str, Any]) -> httpx.Response:
+        """Send a request, and return the response once its head arrives. The body is streamed."""
+        try:
+            await self._send(request, timeouts.get("write"))
+        except h11.LocalProtocolError as error:
+            raise httpx.LocalProtocolError(str(error)) from error
+        while not isinstance(head := await self.receive(timeouts.get("read")), h11.Response):
+            pass  # an informational response
+        return httpx.Response(
+            head.status_code,
+            headers=head.headers.raw_items(),
+            stream=_Body(self, timeouts.get("read")),
+            extensions={"http_version": b"HTTP/" + head.http_version, "reason_phrase": head.reason},
+        )
+
+    async def _send(self, request: httpx.Request, timeout_s: float | None) -> None:
+        """Write the request's head and body to the connection."""
+        encode, target = self._http.send, request.url.raw_path
+        head = encode(
+            h11.Request(method=request.method, target=target, headers=request.headers.raw)
+        )
+        assert isinstance(request.stream, httpx.AsyncByteStream)
+        async for chunk in request.stream:
+            await self._write(head + encode(h11.Data(chunk)), timeout_s)
+            head = b""
+        await self._write(head + encode(h11.EndOfMessage()), timeout_s)
+
+    async def _write(self, data: bytes, timeout_s: float | None) -> None:
+        """Write with backpressure, ignoring a lost connection.
+
+        The server may have sent a response anyway, so the failure is raised only by reading.
+        """
+        if data and not self.transport.is_closing():
+            self.transport.write(data)
+        while not (self._is_writable or self._is_lost):
+            await self._wait(timeout_s, httpx.WriteTimeout)
+
+    async def receive(self, timeout_s: float | None) -> object:
+        """Return the next event of the response."""
+        try:
+            while (event := self._http.next_event()) is h11.NEED_DATA:
+                while not (self._unread or self._is_lost):
+                    await self._wait(timeout_s, httpx.ReadTimeout)
+                self._http.receive_data(self._take())
+        except h11.RemoteProtocolError as error:
+            raise httpx.RemoteProtocolError(str(error)) from error
+        if event is h11.PAUSED:
+            raise httpx.RemoteProtocolError("The server switched to another protocol.")
+        if self._http.our_state is h11.DONE and self._http.their_state is h11.DONE:
+            self._http.start_next_cycle()
+        return event
+
+    def _take(self) -> bytes:
+        """Return all unread bytes, or b"" at the end of the connection."""
+        if not self._unread and self._error is not None:
+            raise httpx.ReadError(_reason(self._error)) from self._error
+        if not self._unread and self._http.their_state is h11.SEND_RESPONSE:
+            raise httpx.RemoteProtocolError("Server disconnected without sending a response.")
+        if len(self._unread) >= MAX_UNREAD_CHUNKS and not self._is_lost:
+            self.transport.resume_reading()
+        data = b"".join(self._unread)
+        self._unread.clear()
+        return data
+
+    async def _wait(self, timeout_s: float | None, kind: type[httpx.TimeoutException]) -> None:
+        """Wait until the connection is readable, writable or lost. Raise `kind` on a timeout."""
+        self._changed.clear()
+        try:
+            async with asyncio.timeout(timeout_s):
+                await self._changed.wait()
+        except TimeoutError:
+            raise kind("") from None
+
+
+class _Body(httpx.AsyncByteStream):
+    """A response's body. Closing it before its end closes the connection."""
+
+    def __init__(self, protocol: _Protocol, timeout_s: float | None) -> None:
+        self._protocol, self._timeout_s = protocol, timeout_s
+        self._is_complete = False
+
+    async def __aiter__(self) -> AsyncIterator[bytes]:
+        while isinstance(event := await self._protocol.receive(self._timeout_s), h11.Data):
+            yield bytes(event.data)
+        self._is_complete = True
+
+    async def aclose(self) -> None:
+        if not self._is_complete:
+            self._protocol.transport.abort()
+
+
+def _is_ip_address(host: str) -> bool:
+    return ":" in host or host.replace(".", "").isdecimal()
+
+
+def _reason(error: Exception) -> str:
+    """Return the error's message, or its type's name if it has none."""
+    return str(error) or type(error).__name__
+
+
+# --------------------------------------------------------------------------------------------------
+# An HTTP connection pool for thousands of concurrent calls.
+
 
 NEW_CONNECTION = "quiesce.new_connection"  # a request extension that rules out idle connections
 TIMEOUT = httpx.Timeout(None, connect=5.0)

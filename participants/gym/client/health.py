@@ -1,6 +1,22 @@
-"""Finds the server or the link that keeps a hold from making progress (L15)."""
+"""Tracks which Gym servers respond, and finds the server or link that blocks a hold."""
 
 from __future__ import annotations
+
+
+
+
+import asyncio
+import math
+from collections.abc import Iterable, Sequence
+
+from quiesce.fsm.ports.logs import logger
+from quiesce.fsm.ports.outcome import Refused, Unavailable
+from quiesce.fsm.ports.store import Fence
+from quiesce.participants.cancellation import CallCanceller
+from quiesce.participants.gym.client.client import GymClient, GymServer, cancel_all, now_s
+from quiesce.participants.gym.protocol import placement, wire
+
+
 
 import contextlib
 from collections import Counter
@@ -9,11 +25,206 @@ from collections.abc import Collection
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import Refused, Unresponsive
 from quiesce.participants.gym.client.client import GymClient, now_s, together
-from quiesce.participants.gym.client.presence import Presence
+
 from quiesce.participants.gym.protocol import recovery, wire
 from quiesce.participants.gym.protocol.merge import some
 
 log = logger("quiesce.gym")
+
+# --------------------------------------------------------------------------------------------------
+# Tracks which Gym servers respond, which have restarted, and which are declared lost (L2).
+
+
+class Presence:
+    """The actor's view of whether each server is alive.
+
+    Attributes:
+        lost: The replicas that the job continues without.
+        emptied: The servers that no longer have the state that they saved in the newest snapshot.
+        ever_lost: The services whose rollouts may be on a replica other than their home.
+        losses: Whether any server was lost or restarted.
+        said: The latest capabilities of each server.
+        runs: The /run calls in flight, which are cancelled when their server is declared lost.
+    """
+
+    def __init__(self, client: GymClient, lost_after_s: float) -> None:
+        if not lost_after_s > 0:
+            raise ValueError(f"lost_after_s must be a positive number of seconds: {lost_after_s!r}")
+        self._client, self.lost_after_s, self.runs = client, lost_after_s, CallCanceller()
+        self.services = placement.services(client.servers)
+        self.replicas = {name for names in self.services.values() if names[1:] for name in names}
+        self.lost, self.emptied, self.ever_lost = set[str](), set[str](), set[str]()
+        self.losses, self.loss_count = False, 0
+        self.connections = (
+            CallCanceller()
+        )  # /run requests, which are sent again if the server restarts
+        self.broken: dict[tuple[str, str], float] = {}  # when each (caller, callee) link broke
+        self.departing = set[str]()  # being handed over, so they cannot replace others
+        self.said: dict[str, wire.Capabilities] = {}
+        self.instances: dict[str, str] = {}
+        self.anew = set[str]()  # restarted since they were last declared lost
+        self.leaving = set[str]()  # handed over, and treated as lost although they respond
+        self._silent_since_s: dict[str, float] = {}
+        self.errors: dict[str, str] = {}  # the error of each server whose last probe failed
+        self._heard_at_s: dict[str, float] = {}
+        self._probes: dict[asyncio.Task[None], str] = {}
+        self._members: tuple[Fence | None, dict[str, GymServer]] = None, {}
+        client.heard = self._heard
+
+    def present(self) -> dict[str, GymServer]:
+        """Return the servers that are not declared lost, by name."""
+        return {name: at for name, at in self._client.servers.items() if name not in self.lost}
+
+    def members(self, fence: Fence | None) -> dict[str, GymServer]:
+        """Return the servers in this fence's save, pause or restore, fixed at its start (L8)."""
+        if fence is None:
+            return self.present()
+        if fence != self._members[0]:
+            self._members = fence, self.present()
+        return self._members[1]
+
+    def of(self, kind: wire.Kind, fence: Fence | None = None) -> list[GymServer]:
+        """Return the servers of this kind that are not lost, or were not when `fence` began."""
+        return [server for server in self.members(fence).values() if server.kind == kind]
+
+    def answers(self, name: str) -> bool:
+        """Return whether the server can work: it responds, and reaches the servers it calls."""
+        responds = name not in self._silent_since_s and name not in self.leaving
+        return responds and not self._is_cut_off(name)
+
+    def _is_cut_off(self, name: str) -> bool:
+        """Return whether the server is blamed for a broken link.
+
+        The caller is blamed, unless the callee has been declared lost.
+        """
+        return any(
+            name == (callee if callee in self.lost else caller) for caller, callee in self.broken
+        )
+
+    def is_silent(self, name: str) -> bool:
+        """Return whether the server has missed a request and has not responded since."""
+        return name in self._silent_since_s
+
+    def miss(self, name: str, since_s: float | None = None) -> None:
+        """Mark the server as unreachable until it responds again.
+
+        This is skipped if it has responded after `since_s`, or if its control routes never have.
+        """
+        since_s = now_s() if since_s is None else since_s
+        if name in self.instances and self._heard_at_s.get(name, -math.inf) <= since_s:
+            self._silent_since_s.setdefault(name, since_s)
+
+    def stand_ins(self, name: str) -> list[str]:
+        """Return the replicas that could replace this server now. Shared state cannot move."""
+        replicas = self.services[placement.service_of(name)]
+        gone = self.lost | self.departing | {name}
+        others = [self.said[it] for it in replicas if it in self.said and it not in gone]
+        return [it.name for it in others if self.answers(it.name) and it.isolation != "shared"]
+
+    async def ping(self, names: Iterable[str], timeout_s: float) -> list[str]:
+        """Return those of these servers that do not respond in time, and are not lost."""
+        began_s, probes = now_s(), dict[str, asyncio.Task[None]]()
+        for name in names:
+            # A probe outlives this call, so that a slow server's late response still counts.
+            probe = probes[name] = asyncio.create_task(self._probe(name, began_s))
+            self._probes[probe] = name
+            probe.add_done_callback(self._probes.pop)
+        if waited_for := [probe for name, probe in probes.items() if name not in self.lost]:
+            await asyncio.wait(waited_for, timeout=timeout_s)
+        for name, probe in probes.items():
+            if not probe.done() and name not in self.lost:
+                self.miss(name, began_s)
+        return [name for name in probes if self.is_silent(name) and name not in self.lost]
+
+    async def look(self, timeout_s: float, patience_s: float) -> list[str]:
+        """Ping all servers, and return the names of those that are now declared lost.
+
+        A server is declared lost if it was unreachable or cut off for `patience_s` before this
+        call, still is after `timeout_s`, and has a healthy replica.
+        """
+        due_s, given_up = now_s() - patience_s, []
+        await self.ping(list(self.instances), timeout_s)
+        for name, since_s in list(self._silent_since_s.items()):
+            if since_s <= due_s and self._replace(name, "does not answer"):
+                given_up.append(name)
+                for probe in [probe for probe, its in self._probes.items() if its == name]:
+                    probe.cancel()  # Its result is no longer needed.
+        for (caller, callee), since_s in list(self.broken.items()):
+            if since_s <= due_s and self.lost.isdisjoint((caller, callee)):
+                if self._replace(caller, f"cannot reach {callee}"):
+                    given_up.append(caller)
+                elif callee in self.said and self._replace(callee, f"is cut off from {caller}"):
+                    given_up.append(callee)
+        return given_up
+
+    def _replace(self, name: str, why: str) -> bool:
+        """Declare the server lost if another replica can take its rollouts."""
+        if name in self.lost or not (others := self.stand_ins(name)):
+            return False
+        log.warning("%s %s and is given up: its rollouts go to %s", name, why, ", ".join(others))
+        self._give_up(name)
+        return True
+
+    def leave(self, names: Sequence[str]) -> None:
+        """Treat these servers as lost until they restart."""
+        self.departing.difference_update(names)
+        for name in names:
+            if self._give_up(name):
+                self.leaving.add(name)
+
+    def _give_up(self, name: str) -> bool:
+        """Declare the server lost, unless it is the last replica of its service.
+
+        A snapshot that lacks a whole service cannot be restored (L2).
+        """
+        service = placement.service_of(name)
+        if not {*self.services[service]} - self.lost - {name}:
+            return False
+        self.lost.add(name)
+        self.anew.discard(name)
+        self.ever_lost.add(service)
+        self._emptied(name)
+        return True
+
+    def _emptied(self, name: str) -> None:
+        """Record that this server has lost its state."""
+        self.emptied.add(name)
+        self.losses = True
+        self.loss_count += 1
+
+    async def _probe(self, name: str, began_s: float) -> None:
+        """Request the server's capabilities, and record whether it responded."""
+        try:
+            self.said[name] = await self._client.capabilities(
+                self._client.servers[name], self.lost_after_s
+            )
+        except Refused as refusal:
+            if isinstance(refusal, Unavailable) or refusal.code == wire.NO_ROUTE:
+                self.miss(name, began_s)
+                self.errors[name] = refusal.detail
+            else:
+                self._heard(name, "")  # a refusal shows that the server is alive
+
+    def _heard(self, name: str, instance: str) -> None:
+        """Record that the server has responded, and detect a restart by its new instance id."""
+        self._silent_since_s.pop(name, None)
+        self.errors.pop(name, None)
+        self._heard_at_s[name] = now_s()
+        if instance and self.instances.setdefault(name, instance) != instance:
+            log.info("%s was started anew", name)
+            self.instances[name] = instance
+            self.leaving.discard(name)
+            self.anew.add(name)
+            self._emptied(name)
+            self.connections.cut(name)  # A host that lost power never closed its connections.
+
+    async def aclose(self) -> None:
+        await cancel_all(self._probes)
+
+
+# --------------------------------------------------------------------------------------------------
+# Finds the server or the link that keeps a hold from making progress (L15).
+
 
 PATIENCE_S, MAX_PATIENCE_S = 5.0, 320.0
 FALSE_ALARMS = 3

@@ -9,7 +9,7 @@ from collections.abc import Collection
 
 from quiesce.fsm.ports.outcome import Refused
 from quiesce.participants.gym.client.client import GymClient, cancel_all
-from quiesce.participants.gym.client.presence import Presence
+from quiesce.participants.gym.client.health import Presence
 from quiesce.participants.gym.protocol import placement, wire
 
 TIMEOUT_S = 60.0

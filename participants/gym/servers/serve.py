@@ -20,7 +20,7 @@ from quiesce.participants.gym.servers.http.listening import (
     tell,
     tell_without_token,
 )
-from quiesce.participants.gym.servers.http.origin_check import SameOrigin
+from quiesce.participants.gym.servers.http.admission import SameOrigin
 from quiesce.participants.replay.event_loop import ParkingLoop
 
 PORT_IN_USE = 2  # exit code

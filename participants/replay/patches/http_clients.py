@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import sys
 
-from quiesce.participants.replay.patches import httpx_clients, httpx_responses
+from quiesce.participants.replay.patches import httpx_clients
+from quiesce.participants.replay.patches import httpx_clients
 
 
 def install() -> None:
@@ -17,7 +18,7 @@ def install() -> None:
     aiohttp is slow to import, so it is not imported here. Call this again to catch a late import.
     """
     httpx_clients.install()
-    httpx_responses.install()
+    httpx_clients.install_responses()
     if "aiohttp" in sys.modules:
         from quiesce.participants.replay.patches import aiohttp_sessions
 

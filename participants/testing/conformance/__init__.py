@@ -5,13 +5,13 @@ A subclass of `Conformance` defines how to create, change and observe the partic
 specs/: saving, hold (with fences and leases), restoring and folder.
 """
 
-from quiesce.participants.testing.conformance.fences import FenceRules
-from quiesce.participants.testing.conformance.folder import FolderRules
-from quiesce.participants.testing.conformance.hand_over import HandOverRules
-from quiesce.participants.testing.conformance.hold import HoldRules
-from quiesce.participants.testing.conformance.leases import LeaseRules
-from quiesce.participants.testing.conformance.restoring import RestoreRules
-from quiesce.participants.testing.conformance.saving import SaveRules
+from quiesce.participants.testing.conformance.participant import FenceRules
+from quiesce.participants.testing.conformance.participant import FolderRules
+from quiesce.participants.testing.conformance.participant import HandOverRules
+from quiesce.participants.testing.conformance.participant import HoldRules
+from quiesce.participants.testing.conformance.participant import LeaseRules
+from quiesce.participants.testing.conformance.participant import RestoreRules
+from quiesce.participants.testing.conformance.participant import SaveRules
 
 
 class Conformance(

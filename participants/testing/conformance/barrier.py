@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable
 import pytest
 
 from quiesce.participants.data_plane.plane import Barrier
-from quiesce.participants.testing.conformance.coroutines import in_loop
+from quiesce.participants.testing.conformance.plugin import in_loop
 
 LIMIT_S = 10.0
 ROUNDS = 20  # event loop iterations, enough for every task that can proceed to do so

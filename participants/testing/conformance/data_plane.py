@@ -17,7 +17,7 @@ from quiesce.participants.data_plane.plane import (
     DataPlane,
     Row,
 )
-from quiesce.participants.testing.conformance.coroutines import in_loop
+from quiesce.participants.testing.conformance.plugin import in_loop
 
 ROW = {
     "token_ids": [5, 6, 7],

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from quiesce.participants.controller.state import Found, RlCut, RlState
-from quiesce.participants.testing.conformance.coroutines import in_loop
+from quiesce.participants.testing.conformance.plugin import in_loop
 
 LIMIT_S = 30.0
 FOUND = Found(incarnation=2)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from attrs import frozen
 
-from quiesce.fsm.ports.escaping import plain
+from quiesce.fsm.ports.logs import plain
 from quiesce.participants.testing.differences import difference
 
 SHOWN_CHARS = 300

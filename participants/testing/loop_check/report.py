@@ -6,7 +6,7 @@ from typing import Literal
 
 from attrs import frozen
 
-from quiesce.fsm.ports.escaping import plain
+from quiesce.fsm.ports.logs import plain
 
 EXACT: Literal["exact"] = "exact"
 STARTED_OVER: Literal["started over"] = "started over"

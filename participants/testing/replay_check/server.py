@@ -2,6 +2,43 @@
 
 from __future__ import annotations
 
+
+
+
+import functools
+import os
+import sysconfig
+import traceback
+from collections.abc import Iterable, Iterator
+from pathlib import Path
+from types import FrameType
+from typing import Any
+
+
+
+import re
+
+from quiesce.participants.replay.journal import STEP, Record
+
+
+
+import asyncio
+import contextlib
+import signal
+import threading
+import time
+from collections.abc import Callable, Iterator
+from types import FrameType
+from typing import Any
+
+from quiesce.participants.replay.context import CURRENT
+from quiesce.participants.replay.patches import clocks, http_clients
+from quiesce.participants.replay.patches.replacing import replace
+from quiesce.participants.replay.scheduler import Scheduler
+from quiesce.participants.replay.thread_jobs import ThreadJob, ThreadJobs
+
+
+
 import asyncio
 import inspect
 from collections.abc import Awaitable, Callable
@@ -26,8 +63,8 @@ from quiesce.participants.gym.servers.runs.service_router import ServiceRouter
 from quiesce.participants.histories.history import History
 from quiesce.participants.replay.context import CURRENT
 from quiesce.participants.replay.journal import STEP, TIMER, Entry, Event, Failure, Journal
-from quiesce.participants.testing.replay_check import dry, frames
-from quiesce.participants.testing.replay_check.scripts import SavedNames
+
+
 from quiesce.participants.testing.replay_check.verdict import (
     DIVERGES,
     GOES_ON,
@@ -35,6 +72,235 @@ from quiesce.participants.testing.replay_check.verdict import (
     UNREPEATABLE,
     Outcome,
 )
+
+# --------------------------------------------------------------------------------------------------
+# Finds the line of the user's code at which a loop raised, is running or is waiting.
+
+
+Line = tuple[FrameType, int]
+
+
+def raised_at(error: BaseException) -> str:
+    """Return "file:line in function" for the user's code that raised the error, or ""."""
+    return _innermost(reversed(list(traceback.walk_tb(error.__traceback__))))
+
+
+def running_at(frame: FrameType | None) -> str:
+    """Return "file:line in function" for the innermost user code on this stack, or ""."""
+    return _innermost(traceback.walk_stack(frame))
+
+
+def waiting_at(coroutine: Any) -> str:
+    """Return "file:line in function" for the user's code at which a coroutine waits, or ""."""
+    return _innermost(reversed(list(_awaited(coroutine))))
+
+
+def _awaited(coroutine: Any) -> Iterator[Line]:
+    """Yield the frame and line of the coroutine and of each that it awaits, outermost first."""
+    while (frame := getattr(coroutine, "cr_frame", None)) is not None:
+        yield frame, frame.f_lineno
+        coroutine = coroutine.cr_await
+
+
+def _innermost(lines: Iterable[Line]) -> str:
+    """Format the innermost line of the user's code, or else of an installed package.
+
+    `lines` must be ordered innermost first.
+    """
+    found = []
+    for frame, number in lines:
+        module = frame.f_globals.get("__name__", "")
+        if module.startswith("quiesce.participants."):
+            if frame.f_code.co_name == "_call_loop":
+                break  # the remaining frames belong to the caller of the replay
+        elif module.startswith("asyncio."):
+            if frame.f_code.co_name == "_run":
+                break
+        else:
+            found.append((frame.f_code, number))
+    if not found:
+        return ""
+    code, number = min(found, key=lambda line: line[0].co_filename.startswith(_libraries()))
+    return f"{code.co_filename.removeprefix(f'{Path.cwd()}{os.sep}')}:{number} in {code.co_name}"
+
+
+@functools.cache
+def _libraries() -> tuple[str, ...]:
+    """Return the folders of the standard library and of installed packages."""
+    return tuple(sysconfig.get_path(name) for name in ("stdlib", "purelib", "platlib"))
+
+
+# --------------------------------------------------------------------------------------------------
+# Maps function names to those in a journal that a script recorded.
+#
+# A journal identifies steps and thread jobs by module and name. If the agent server ran as a
+# script, their module was `__main__`. Importing that script for a replay gives it another name.
+
+
+MAIN = "__main__"
+
+
+class SavedNames:
+    """The names of the functions in one journal."""
+
+    def __init__(self, journal: Record) -> None:
+        steps = {entry.route for entry in journal.entries if entry.server == STEP}
+        self._names = steps.union(*(re.findall(r"\S+", job) for job in journal.reads))
+        self._of_script = sorted(name for name in self._names if name.startswith(f"{MAIN}."))
+
+    def of(self, name: str) -> str:
+        """Return the journal's name for this function, or `name` if there is no match."""
+        if name in self._names:
+            return name
+        same = (saved for saved in self._of_script if name.endswith(saved.removeprefix(MAIN)))
+        return max(same, key=len, default=name)
+
+
+# --------------------------------------------------------------------------------------------------
+# Keeps a replayed loop from causing side effects, from sleeping and from running forever.
+
+
+NAP_S = 0.001  # replaces longer sleeps; not zero, so that a polling thread lets others run
+INTERRUPT = signal.SIGURG  # SIGALRM is taken by test runners
+INTERRUPT_EVERY_S = 0.1
+UNWINDING_PAUSES_S = (*[0.0] * 10, *[NAP_S] * 100)
+_LEFT_BEHIND: list[Callable[[], bool]] = []
+
+
+class Stopped(asyncio.CancelledError):
+    """Unwinds a loop whose verdict is known. `except Exception` does not catch it."""
+
+
+class DryScheduler(Scheduler):
+    """A scheduler that stops the run when it does something that a journal cannot repeat.
+
+    Attributes:
+        on_unrepeatable: Called with a description of what the run did.
+        on_overdue: Called with the line at which the run blocks the event loop past its limit.
+    """
+
+    on_unrepeatable: Callable[[str], None]
+    on_overdue: Callable[[str], None]
+    overdue, superseded = False, True
+
+    def cannot_repeat(self, what: str, advice: str = "") -> None:  # noqa: ARG002
+        """Report the action, and stop the run's own code before it can connect or send."""
+        self.on_unrepeatable(what)
+        if CURRENT.get() is self:
+            raise Stopped
+
+
+class DryJobs(ThreadJobs):
+    """Thread jobs that use the journal's names, and track which are still executing.
+
+    `in_threads` has the work that threads are executing. It is needed because a job counts as done
+    as soon as nothing waits for it.
+    """
+
+    def __init__(self, run: Scheduler, names: SavedNames) -> None:
+        super().__init__(run)
+        self._saved_names, self.in_threads = names, set[Callable[..., Any]]()
+
+    def start(self, submit: Callable[[Any], Any], work: Callable[[], Any]) -> Any:
+        """Submit work to a thread, listing it in `in_threads` while it executes."""
+        return super().start(lambda job: submit(self._seen(job)), work)
+
+    def adopt(self, work: Callable[..., Any]) -> Callable[..., Any]:
+        """Wrap work for a thread that other code starts, listing it in `in_threads` meanwhile."""
+        return self._seen(super().adopt(work))
+
+    def _seen(self, work: Callable[..., Any]) -> Callable[..., Any]:
+        """Wrap `work` so that it is listed in `in_threads` while it executes."""
+
+        def seen(*args: Any, **kwargs: Any) -> Any:
+            """Call `work`, staying listed in `in_threads` until it ends."""
+            self.in_threads.add(seen)
+            try:
+                return work(*args, **kwargs)
+            finally:
+                self.in_threads.discard(seen)
+
+        return seen
+
+    def _new(self, function: str, parent: ThreadJob | None = None) -> ThreadJob:
+        """Create a job under the name that the saved journal uses for this function."""
+        return super()._new(self._saved_names.of(function), parent)
+
+
+def install(*, sources: bool) -> None:
+    """Install the patches that every run needs, and shorten `time.sleep`. This is idempotent."""
+    http_clients.install()
+    if sources:
+        clocks.install()
+    replace((time, "sleep", _short))
+
+
+def _short(real: Any) -> Any:
+    """Wrap `time.sleep` so that a replayed run barely sleeps, or unwinds if it was cancelled."""
+
+    def sleep(seconds: float) -> Any:
+        """Sleep for at most `NAP_S` in a replayed run, and for the full time elsewhere."""
+        scheduler = CURRENT.get()
+        if not isinstance(scheduler, DryScheduler):
+            return real(seconds)
+        if scheduler.cancelled:
+            raise Stopped
+        return real(min(seconds, NAP_S))
+
+    return sleep
+
+
+async def unwound(at_work: Callable[[], bool]) -> None:
+    """Wait briefly for a stopped loop and its threads to end, and remember those that do not."""
+    for pause_s in UNWINDING_PAUSES_S:
+        if not at_work():
+            return
+        await asyncio.sleep(pause_s)
+    _LEFT_BEHIND[:] = [other for other in (*_LEFT_BEHIND, at_work) if other()]
+
+
+def is_any_left_behind() -> bool:
+    """Return whether a stopped loop or thread is still running, which would block Python's exit."""
+    return any(at_work() for at_work in _LEFT_BEHIND)
+
+
+@contextlib.contextmanager
+def interrupted_after(scheduler: DryScheduler, limit_s: float) -> Iterator[None]:
+    """Interrupt the run with a signal after `limit_s`, in case its code never awaits.
+
+    No event loop timer can stop such code. This does nothing outside the main thread, because
+    Python handles signals only there.
+    """
+    if threading.current_thread() is not threading.main_thread():
+        yield
+        return
+    signal.signal(INTERRUPT, _interrupt)
+    ended, main = threading.Event(), threading.get_ident()
+
+    def watch() -> None:
+        """After the time limit, signal the main thread repeatedly until the block ends."""
+        wait_s = limit_s
+        while not ended.wait(wait_s + INTERRUPT_EVERY_S):
+            scheduler.overdue, wait_s = True, 0.0
+            signal.pthread_kill(main, INTERRUPT)
+
+    threading.Thread(target=watch, name="quiesce-replay-limit", daemon=True).start()
+    try:
+        yield
+    finally:
+        ended.set()
+
+
+def _interrupt(_: int, frame: FrameType | None) -> None:
+    """Handle the signal by raising `Stopped` in a replayed run that is past its time limit."""
+    scheduler = CURRENT.get()
+    if isinstance(scheduler, DryScheduler) and scheduler.overdue:
+        scheduler.on_overdue(running_at(frame))
+        raise Stopped
+
+
+# --------------------------------------------------------------------------------------------------
+# An agent server that replays one saved run as a restore does, and stops before any live call.
 
 
 @frozen
@@ -78,15 +344,15 @@ class ReplayRun(LoopRun):
         asking: While a call is being issued, a function that describes it.
     """
 
-    scheduler: dry.DryScheduler
-    scheduler_class = dry.DryScheduler
+    scheduler: DryScheduler
+    scheduler_class = DryScheduler
 
     def replays(self, history: History) -> None:
         """Set the history to replay, and connect the scheduler's callbacks."""
         self.history, self.names = history, SavedNames(history.journal)
         self.stop: Stop | None = None
         self.asking: Callable[[], IssuedCall] | None = None
-        self.scheduler.jobs = self.jobs = dry.DryJobs(self.scheduler, self.names)
+        self.scheduler.jobs = self.jobs = DryJobs(self.scheduler, self.names)
         self.scheduler.on_unrepeatable = partial(self.halt, UNREPEATABLE)
         self.scheduler.on_overdue = partial(self.halt, TIMED_OUT, "")
 
@@ -108,8 +374,8 @@ class ReplayRun(LoopRun):
         work, journal = self.work, self.journal
         if outcome != GOES_ON:
             if CURRENT.get() is self.scheduler:
-                where = where or frames.running_at(inspect.currentframe())
-            where = where or frames.waiting_at(work and work.get_coro())
+                where = where or running_at(inspect.currentframe())
+            where = where or waiting_at(work and work.get_coro())
         self.stop = Stop(
             outcome, detail, where,
             agreed=min(journal.issued, len(self.history.journal.entries)),
@@ -199,14 +465,14 @@ class ReplayTransport(JournalTransport):
         def no_work() -> Reply | Failure:
             """Stop the replay as successful, instead of running the unrecorded step."""
             self._run.halt(GOES_ON)
-            raise dry.Stopped
+            raise Stopped
 
         return super().step_now(name, digest, no_work)
 
     def _unwind_if_over(self) -> None:
         """Raise `Stopped` into the loop's code if the run has stopped or ended."""
         if self._run.stop is not None or self._run.over:
-            raise dry.Stopped
+            raise Stopped
 
 
 class ReplayServer(AgentServer):
@@ -241,13 +507,13 @@ class ReplayServer(AgentServer):
         if running.done():
             return running.result()
         run = self._run
-        with dry.interrupted_after(run.scheduler, limit_s):
+        with interrupted_after(run.scheduler, limit_s):
             try:
                 await asyncio.wait([running], timeout=limit_s)
             finally:
                 run.halt(TIMED_OUT)
                 await asyncio.gather(running, return_exceptions=True)
-            await dry.unwound(lambda: bool(self._tasks or run.jobs.in_threads))
+            await unwound(lambda: bool(self._tasks or run.jobs.in_threads))
         return run.stop or running.result()
 
     def _restored(self) -> wire.RunRequest:
@@ -265,7 +531,7 @@ class ReplayServer(AgentServer):
 
     def _new_run(self, request: wire.RunRequest, _: SavedRun | None) -> LoopRun:
         """Create the run that replays the history, with sleeps shortened."""
-        dry.install(sources=self._sources)
+        install(sources=self._sources)
         self._run = ReplayRun(
             request, self._history.journal, self.gate, self._known.stir, sources=self._sources
         )

@@ -6,7 +6,7 @@ from typing import Final, Literal
 
 from attrs import field, frozen
 
-from quiesce.fsm.ports.escaping import plain
+from quiesce.fsm.ports.logs import plain
 
 GOES_ON: Final = "goes_on"
 SAME_RESULT: Final = "same_result"

@@ -14,7 +14,7 @@ from typing import Any
 
 import httpx
 
-from quiesce.fsm.ports.escaping import plain
+from quiesce.fsm.ports.logs import plain
 from quiesce.participants.gym.protocol.reply import Reply
 from quiesce.participants.gym.servers.resource.server import ResourceServer
 

@@ -16,7 +16,7 @@ from attrs import frozen
 
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.protocol.reply import Reply
-from quiesce.participants.gym.servers.agent.streams import NO_SUBSCRIPTION, response_of
+from quiesce.participants.gym.servers.agent.calls import NO_SUBSCRIPTION, response_of
 from quiesce.participants.gym.servers.http import sse
 from quiesce.participants.gym.servers.http.sse import is_stream, subscribes
 from quiesce.participants.testing.differences import difference

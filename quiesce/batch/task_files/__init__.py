@@ -1,6 +1,6 @@
 """Stream tasks from JSONL, JSON, CSV, TSV and Parquet files."""
 
-from quiesce.batch.task_files.arguments import add_arguments, from_arguments
+from quiesce.batch.task_files.task_file import add_arguments, from_arguments
 from quiesce.batch.task_files.task import Task, TaskFileError
 from quiesce.batch.task_files.task_file import TaskFile
 

@@ -8,7 +8,7 @@ import re
 from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import Any
 
-from quiesce.batch.task_files.json_scanner import parse_json
+from quiesce.batch.task_files.json_reader import parse_json
 from quiesce.batch.task_files.task import ReadError, Task, excerpt
 
 _MISSING = frozenset({"", "nan", "na", "n/a", "null", "none"})

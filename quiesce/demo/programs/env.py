@@ -2,6 +2,28 @@
 
 from __future__ import annotations
 
+
+
+
+from collections import Counter
+from collections.abc import Iterable, Mapping, Sequence
+
+from attrs import evolve, frozen
+
+from quiesce.demo import audit as of_all
+from quiesce.demo.audit import Audit, Evidence, Finish
+from quiesce.demo.events import Effect
+
+
+
+from collections.abc import Mapping
+from typing import Any
+
+from quiesce.demo.audit import Audit
+from quiesce.demo.report import Story, count
+
+
+
 import asyncio
 from collections.abc import Mapping
 from typing import Any
@@ -13,11 +35,195 @@ from quiesce.demo.envs import DemoFailed, Deployment, Env, Start
 from quiesce.demo.events import Follow
 from quiesce.demo.frozenlake_env import FrozenLake
 from quiesce.demo.options import GENERATIONS, Options
-from quiesce.demo.programs import audit, sandboxes
+from quiesce.demo.programs import sandboxes
 from quiesce.demo.programs.repositories import REPOSITORIES, Repository
-from quiesce.demo.programs.story import ProgramStory
+
 from quiesce.participants.gym.protocol.wire import Kind
 from quiesce.sandbox import SandboxError
+
+# --------------------------------------------------------------------------------------------------
+# The checks for coding agents, in addition to quiesce.demo.audit, as pure functions.
+
+
+@frozen
+class Call:
+    """A call that reached the model. `life` is the index of the job's start that made it."""
+
+    rollout: str
+    life: int
+    turn: int
+
+
+@frozen
+class Resumed:
+    """How many of a program's calls and commands the snapshot restored in start `life` held."""
+
+    rollout: str
+    life: int
+    calls: int
+    commands: int
+
+    @property
+    def turns(self) -> int:
+        """The completed turns. A later call proves that a command ended, even if unrecorded."""
+        return max(self.commands, self.calls - 1)
+
+
+@frozen(kw_only=True)
+class ProgramEvidence:
+    """The additional input of the audit of coding agents.
+
+    Attributes:
+        calls: The model calls, in the order of the model's log.
+        chained: How many calls of each training row form one prefix chain.
+        folders: The sandbox folders that remain after the last rollout.
+        processes: The sandbox processes that remain after the last rollout.
+    """
+
+    crashes: int
+    calls: Sequence[Call]
+    resumed: Sequence[Resumed]
+    rewards: Mapping[str, float]
+    chained: Mapping[str, int]
+    folders: Sequence[str] = ()
+    processes: Sequence[int] = ()
+
+
+def audit(evidence: Evidence, more: ProgramEvidence) -> Audit:
+    """Run the common checks and those for coding agents, and return the combined result."""
+    common = of_all.audit(evidence)
+    # Skip rollouts whose row is missing, which the common audit has already reported.
+    finished = [finish for finish in evidence.finished if finish.token]
+    red = [finish.rollout for finish in finished if more.rewards[finish.rollout] != 1]
+    problems = (
+        *common.problems,
+        *(f"rollout {name}: its tests fail" for name in red),
+        *saved_turns(more.resumed, evidence.effects, more.calls),
+        *token_histories(finished, more.chained),
+        *(f"the scratch folder {path} was left behind" for path in more.folders),
+        *(f"process {pid} of a sandbox still runs" for pid in more.processes),
+    )
+    redone = calls_redone(evidence.drawn, more.calls, more.crashes)
+    return evolve(common, problems=problems, calls_redone=redone)
+
+
+def saved_turns(
+    resumed: Iterable[Resumed], effects: Sequence[Effect], calls: Iterable[Call]
+) -> list[str]:
+    """Check that no saved command or model call was repeated after the restore.
+
+    Only the first such command and call of each program are reported.
+    """
+    saved = {(one.rollout, one.life): one for one in resumed}
+    ran, commands, asked = Counter[tuple[str, int]](), dict[str, str](), dict[str, str]()
+    for effect in effects:
+        rollout, turn = effect.rollout, effect.turn
+        ran[rollout, turn] += 1
+        held = saved.get((rollout, int(effect.run.partition(".")[0])))
+        if held and 0 < turn <= held.turns:
+            what = f"the command of saved turn {turn} was applied {ran[rollout, turn]} times"
+            commands.setdefault(rollout, what)
+    for call in calls:
+        if (held := saved.get((call.rollout, call.life))) and call.turn <= held.calls:
+            asked.setdefault(call.rollout, f"saved call {call.turn} went to the model again")
+    return [f"rollout {name}: {what}" for name, what in sorted([*commands.items(), *asked.items()])]
+
+
+def token_histories(finished: Iterable[Finish], chained: Mapping[str, int]) -> list[str]:
+    """Check that each rollout's calls form one prefix chain.
+
+    An agent makes one call per command, and one more for its final message.
+    """
+    return [
+        f"rollout {finish.rollout}: {calls} of its {finish.turns + 1} calls form one prefix chain"
+        for finish in finished
+        if (calls := chained.get(finish.rollout, 0)) != finish.turns + 1
+    ]
+
+
+def calls_redone(
+    rollouts: Iterable[str], calls: Iterable[Call], crashes: int
+) -> dict[str, list[int]]:
+    """Count, per rollout and kill, the model calls that were repeated after that kill."""
+    redone = {rollout: [0] * crashes for rollout in rollouts}
+    asked_in: dict[tuple[str, int], int] = {}
+    for call in calls:
+        if (life := asked_in.get((call.rollout, call.turn), call.life)) < call.life:
+            redone[call.rollout][life] += 1
+        asked_in[call.rollout, call.turn] = call.life
+    return redone
+
+
+# --------------------------------------------------------------------------------------------------
+# The demo's default output for coding agents.
+
+
+SHOWN = 8  # the most agents to show in the table of repeated calls
+
+
+class ProgramStory(Story):
+    noun, unfinished, servers = "agent", "in mid-work", "a program server, a policy server"
+    _calls_kept = 0
+
+    def _headline(self) -> str:
+        """Return the opening sentence, which says what the demo plays."""
+        return (
+            f"{self._options.rollouts} coding agents repair small repositories, each in its own "
+            "sandbox. Their policy is scripted."
+        )
+
+    def _lines(self, event: Mapping[str, Any]) -> list[str]:
+        """Return the lines to print for an event, including one resumed agent per restore."""
+        if event["event"] != "resumed":
+            return super()._lines(event)
+        calls, commands = event["calls"], event["commands"]
+        self._calls_kept += calls
+        if not (self._wants_example and commands):
+            return []
+        self._wants_example = False
+        where = f"{'in' if calls > commands else 'after'} turn {calls}"
+        return [
+            f"  {event['rollout']} goes on {where}: {count(calls, 'call')} and "
+            f"{count(commands, 'command')} replayed, not run."
+        ]
+
+    def _example(self, name: str, run: int, turn: int) -> list[str]:  # noqa: ARG002
+        """Return no lines, because `_lines` reports a resumed agent instead."""
+        return []
+
+    def _findings(self, audit: Audit) -> list[str]:
+        """Return the lines that summarize a passed audit of coding agents."""
+        figures = audit.figures
+        return [
+            f"Audit: all {figures.rollouts} agents ended with their tests green, and no training "
+            "row is lost or doubled.",
+            f"  Their files show each of {figures.effects_surviving} commands once. No command of "
+            "a saved turn ran twice.",
+            "  Each token history is one prefix chain. No sandbox, process or scratch folder is "
+            "left.",
+            *(self._cost(audit) if self._progress.crashes else []),
+        ]
+
+    def _cost(self, audit: Audit) -> list[str]:
+        """Return the lines of a table of repeated model calls, by kill and rollout."""
+        redone = audit.calls_redone
+        total = sum(map(sum, redone.values()))
+        names = sorted(redone, key=lambda name: -sum(redone[name]))[:SHOWN]
+        names = [name for name in redone if name in names]
+        rows = [["" if len(names) == len(redone) else "the most:", *names]]
+        rows += [
+            [f"kill {kill + 1}", *(str(redone[name][kill]) for name in names)]
+            for kill in range(len(self._progress.crashes))
+        ]
+        return [
+            f"  The kills cost {count(total, 'model call')}. Starting over would have cost "
+            f"{total + self._calls_kept}. Calls made again:",
+            *(f"    {head:<9}{''.join(f'{cell:>7}' for cell in cells)}" for head, *cells in rows),
+        ]
+
+
+# --------------------------------------------------------------------------------------------------
+# Coding agents in sandboxes as an environment of the demo.
 
 
 @frozen
@@ -66,16 +272,16 @@ class Programs(Env):
         """Audit the job from its logs, the trainer's output `found` and sandbox leftovers."""
         places = spec.places
         resumed = [one for one in Follow(places.events).new() if one.pop("event") == "resumed"]
-        more = audit.ProgramEvidence(
+        more = ProgramEvidence(
             crashes=self.options.crashes,
-            calls=[audit.Call(**call) for call in Follow(places.calls).new()],
-            resumed=[audit.Resumed(**one) for one in resumed],
+            calls=[Call(**call) for call in Follow(places.calls).new()],
+            resumed=[Resumed(**one) for one in resumed],
             rewards=found["rewards"],
             chained=found["chained"],
             folders=sandboxes.folders(places),
             processes=sandboxes.processes(places),
         )
-        return audit.audit(evidence, more)
+        return audit(evidence, more)
 
 
 def _repository(seed: int) -> Repository:

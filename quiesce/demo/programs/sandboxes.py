@@ -7,7 +7,7 @@ import sys
 from collections.abc import Iterable
 from pathlib import Path
 
-from quiesce.demo.paths import Places
+from quiesce.demo.options import Places
 from quiesce.demo.programs.repositories import REPOSITORIES, TESTS
 from quiesce.participants.sandbox.scratch import Scratch
 from quiesce.sandbox import Contents, Launch, OverlaySandbox, SandboxError

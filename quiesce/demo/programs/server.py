@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 from starlette.types import ASGIApp
 
-from quiesce.demo.effects import EffectLog
+from quiesce.demo.events import EffectLog
 from quiesce.demo.events import EventLog
 from quiesce.demo.programs.repositories import TESTS
 from quiesce.demo.programs.sandboxes import ENV, INSIDE, sandbox

@@ -10,7 +10,7 @@ from typing import Any, Literal
 
 from attrs import frozen
 
-from quiesce.demo import evidence
+from quiesce.demo import trainer as evidence
 from quiesce.inspection import verify
 from quiesce.participants.controller.training_rows import digest
 from quiesce.participants.data_plane.plane import CAPTURE

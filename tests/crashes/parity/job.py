@@ -10,7 +10,7 @@ from typing import Any
 from attrs import frozen
 
 from quiesce import Config
-from quiesce.demo.anchors import Anchors
+from quiesce.demo.trainer import Anchors
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.protocol.placement import service_of
 from quiesce.participants.gym.servers.agent.server import AgentServer

@@ -17,7 +17,7 @@ from starlette.responses import JSONResponse
 from starlette.routing import Route
 
 from quiesce import Anchor
-from quiesce.demo.anchors import BOOTSTRAP
+from quiesce.demo.trainer import BOOTSTRAP
 from quiesce.demo.scripted import Scripted, completion, generation_after
 from quiesce.participants.controller.dispatch import ChangeNotifier
 from quiesce.participants.gym.protocol import wire

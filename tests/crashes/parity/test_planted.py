@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from quiesce.participants.controller.controller import RlController
-from quiesce.participants.controller.join import GymPart
+from quiesce.participants.controller.restoring import GymPart
 from quiesce.participants.controller.ledger import Ledger
 from quiesce.participants.controller.loader import ListLoader
 from quiesce.participants.data_plane.participant import DataPlanePart

@@ -8,7 +8,7 @@ from collections import defaultdict
 from collections.abc import Iterator
 from typing import Any
 
-from quiesce.demo.anchors import Anchors
+from quiesce.demo.trainer import Anchors
 from quiesce.participants.gym.servers.policy.formats.reply_format import Generation
 from tests.kills.lost.processes import GROUP, PROMPTS, TURNS, Folder
 

@@ -18,7 +18,7 @@ from quiesce import cli
 from quiesce.demo.frozenlake_env import gym_servers
 from quiesce.demo.processes import Group, free_ports
 from quiesce.demo.spec import write_whole
-from quiesce.storage.folder.catalog import read_catalog
+from quiesce.storage.folder.maintenance import read_catalog
 from tests.kills.lost import audit, processes
 from tests.kills.lost.processes import FIRST, GROUP, LOOK_EVERY_S, TURNS, Folder
 from tests.kills.places import Places

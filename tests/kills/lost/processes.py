@@ -24,10 +24,10 @@ from starlette.routing import Route
 
 from quiesce import Config, Engine, FolderStore, Participant, Saved
 from quiesce.controller import DataPlanePart, MemoryDataPlane
-from quiesce.demo.anchors import BOOTSTRAP, Anchors
+from quiesce.demo.trainer import BOOTSTRAP, Anchors
 from quiesce.demo.events import EventLog, Follow
 from quiesce.demo.frozenlake_env import KINDS
-from quiesce.demo.pumps import TrainPump
+from quiesce.demo.trainer import TrainPump
 from quiesce.demo.scripted import completion
 from quiesce.demo.spec import write_whole
 from quiesce.demo.trainer import log_to_stderr

@@ -16,7 +16,7 @@ def test_the_public_package_needs_no_extra() -> None:
     """In a process of its own: nothing of an optional extra is loaded by `import quiesce`."""
     code = (
         "import sys, quiesce, quiesce.cli, quiesce.gym, quiesce.controller\n"
-        "import quiesce.participants.gym.contents\n"  # what `quiesce verify` loads
+        "import quiesce.participants.gym.participant\n"  # what `quiesce verify` loads
         f"print([name for name in {EXTRAS} if name in sys.modules])"
     )
     ran = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)

@@ -26,7 +26,7 @@ from quiesce import (
     SkipReason,
     Unavailable,
 )
-from quiesce.fsm.running.budget import now_s
+from quiesce.fsm.running.timing import now_s
 from quiesce.participants.testing.memory import _Call
 from quiesce.participants.testing.virtual_time import run
 

@@ -19,7 +19,7 @@ from quiesce.fsm.ports.store import Draft, Fence, FileEntry, Publication, Store
 from quiesce.storage.bucket.store import BucketStore
 from quiesce.storage.folder.store import FolderStore
 from quiesce.storage.memory.store import MemoryDisk, MemoryStore
-from quiesce.storage.parts import new_file
+from quiesce.storage.parts import part as parts
 from quiesce.storage.parts import part as parts
 from tests import s3
 from tests.folders import FORMATS, TOPOLOGY, body, folders, newest, save, sealed
@@ -100,7 +100,7 @@ async def test_a_part_may_have_more_files_than_a_process_may_open(
     start: Start, buffer_bytes: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """And write to all of them in turn, whether what is written fills their buffers or not."""
-    monkeypatch.setattr(new_file, "BUFFER_BYTES", buffer_bytes)
+    monkeypatch.setattr(parts, "BUFFER_BYTES", buffer_bytes)
     store, names = await opened(start), [f"rollout-{number}" for number in range(120)]
     draft = await store.begin(await store.fence())
     async with draft.part("tq") as part:

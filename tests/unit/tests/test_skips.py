@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from quiesce.participants.testing.conformance import hold
+from quiesce.participants.testing.conformance import participant
 from tests.skips import expected
 
 TORCH = ("tests/unit/test_x.py", 9, "Skipped: could not import 'torch'")
@@ -16,7 +16,7 @@ TORCH = ("tests/unit/test_x.py", 9, "Skipped: could not import 'torch'")
         (TORCH, "could not import '(ray|torch)'", True),
         (TORCH, "could not import 'ray'", False),
         (TORCH, "", False),
-        ((str(hold.__file__), 84, "it has no hook 'renew'"), "", True),
+        ((str(participant.__file__), 84, "it has no hook 'renew'"), "", True),
     ],
 )
 def test_what_is_expected(skip: tuple[str, int, str], allowed: str, fine: bool) -> None:

@@ -6,6 +6,33 @@ affect it. The loop receives each outcome through its scheduler.
 
 from __future__ import annotations
 
+
+
+
+from collections.abc import AsyncIterator
+
+import httpx
+
+from quiesce.participants.gym.protocol.reply import Reply
+from quiesce.participants.gym.servers.http import sse
+from quiesce.participants.gym.servers.http.asgi import encoded
+from quiesce.participants.gym.servers.http.sse import is_stream
+from quiesce.participants.replay.event_loop import in_good_time
+
+
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterable
+
+import httpx
+
+from quiesce.participants.gym.servers.agent.runs import LoopRun
+from quiesce.participants.gym.servers.hold.gate import Gate
+from quiesce.participants.gym.servers.runs.calls import Outcome
+from quiesce.participants.replay.journal import Failure
+
+
+
 import asyncio
 import contextlib
 from collections import defaultdict
@@ -18,7 +45,7 @@ import httpx
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import Refused
 from quiesce.participants.gym.protocol import wire
-from quiesce.participants.gym.protocol.model_errors import RETRY_PAUSES_S
+from quiesce.participants.gym.protocol.ends import RETRY_PAUSES_S
 from quiesce.participants.gym.protocol.reply import UNCOMPRESSED, Reply
 from quiesce.participants.gym.servers.agent.branching import Branch
 from quiesce.participants.gym.servers.agent.rebuilding import (
@@ -28,8 +55,8 @@ from quiesce.participants.gym.servers.agent.rebuilding import (
     revision_of,
 )
 from quiesce.participants.gym.servers.agent.runs import ALIGNING, LoopRun
-from quiesce.participants.gym.servers.agent.streams import NO_SUBSCRIPTION
-from quiesce.participants.gym.servers.agent.timeouts import in_own_time, within_read_timeout
+
+
 from quiesce.participants.gym.servers.hold.state import GateView
 from quiesce.participants.gym.servers.http.sse import subscribes
 from quiesce.participants.gym.servers.runs.calls import (
@@ -44,6 +71,124 @@ from quiesce.participants.gym.servers.runs.service_router import ServiceRouter
 from quiesce.participants.replay.journal import Entry, Failure
 
 log = logger("quiesce.gym.agent")
+
+# --------------------------------------------------------------------------------------------------
+# Turns journaled replies, including streamed ones, into the responses that a loop receives.
+#
+# A loop receives a stream only once it is complete. Endless streams, which subscribe to a server's
+# future messages, are refused (W21).
+
+
+_DECODING_HEADERS = frozenset({"content-encoding", "content-length", "transfer-encoding"})
+
+
+class Replayed(httpx.AsyncByteStream):
+    """A buffered event stream that yields one event at a time, so the loop can stop anywhere."""
+
+    def __init__(self, body: bytes) -> None:
+        self._body = body
+
+    def __aiter__(self) -> AsyncIterator[bytes]:
+        return in_good_time(sse.cut(self._body))
+
+
+NO_SUBSCRIPTION = Reply(
+    405,
+    (("allow", "POST, DELETE"), ("content-type", "text/plain")),
+    b"a loop hears of a server in the answers to its calls, not in a stream beside them",
+)
+
+
+def response_of(reply: Reply) -> httpx.Response:
+    """Build the httpx response that the loop receives for a reply."""
+    headers, body, named = encoded(reply.headers), reply.body, dict(reply.headers[::-1])
+    if is_stream(named):
+        return httpx.Response(reply.status, headers=headers, stream=Replayed(body))
+    if not _DECODING_HEADERS.isdisjoint(named):
+        return httpx.Response(reply.status, headers=headers, content=body)
+    # This builds the same response faster, by skipping httpx's decoders.
+    if body:
+        headers.append((b"Content-Length", b"%d" % len(body)))
+    response = httpx.Response(reply.status, headers=headers, stream=httpx.ByteStream(body))
+    response._content = body
+    response.is_stream_consumed = response.is_closed = True
+    return response
+
+
+# --------------------------------------------------------------------------------------------------
+# Excludes the time for which a run is held from the timeouts of its calls (U7, H21).
+
+
+Asked = tuple[Outcome, str | None]
+SLACK_S = 0.01  # tolerance, because the two clocks are not read at the same instant
+
+
+async def stand_still(gate: Gate, runs: Iterable[LoopRun]) -> None:
+    """Stop the clocks of the parked runs until the gate opens.
+
+    Runs that park later stop their own clocks. A save skips this, because it is too short to
+    justify visiting every run.
+    """
+    replies_held = gate.holds_replies
+    clocks = (run.scheduler.clock for run in runs if run.parked(replies_held=replies_held))
+    stopped = [clock for clock in clocks if clock.stop()]
+    await gate.until_open()
+    for clock in stopped:
+        clock.start()
+
+
+async def in_own_time(
+    run: LoopRun,
+    request: httpx.Request,
+    at_gate: Callable[[], Awaitable[None]],
+    ask: Callable[[], Awaitable[Asked]],
+) -> Asked:
+    """Call `ask`, and retry after a read timeout until the run's own clock has used it up.
+
+    The policy server attaches a retry to the generation that is already in flight.
+    """
+    limit_s = request.extensions.get("timeout", {}).get("read")
+    if limit_s is None:
+        return await ask()
+    clock = run.scheduler.clock
+    now_s: Callable[[], float] = run.scheduler.loop.real_time
+
+    def stood_s() -> float:
+        """Return a total that grows by the seconds for which the run's clock is stopped."""
+        return now_s() - clock.elapsed_us() / 1e6
+
+    silent_s = 0.0
+    while True:
+        await at_gate()  # no timeout runs at the gate, so that wait must not extend one
+        before_s = stood_s()
+        outcome, row = await ask()
+        silent_s += max(0.0, limit_s - (stood_s() - before_s))
+        timed_out = isinstance(outcome, Failure) and outcome.kind == httpx.ReadTimeout.__name__
+        if not timed_out or silent_s >= limit_s - SLACK_S:
+            return outcome, row
+
+
+async def within_read_timeout(
+    run: LoopRun, request: httpx.Request, send: Callable[[], Awaitable[Outcome]]
+) -> Outcome:
+    """Send a request once, and measure its read timeout on the run's clock, which a hold stops."""
+    timeouts = request.extensions.get("timeout", {})
+    if (limit_s := timeouts.get("read")) is None:
+        return await send()
+    request.extensions["timeout"] = {**timeouts, "read": None}
+    clock, sending = run.scheduler.clock, asyncio.ensure_future(send())
+    end_s = clock.elapsed_us() / 1e6 + limit_s
+    try:
+        while not sending.done() and (left_s := end_s - clock.elapsed_us() / 1e6) > 0:
+            await asyncio.wait([sending], timeout=max(left_s, SLACK_S))
+        return sending.result() if sending.done() else Failure(httpx.ReadTimeout.__name__, "")
+    finally:
+        sending.cancel()
+
+
+# --------------------------------------------------------------------------------------------------
+# Sends a run's outgoing calls, parks them at the gate, retries them and records their outcomes.
+
 
 Told = Outcome | httpx.TransportError
 

@@ -12,19 +12,19 @@ from quiesce.fsm.ports.outcome import Refused
 from quiesce.fsm.ports.secrets import redacted_url
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.protocol.loose_json import json_of, mapping
-from quiesce.participants.gym.servers.http import paths
+from quiesce.participants.gym.servers.http import asgi
 from quiesce.participants.gym.servers.http.asgi import message_of
 
 
 def may_be_control(url: httpx.URL) -> bool:
     """Return whether the URL is a control route or a /run, which environments may have too."""
-    return paths.is_control(url.raw_path) or _is_run(url)
+    return asgi.is_control(url.raw_path) or _is_run(url)
 
 
 def check(request: httpx.Request) -> None:
     """Raise `httpx.ConnectError` if this fully read request is a control message to any host."""
     starts_rollout = _is_run(request.url) and _is_run_request(request.content)
-    if starts_rollout or paths.is_control(request.url.raw_path):
+    if starts_rollout or asgi.is_control(request.url.raw_path):
         what = f"{request.method} {redacted_url(str(request.url))[:200]}"
         raise httpx.ConnectError(
             f"{what} is a control message, which no loop may send: only the trainer does",
@@ -34,7 +34,7 @@ def check(request: httpx.Request) -> None:
 
 def _is_run(url: httpx.URL) -> bool:
     """Return whether the URL's path ends in /run."""
-    return paths.segments(url.raw_path)[-1].lower() == "run"
+    return asgi.segments(url.raw_path)[-1].lower() == "run"
 
 
 def _is_run_request(body: bytes) -> bool:

@@ -21,7 +21,7 @@ from quiesce.participants.gym.protocol.loose_json import mapping
 from quiesce.participants.gym.servers.agent import control_messages
 from quiesce.participants.gym.servers.agent.branching import NO_BRANCH, Branch
 from quiesce.participants.gym.servers.agent.runs import PARKED_AT, LoopRun
-from quiesce.participants.gym.servers.agent.timeouts import stand_still
+from quiesce.participants.gym.servers.agent.calls import stand_still
 from quiesce.participants.gym.servers.agent.transport import JournalTransport
 from quiesce.participants.gym.servers.hold.part import Export, Read
 from quiesce.participants.gym.servers.hold.routes import Route
@@ -46,7 +46,7 @@ from quiesce.participants.replay.context import GUARD
 from quiesce.participants.replay.journal import Journal, Record
 from quiesce.participants.replay.patches import clocks, http_clients, sockets, thread_pools
 from quiesce.participants.replay.records import journal_of
-from quiesce.participants.replay.rewinding import cut
+from quiesce.participants.replay.journal import cut
 
 log = logger("quiesce.gym.agent")
 

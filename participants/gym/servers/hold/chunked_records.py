@@ -13,7 +13,7 @@ from typing import Any, Generic, Protocol, Self, TypeVar
 
 from attrs import define, field, frozen
 
-from quiesce.participants.gym.protocol.tracked import TrackedDict
+from quiesce.participants.gym.protocol.deltas import TrackedDict
 
 LONG_BYTES = 1 << 12  # a line above this size is closed instead of being rewritten
 

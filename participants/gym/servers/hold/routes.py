@@ -30,7 +30,7 @@ from quiesce.participants.gym.servers.http.asgi import (
     message_from,
     not_found,
 )
-from quiesce.participants.gym.servers.http.origin_check import SameOrigin
+from quiesce.participants.gym.servers.http.admission import SameOrigin
 
 # These messages list rollouts, so they get a higher size limit.
 _NAME_ROLLOUTS = frozenset({"precopy", "commit", "restore", "discard"})

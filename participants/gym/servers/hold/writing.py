@@ -20,7 +20,7 @@ from quiesce.fsm.ports.store import FileEntry, RestoredRecords
 from quiesce.fsm.running import gc_control
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.protocol.deltas import DeltaSender, with_lists
-from quiesce.participants.gym.protocol.tracked import Changes
+from quiesce.participants.gym.protocol.deltas import Changes
 from quiesce.participants.gym.servers.hold.chunked_records import rollout_of
 from quiesce.participants.gym.servers.hold.part import (
     Export,
@@ -31,7 +31,7 @@ from quiesce.participants.gym.servers.hold.part import (
     on_disk,
 )
 from quiesce.storage.disk import durable
-from quiesce.storage.disk.parallel import run_parallel
+from quiesce.storage.disk.tree import run_parallel
 from quiesce.storage.format import names
 from quiesce.storage.format.jsontext import line
 from quiesce.storage.parts.log import SMALL_BYTES, Lines, Log, Writing

@@ -1,9 +1,12 @@
-"""Authenticates requests to the control routes and to POST /run (SECURITY.md).
+"""Decides who may call a server: bearer tokens, host names and web pages (SECURITY.md).
 
 All checks happen before any of the body is read.
 """
 
 from __future__ import annotations
+
+
+
 
 import hmac
 
@@ -13,6 +16,21 @@ from quiesce.fsm.ports.outcome import Refused
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.protocol.credentials import bearer
 from quiesce.participants.gym.servers.http.asgi import host_of, is_loopback
+
+
+
+import functools
+import socket
+from collections.abc import Iterable
+from typing import Any
+
+from quiesce.fsm.ports.outcome import Refused
+from quiesce.participants.gym.protocol import wire
+from quiesce.participants.gym.servers.http.asgi import App, address_of, error_answer, host_of
+
+# --------------------------------------------------------------------------------------------------
+# Authenticates requests to the control routes and to POST /run (SECURITY.md).
+
 
 OTHER_TOKEN = (
     "this route needs its bearer token: start the caller and this server with the same one"
@@ -69,3 +87,106 @@ def _only(header: bytes, request: Request) -> bytes | None:
     """
     given = [value for name, value in request.scope["headers"] if name == header]
     return given[0] if len(given) == 1 else None
+
+
+# --------------------------------------------------------------------------------------------------
+# Restricts which web pages may use a server: its own, and those of the hosts in `names` (W27).
+#
+# A browser lets any page send requests to this host and its network, but names their origin in
+# headers. Other clients do not send these headers, and are let through.
+
+
+_PASSED = "quiesce.same_origin"  # marks the scope of a request that has passed the check
+_BY = "give quiesce.gym.serve its host in `names`"
+_OWN = (b"same-origin", b"none")  # "none" is a typed address or a bookmark
+# An attacker cannot register a name below these domains and point it at 127.0.0.1.
+_NOT_FOR_SALE = ("localhost", "local", "internal", "svc")
+_DEFAULT_PORT = {"http": ":80", "https": ":443"}
+
+
+class SameOrigin:
+    """ASGI middleware that refuses cross-origin requests without reading their bodies.
+
+    Each server wraps itself in one without `names`, because any ASGI server may run it. `serve`
+    adds another that has the names, so only the outermost one checks.
+
+    Args:
+        names: The hosts whose pages are allowed, and by which the server may be called. A name
+            without a port allows all ports.
+        loopback: Whether the server listens on a loopback address. The Host header is then checked
+            too, because a page can point its own name there and become same-origin (DNS rebinding).
+    """
+
+    def __init__(self, app: App, names: Iterable[str] = (), *, loopback: bool = False) -> None:
+        listed = (names,) if isinstance(names, str) else names
+        self._names = frozenset(name.rpartition("://")[2].rstrip("/").lower() for name in listed)
+        self._app, self._loopback = app, loopback
+
+    async def __call__(self, scope: Any, receive: Any, send: Any) -> None:
+        if scope["type"] != "lifespan" and _PASSED not in scope:
+            try:
+                self._check(scope)
+            except Refused as refusal:
+                await _turn_away(refusal, scope, receive, send)
+                return
+            scope[_PASSED] = True
+        await self._app(scope, receive, send)
+
+    def _check(self, scope: Any) -> None:
+        """Raise Refused(foreign) if the request's host or origin is not allowed."""
+        headers = dict(scope["headers"])
+        host, origin = headers.get(b"host"), headers.get(b"origin")
+        site = headers.get(b"sec-fetch-site")
+        if self._loopback and host is not None and not _is_local(host):
+            self._check_name(_text(host))
+        if origin is not None:
+            self._check_origin(_text(origin), _text(host or b""), site, scope.get("scheme"))
+        elif site is not None and site not in _OWN:
+            why = "another web page may not use this server: type its address into the browser"
+            raise Refused(wire.FOREIGN, why)
+
+    def _check_name(self, host: str) -> None:
+        """Raise Refused(foreign) unless the host is one of the configured names."""
+        if not self._knows(host):
+            why = f"{host[:200]!r} is no name of this machine: call it localhost, or {_BY}"
+            raise Refused(wire.FOREIGN, why)
+
+    def _check_origin(self, origin: str, host: str, site: bytes | None, scheme: Any) -> None:
+        """Check the origin. Sec-Fetch-Site takes precedence over Host, which a proxy may change."""
+        kind, _, authority = origin.partition("://")
+        if site is None:
+            same = authority == host.removesuffix(_DEFAULT_PORT.get(kind, ""))
+            own = same and (kind == "https" or scheme not in ("https", "wss"))
+        else:
+            own = site in _OWN
+        if not (own or self._knows(authority)):
+            why = f"a page of {origin[:200]!r} may not use this server: if it is yours, {_BY}"
+            raise Refused(wire.FOREIGN, why)
+
+    def _knows(self, authority: str) -> bool:
+        """Return whether the host, with or without its port, is a configured name."""
+        return authority in self._names or host_of(authority) in self._names
+
+
+async def _turn_away(refusal: Refused, scope: Any, receive: Any, send: Any) -> None:
+    """Send the refusal as an HTTP error, or close a WebSocket that cannot take one."""
+    if scope["type"] == "http" or "websocket.http.response" in scope.get("extensions", ()):
+        await error_answer(refusal)(scope, receive, send)
+    else:
+        await send({"type": "websocket.close"})  # closing before accepting results in a 403
+
+
+def _text(header: bytes) -> str:
+    """Decode a header value, and convert it to lower case."""
+    return header.decode("latin-1").lower()
+
+
+@functools.lru_cache(1024)
+def _is_local(authority: bytes) -> bool:
+    """Return whether the host is an IP address, or a name that no outsider can point here."""
+    host = host_of(_text(authority)).removesuffix(".")
+    if (address := address_of(host)) is not None:
+        # 0.0.0.0 reaches this host, and browsers do not report the origin of requests to it.
+        return not address.is_unspecified
+    last = host.rpartition(".")[2]
+    return last in (host, *_NOT_FOR_SALE) or host == socket.gethostname().lower()

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+
+
+
 import asyncio
 import ipaddress
 import json
@@ -24,9 +27,31 @@ from quiesce.participants.gym.protocol.reply import Reply
 from quiesce.participants.gym.servers.http import limits
 from quiesce.storage.format.jsontext import strict_loads
 
-log = logger("quiesce.gym")
 
+
+from collections.abc import Mapping
+
+from attrs import frozen
+
+from quiesce.fsm.ports.outcome import Refused
+from quiesce.participants.gym.protocol import recovery, wire
+from quiesce.participants.gym.protocol.reply import call_number, whole_number
+
+
+
+import functools
+import posixpath
+import re
+from urllib.parse import unquote
+
+import httpx
+
+from quiesce.fsm.ports.outcome import Refused
+from quiesce.participants.gym.protocol import wire
+
+log = logger("quiesce.gym")
 T = TypeVar("T")
+
 App = Callable[[Any, Any, Any], Awaitable[None]]
 LOOPBACK = "127.0.0.1"
 FRAMES = 5  # how many frames of a traceback are logged
@@ -235,3 +260,116 @@ async def no_request(
 async def not_found(request: Request) -> Response:
     """Raise Refused(no_route), which becomes a 404 response."""
     raise Refused(wire.NO_ROUTE, f"there is no {request.method} {request.scope['path'][:200]} here")
+
+
+# --------------------------------------------------------------------------------------------------
+# Identifies the run behind a model or resource call, from its agent server's headers.
+
+
+@frozen
+class Caller:
+    """The run that makes a model or resource call.
+
+    Attributes:
+        recovering: Whether an earlier run of this history may have made the same call.
+        during_pause: As in the run's `RunRequest`.
+    """
+
+    rollout_id: str
+    run: wire.RunId
+    lineage: int
+    recovering: bool = False
+    during_pause: str = ""
+
+    @property
+    def capture_key(self) -> str:
+        """The key prefix of the rows that hold the tokens of this run's model calls."""
+        return wire.capture_key(self.rollout_id, self.run.attempt_index)
+
+    def is_behind(self, run: wire.RunId, lineage: int) -> bool:
+        """Return whether the given run or lineage has superseded the caller's."""
+        same_controller = self.run.incarnation == run.incarnation
+        return self.run < run or (same_controller and self.lineage < lineage)
+
+    def begins_anew(self, run: wire.RunId, lineage: int) -> bool:
+        """Return whether the caller has a newer history than the given one.
+
+        Either its lineage began later, or a new controller took over without a restore.
+        """
+        return self.lineage > lineage or self.run.incarnation > run.incarnation
+
+
+def caller_of(headers: Mapping[str, str]) -> Caller:
+    """Parse the caller's headers. Raises Refused(bad_request) if one is missing or invalid."""
+    rollout_id = check_rollout_id(headers.get(wire.ROLLOUT, ""))
+    try:
+        run = wire.RunId.parse(headers.get(wire.RUN, ""))
+    except ValueError:
+        raise Refused(wire.BAD_REQUEST, f"header {wire.RUN} must be <number>.<number>") from None
+    lineage = number_in(headers, wire.LINEAGE)
+    if lineage is None or lineage > run.attempt_index:
+        raise Refused(wire.BAD_REQUEST, f"header {wire.LINEAGE} is missing or later than the run")
+    during_pause = headers.get(wire.DURING_PAUSE, "")
+    return Caller(rollout_id, run, lineage, recovery.RECOVERING in headers, during_pause)
+
+
+def call_in(headers: Mapping[str, str], name: str) -> int | None:
+    """Return the number in a header value such as `call-3`, or None if the header is absent."""
+    text = headers.get(name)
+    if text is None:
+        return None
+    try:
+        return call_number(text)
+    except ValueError as problem:
+        raise Refused(wire.BAD_REQUEST, f"header {name}: {problem}") from None
+
+
+def number_in(headers: Mapping[str, str], name: str) -> int | None:
+    """Return a header's value as a non-negative integer, or None if the header is absent."""
+    text = headers.get(name)
+    number = None if text is None else whole_number(text)
+    if text is not None and number is None:
+        raise Refused(wire.BAD_REQUEST, f"header {name} must be a number, not {text[:80]!r}")
+    return number
+
+
+# --------------------------------------------------------------------------------------------------
+# Checks the paths of forwarded requests, however a later server or proxy may interpret them.
+
+
+MAX_DECODED = 4  # rounds of percent-decoding; no chain of proxies does more
+_PASSED_OVER = re.compile(r"(?s)[\0- ]|[;?#].*")
+
+
+def below(base: httpx.URL, route: bytes) -> httpx.URL:
+    """Append `route`, an encoded path with its query, to `base` without changing any byte.
+
+    Raises Refused(bad_request) if the route could escape the path of `base` (W28).
+    """
+    if not route.startswith(b"/"):
+        raise Refused(wire.BAD_REQUEST, "the request target must be a path")
+    path = base.raw_path.rstrip(b"/")
+    if path and ".." in segments(route):
+        raise Refused(wire.BAD_REQUEST, "write the path without '..', encoded or not")
+    return base.copy_with(raw_path=path + route)
+
+
+@functools.lru_cache(256)  # loops call a few routes very often
+def is_control(route: bytes) -> bool:
+    """Return whether the route could reach a control route, even below a proxy's path prefix."""
+    path = posixpath.normpath("/".join(segments(route)))
+    return f"{wire.PREFIX}/" in f"/{path}/".lower()
+
+
+@functools.lru_cache(256)
+def segments(route: bytes) -> tuple[str, ...]:
+    """Return the segments of a route's path, as the most lenient server would read them.
+
+    The path is decoded repeatedly, and a backslash counts as `/`. Each segment loses its blanks,
+    its control characters, and whatever follows a `;`, `?` or `#`.
+    """
+    path = route.partition(b"?")[0].decode("ascii")
+    for _ in range(MAX_DECODED):
+        path = unquote(path)
+    parts = path.replace("\\", "/").split("/")
+    return tuple(_PASSED_OVER.sub("", segment) for segment in parts)

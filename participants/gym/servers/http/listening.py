@@ -13,9 +13,9 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
 
-from quiesce.fsm.ports.escaping import plain
+from quiesce.fsm.ports.logs import plain
 from quiesce.participants.gym.servers.http.asgi import LOOPBACK, is_loopback
-from quiesce.participants.gym.servers.http.origin_check import SameOrigin
+from quiesce.participants.gym.servers.http.admission import SameOrigin
 
 UNIX = "unix:"
 BACKLOG = 2048

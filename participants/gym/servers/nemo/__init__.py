@@ -4,7 +4,7 @@ It is tested with nemo-gym 0.4.0 and 0.7.0, and uses only what both have: `setup
 `run_webserver()`, `server_client`, and the session of a request.
 """
 
-from quiesce.participants.gym.servers.nemo.known import sessions_of
+from quiesce.participants.gym.servers.nemo.inventory import sessions_of
 from quiesce.participants.gym.servers.nemo.wrapping import checkpointed
 
 __all__ = ["checkpointed", "sessions_of"]

@@ -2,6 +2,25 @@
 
 from __future__ import annotations
 
+
+
+
+import re
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+
+
+from pathlib import Path
+
+from attrs import field, frozen
+
+from quiesce.fsm.ports.secrets import RUN_TOKEN, TOKEN, environment, redacted_url
+from quiesce.participants.gym.client.urls import base_url
+from quiesce.participants.gym.protocol.credentials import bearer
+
+
+
 import functools
 from collections.abc import Awaitable, Callable, Iterable
 from typing import Any, ParamSpec, TypeVar, get_args
@@ -13,10 +32,10 @@ from quiesce.fsm.ports.secrets import hidden_from_children
 from quiesce.participants.data_plane.plane import CaptureSink
 from quiesce.participants.gym.servers.agent.server import AgentServer
 from quiesce.participants.gym.servers.http.asgi import App, is_loopback
-from quiesce.participants.gym.servers.http.origin_check import SameOrigin
-from quiesce.participants.gym.servers.nemo.addresses import addresses_of, policy_of
+from quiesce.participants.gym.servers.http.admission import SameOrigin
+
 from quiesce.participants.gym.servers.nemo.inventory import Inventory
-from quiesce.participants.gym.servers.nemo.known import (
+from quiesce.participants.gym.servers.nemo.inventory import (
     DICTIONARIES,
     RESTART_ONLY,
     Sessions,
@@ -28,7 +47,7 @@ from quiesce.participants.gym.servers.nemo.sessions import (
     expecting_no_state,
     report_sessions,
 )
-from quiesce.participants.gym.servers.nemo.settings import CAPTURE, Settings
+
 from quiesce.participants.gym.servers.policy.server import PolicyServer
 from quiesce.participants.gym.servers.policy.sink import HttpSink
 from quiesce.participants.gym.servers.resource.server import ResourceServer
@@ -36,9 +55,96 @@ from quiesce.participants.gym.servers.resource.sessions import SessionCodec
 from quiesce.participants.replay.steps import outside
 
 log = logger("quiesce.gym.nemo")
-
 S = TypeVar("S")  # a SimpleServer of nemo_gym
 P = ParamSpec("P")
+
+# --------------------------------------------------------------------------------------------------
+# Reads the addresses of NeMo Gym's servers from its configuration.
+
+
+MODELS = "responses_api_models"
+
+
+def addresses_of(server: Any) -> dict[str, str]:
+    """Return the URL of every server that this one may call, including itself, by name."""
+    config, policy = server.config, policy_of(server)
+    found = {name: _url(at["host"], at["port"]) for name, _, at in _servers(server)}
+    # Tests may have no global configuration. Loops then reach the model by its name.
+    by_name = "http://" + re.sub(r"[^\w.-]", "-", policy)
+    return {policy: by_name} | found | {config.name: _url(config.host, config.port)}
+
+
+def _url(host: str, port: int) -> str:
+    """Return a server's URL. An empty host means all interfaces, so loopback reaches it."""
+    return f"http://{host or '127.0.0.1'}:{port}"
+
+
+def policy_of(server: Any) -> str:
+    """Return the name of the agent's model server, or of the first one if it names none."""
+    named = getattr(getattr(server.config, "model_server", None), "name", None)
+    models = (name for name, kind, _ in _servers(server) if kind == MODELS)
+    return str(named or next(models, "policy_model"))
+
+
+def _servers(server: Any) -> Iterator[tuple[str, str, Mapping[str, Any]]]:
+    """Yield each server's name, kind and settings.
+
+    The configuration has the form `<name>.<kind>.<folder>.{entrypoint, host, port, ...}`.
+    """
+    whole = getattr(server.server_client, "global_config_dict", None)
+    for name, kinds in whole.items() if isinstance(whole, Mapping) else ():
+        for kind, folders in kinds.items() if isinstance(kinds, Mapping) else ():
+            for settings in folders.values() if isinstance(folders, Mapping) else ():
+                if isinstance(settings, Mapping) and settings.get("port") is not None:
+                    yield str(name), str(kind), settings
+
+
+# --------------------------------------------------------------------------------------------------
+# Reads the settings that all servers of a job share from environment variables.
+#
+# Command lines show up in process lists, and NeMo Gym's own configuration is readable by anyone.
+
+
+ROOT, CAPTURE = "QUIESCE_ROOT", "QUIESCE_CAPTURE"
+
+
+@frozen
+class Settings:
+    """The settings of a checkpointed NeMo Gym server.
+
+    Attributes:
+        root: The snapshot root, as this server sees it.
+        token: The bearer token of the control routes.
+        run_token: The bearer token of POST /run. If None, only local processes may start rollouts.
+        capture: The URL of the trainer's `quiesce.gym.receiving`, for model servers.
+    """
+
+    root: Path
+    token: str = field(repr=False)
+    run_token: str | None = field(repr=False)
+    capture: str | None = field(repr=lambda url: repr(url and redacted_url(url)))
+
+    @classmethod
+    def read(cls) -> Settings:
+        """Read the settings. Raises ValueError, naming a variable that is missing or invalid."""
+        given = environment()
+        if missing := [name for name in (ROOT, TOKEN) if not given.get(name)]:
+            raise ValueError(
+                f"a checkpointed server needs {' and '.join(missing)} in its environment: the "
+                "folder of snapshots, and the token that the trainer's NemoGymActor has"
+            )
+        run_token, capture = (given.get(name) or None for name in (RUN_TOKEN, CAPTURE))
+        for name in (TOKEN, RUN_TOKEN):
+            bearer(given.get(name) or None, name)
+        if capture is not None:
+            base_url(capture, CAPTURE)
+        return cls(Path(given[ROOT]), given[TOKEN], run_token, capture)
+
+
+# --------------------------------------------------------------------------------------------------
+# Subclasses a stock NeMo Gym server class, to wrap its unmodified app in a quiesce server.
+
+
 PARKING_LOOP = "quiesce.participants.replay.event_loop:ParkingLoop"
 
 

@@ -6,6 +6,21 @@ data plane accepts: numbers, strings, and lists of integers or finite floats.
 
 from __future__ import annotations
 
+
+
+
+from collections.abc import Iterator, Sequence
+from itertools import groupby
+from typing import Any
+
+from attrs import frozen
+
+from quiesce.participants.gym.protocol.reply import whole_number
+from quiesce.participants.gym.protocol.weights import UNKNOWN_VERSION
+from quiesce.participants.gym.servers.policy.formats.reply_format import Output
+
+
+
 import asyncio
 import contextlib
 import json
@@ -27,15 +42,78 @@ from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.protocol.loose_json import json_of
 from quiesce.participants.gym.protocol.offload import offload_if
 from quiesce.participants.gym.protocol.weights import UNKNOWN_VERSION
-from quiesce.participants.gym.servers.policy import model_inputs
-from quiesce.participants.gym.servers.policy.asking import beside
+from quiesce.participants.gym.servers.policy import loop_request
+from quiesce.participants.gym.servers.policy.request_rewrite import beside
 from quiesce.participants.gym.servers.policy.formats import gaps
 from quiesce.participants.gym.servers.policy.formats.reply_format import Output
-from quiesce.participants.gym.servers.policy.labels import CallVersions, version_columns
+
 from quiesce.participants.gym.servers.policy.loop_request import LoopRequest
-from quiesce.participants.gym.servers.policy.reading import ModelReply
+from quiesce.participants.gym.servers.policy.response_parser import ModelReply
 
 log = logger("quiesce.gym.policy")
+
+# --------------------------------------------------------------------------------------------------
+# Decides which version of the weights each generated token is labelled with (U8).
+
+
+@frozen
+class CallVersions:
+    """The version of the weights when a model call began, and when it ended."""
+
+    first: int
+    last: int
+
+    @property
+    def certain(self) -> int:
+        """The version of all its tokens, or UNKNOWN_VERSION if the weights changed meanwhile."""
+        return self.first if self.first == self.last else UNKNOWN_VERSION
+
+    def reported_as(self, header: str) -> CallVersions:
+        """Apply the version in a reply's header, unless the weights changed during the call."""
+        version = whole_number(header)
+        changed = self.first != self.last and UNKNOWN_VERSION not in (self.first, self.last)
+        return self if version is None or changed else CallVersions(version, version)
+
+
+def version_columns(outputs: Sequence[Output], call: CallVersions) -> dict[str, Any]:
+    """Return the columns of a capture row that hold versions."""
+    spans = [span for output in outputs for span in _spans(output, call) if span[1]]
+    merged = [
+        (version, sum(length for _, length in same))
+        for version, same in groupby(spans, key=lambda span: span[0])
+    ]
+    versions = {version for version, _ in merged} or {call.certain}
+    bounds = (call.first if version == UNKNOWN_VERSION else version for version in versions)
+    return {
+        "policy_version": min(versions) if len(versions) == 1 else UNKNOWN_VERSION,
+        "min_policy_version": min(bounds),
+        "span_versions": [version for version, _ in merged],
+        "span_lengths": [length for _, length in merged],
+    }
+
+
+def _spans(output: Output, call: CallVersions) -> Iterator[tuple[int, int]]:
+    """Yield (version, length) for each span of a generation's tokens.
+
+    Model servers call their weights "default" until a trainer numbers them, so a span whose name is
+    not a number gets its version from `call`.
+    """
+    if not output.versions:
+        yield call.certain, len(output.ids or ())
+    for index, (name, length) in enumerate(output.versions):
+        if (version := whole_number(name)) is not None:
+            yield version, length
+        elif len(output.versions) == 1:
+            yield call.certain, length
+        else:
+            ends = {0: call.first, len(output.versions) - 1: call.last}
+            is_ours = call.first != call.last  # otherwise the weights changed unnoticed
+            yield (ends.get(index, UNKNOWN_VERSION) if is_ours else UNKNOWN_VERSION), length
+
+
+# --------------------------------------------------------------------------------------------------
+# Builds and stores the token-capture row of each model call.
+
 
 # Counters since the server's start, reported by `status` and `commit`.
 ROWS, WITHOUT_TOKENS = "rows", "rows_without_tokens"
@@ -58,7 +136,7 @@ class Capture:
         self.required, self._wanted = tokens == "required", tokens == "wanted"
         self.counts = Counter({ROWS: 0, WITHOUT_TOKENS: 0})
         self._name, self._sink = name, sink
-        self._paths = model_inputs.checked_paths(keep_fields)
+        self._paths = loop_request.checked_paths(keep_fields)
         self._warned: set[tuple[str, str]] = set()
         self._writing = ThrottledLog(log)
         self._puts_in_flight = 0
@@ -76,7 +154,7 @@ class Capture:
             if not self._paths:
                 return row
             kept = (self._paths, json_of(request.body), answer.data, answer.events)
-            return {**row, "fields": json.dumps(model_inputs.named_fields(*kept), default=list)}
+            return {**row, "fields": json.dumps(loop_request.named_fields(*kept), default=list)}
 
         return await offload_if(answer.is_long, read)
 

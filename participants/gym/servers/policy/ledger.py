@@ -2,6 +2,17 @@
 
 from __future__ import annotations
 
+
+
+
+from array import array
+
+from quiesce.participants.data_plane.packed import GENERATED, PROMPT, PackedRow, SharedPrefix
+from quiesce.participants.data_plane.tokens import TOKEN_BYTES, TOKEN_TYPE, shared_bytes
+from quiesce.participants.gym.servers.policy.prompt_ids import PromptParser
+
+
+
 import asyncio
 import itertools
 from collections.abc import Iterable, Iterator, Mapping
@@ -11,9 +22,9 @@ from attrs import define, evolve, field, frozen
 
 from quiesce.fsm.ports import strict
 from quiesce.participants.gym.protocol import wire
-from quiesce.participants.gym.protocol.growing import GrowingList
+from quiesce.participants.replay.deltas import GrowingList
 from quiesce.participants.gym.protocol.reply import Reply, call_id, call_number
-from quiesce.participants.gym.protocol.tracked import TrackedDict
+from quiesce.participants.gym.protocol.deltas import TrackedDict
 from quiesce.participants.gym.servers.hold.chunked_records import (
     GrowingRecords,
     SavedParts,
@@ -21,10 +32,45 @@ from quiesce.participants.gym.servers.hold.chunked_records import (
     part_key,
     put_together,
 )
-from quiesce.participants.gym.servers.hold.export_cache import ExportCache
+from quiesce.participants.gym.servers.hold.part import ExportCache
 from quiesce.participants.gym.servers.hold.part import Export, Keyed, Read, own_line
-from quiesce.participants.gym.servers.policy.prompts import Prompts
+
 from quiesce.participants.gym.servers.policy.reply_stream import ReplyStream
+
+# --------------------------------------------------------------------------------------------------
+# What a policy server remembers of a rollout's prompts, so that it handles only new tokens.
+
+
+class Prompts:
+    """The parser of one rollout's calls, and the token ids of its latest capture row."""
+
+    def __init__(self) -> None:
+        self.parser = PromptParser()
+        self._key = ""
+        self._prompt = self._generated = array(TOKEN_TYPE)
+
+    def remember(self, key: str, row: PackedRow) -> None:
+        """Keep this row's token ids, to compare the rollout's next prompt with them."""
+        self._key, self._prompt, self._generated = key, row[PROMPT], row[GENERATED]
+
+    def shared_with(self, key: str, row: PackedRow) -> SharedPrefix | None:
+        """Return the prefix that the prompt of `row` is known to share with the row `key`.
+
+        If `key` is not the latest row, as after a restore or a fork, the length is 0. The key still
+        tells the data plane where to look.
+        """
+        if key != self._key:
+            return SharedPrefix(key, 0) if key else None
+        prompt, known = row[PROMPT].tobytes(), memoryview(self._prompt).cast("B")
+        size = shared_bytes(known, prompt)
+        if size == len(known):
+            size += shared_bytes(self._generated.tobytes(), prompt, size)
+        length = size // TOKEN_BYTES
+        return SharedPrefix(key, length) if length else None
+
+
+# --------------------------------------------------------------------------------------------------
+# The ledger, in which a policy server records each rollout's model calls (specs/wire.md).
 
 
 @define(eq=False)

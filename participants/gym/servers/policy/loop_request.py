@@ -2,6 +2,19 @@
 
 from __future__ import annotations
 
+
+
+
+import hashlib
+import json
+from array import array
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any
+
+from quiesce.participants.gym.protocol.loose_json import mapping
+
+
+
 import json
 from collections.abc import Container, Mapping, Sequence
 from itertools import repeat
@@ -10,14 +23,105 @@ from typing import Any
 from attrs import frozen
 
 from quiesce.participants.gym.protocol.loose_json import mapping
-from quiesce.participants.gym.servers.policy import model_inputs
+
 from quiesce.participants.gym.servers.policy.formats import format_of
 from quiesce.participants.gym.servers.policy.formats.fields import TEXTS, first_ids, text_length
 from quiesce.participants.gym.servers.policy.formats.reply_format import ReplyFormat
 from quiesce.participants.gym.servers.policy.prompt_ids import IN_REQUEST, PromptParser
 
+# --------------------------------------------------------------------------------------------------
+# Extracts what a trainer's forward pass needs besides token ids: images and `keep_fields`.
+
+
+# The types of content parts that a chat template replaces with placeholder tokens.
+_PART_TYPES = frozenset(
+    {
+        "image", "image_url", "image_embeds", "input_image", "computer_screenshot",
+        "video", "video_url", "input_video", "audio", "audio_url", "input_audio",
+    }
+)  # fmt: skip
+_SGLANG_FIELDS = ("image_data", "video_data", "audio_data")
+# The keys under which a message or a tool result nests more parts. Tool arguments are not searched.
+NESTED = ("content", "output")
+_SOURCES = ("request", "reply")
+
+
+def images_in(request: Mapping[str, Any], prompt_field: str) -> list[Any]:
+    """Return a request's images, videos and audio clips, in order and unmodified."""
+    images = _parts_in([request.get(prompt_field)])
+    for value in filter(None, map(request.get, _SGLANG_FIELDS)):
+        images += value if isinstance(value, list) else [value]
+    return images
+
+
+def _parts_in(values: list[Any]) -> list[Any]:
+    """Return the image, video and audio parts in these values, including nested ones."""
+    parts = []
+    for value in values:
+        if isinstance(value, list):
+            parts += _parts_in(value)
+        elif isinstance(value, dict):
+            if isinstance(kind := value.get("type"), str) and kind in _PART_TYPES:
+                parts.append(value)
+                continue
+            for name in NESTED:
+                if isinstance(nested := value.get(name), (list, dict)):
+                    parts += _parts_in([nested])
+    return parts
+
+
+def image_id(image: Any) -> str:
+    """Return a digest of an image's JSON, which identifies it across calls."""
+    return hashlib.sha256(json.dumps(image, sort_keys=True).encode()).hexdigest()[:32]
+
+
+def checked_paths(paths: Iterable[str]) -> tuple[str, ...]:
+    """Validate `keep_fields`. Raises ValueError."""
+    listed = (paths,) if isinstance(paths, str) else tuple(paths)
+    for path in listed:
+        source, *keys = str(path).split(".")
+        if source not in _SOURCES or not keys or not all(keys):
+            raise ValueError(
+                f"keep_fields has {path!r:.80}. Each field must begin with 'request.' or 'reply.', "
+                "as in 'request.temperature' or 'reply.choices.0.hidden_states'"
+            )
+    return listed
+
+
+def named_fields(
+    paths: Iterable[str], request: Any, reply: Any, events: Sequence[Any] | None
+) -> dict[str, Any]:
+    """Return the value at each path, or None where there is none.
+
+    A field of a streamed reply is the list of its values in the events that have it.
+    """
+    found = {}
+    for path in paths:
+        source, *keys = path.split(".")
+        if source == "request" or events is None:
+            found[path] = _value_at(request if source == "request" else reply, keys)
+        else:
+            values = (_value_at(event, keys) for event in events)
+            found[path] = [value for value in values if value is not None]
+    return found
+
+
+def _value_at(value: Any, keys: Sequence[str]) -> Any:
+    """Follow these keys and list indices into a JSON value. Return None if one is missing."""
+    for key in keys:
+        if isinstance(value, list | array) and key.isdecimal():
+            value = value[int(key)] if int(key) < len(value) else None
+        else:
+            value = mapping(value).get(key)
+    return value
+
+
+# --------------------------------------------------------------------------------------------------
+# Parses an agent loop's model request once, and extracts all that its call needs.
+
+
 # A message with one of these may be an image, or have text elsewhere than in its content.
-_STRUCTURED = frozenset({"type", *TEXTS, *model_inputs.NESTED}) - {"content"}
+_STRUCTURED = frozenset({"type", *TEXTS, *NESTED}) - {"content"}
 
 
 @frozen
@@ -86,8 +190,8 @@ def _measured(fields: Mapping[str, Any], prompt_field: str) -> tuple[int, list[A
     """Return the length of the prompt's text, and the request's images."""
     prompt = fields.get(prompt_field)
     if (texts := _plain_texts(prompt)) is None:
-        return text_length(prompt), model_inputs.images_in(fields, prompt_field)
-    return sum(map(len, texts)), model_inputs.images_in(
+        return text_length(prompt), images_in(fields, prompt_field)
+    return sum(map(len, texts)), images_in(
         {**fields, prompt_field: None}, prompt_field
     )
 
@@ -104,6 +208,6 @@ def _plain_texts(messages: Any) -> list[str] | None:
 
 def _image_columns(images: Sequence[Any], stored: Container[str]) -> dict[str, str]:
     """Return the image columns. Prompts repeat earlier images, so only new ones are stored."""
-    ids = list(map(model_inputs.image_id, images))
+    ids = list(map(image_id, images))
     new = {name: image for name, image in zip(ids, images, strict=True) if name not in stored}
     return {"image_ids": " ".join(ids), "new_images": json.dumps(new)}

@@ -24,7 +24,7 @@ from quiesce.participants.gym.protocol.deltas import DeltaReceiver
 from quiesce.participants.gym.protocol.loose_json import mapping
 from quiesce.participants.gym.protocol.offload import offload_if
 from quiesce.participants.gym.protocol.reply import Reply, body_digest, call_id, headers_of
-from quiesce.participants.gym.protocol.tracked import TrackedDict
+from quiesce.participants.gym.protocol.deltas import TrackedDict
 from quiesce.participants.gym.servers.hold.gate import Gate
 from quiesce.participants.gym.servers.hold.part import Export, Part, Read
 from quiesce.participants.gym.servers.hold.recovery_cache import RecoveryCache
@@ -39,13 +39,13 @@ from quiesce.participants.gym.servers.http.asgi import (
     log_raised,
     no_request,
 )
-from quiesce.participants.gym.servers.http.caller import Caller, call_in, caller_of
+from quiesce.participants.gym.servers.http.asgi import Caller, call_in, caller_of
 from quiesce.participants.gym.servers.http.reply_cache import ReplyCache
 from quiesce.participants.gym.servers.policy import ledger as ledgers
-from quiesce.participants.gym.servers.policy.asking import generates
+from quiesce.participants.gym.servers.policy.request_rewrite import generates
 from quiesce.participants.gym.servers.policy.capture import Capture
-from quiesce.participants.gym.servers.policy.freezing import Freezer
-from quiesce.participants.gym.servers.policy.labels import CallVersions
+from quiesce.participants.gym.servers.policy.updates import Freezer
+from quiesce.participants.gym.servers.policy.capture import CallVersions
 from quiesce.participants.gym.servers.policy.ledger import Call, Ledger
 from quiesce.participants.gym.servers.policy.loop_request import LoopRequest, read_request
 from quiesce.participants.gym.servers.policy.model_servers import (
@@ -54,7 +54,7 @@ from quiesce.participants.gym.servers.policy.model_servers import (
     model_servers_at,
     routes_of,
 )
-from quiesce.participants.gym.servers.policy.reading import ModelReply
+from quiesce.participants.gym.servers.policy.response_parser import ModelReply
 from quiesce.participants.gym.servers.policy.reply_stream import ReplyStream
 from quiesce.participants.gym.servers.policy.updates import Updates
 from quiesce.participants.gym.servers.policy.upstream import Upstream

@@ -6,6 +6,31 @@ TransferQueue needs neither, because its sink joins the cluster itself.
 
 from __future__ import annotations
 
+
+
+
+import hashlib
+import json
+import math
+import sys
+from array import array
+from collections.abc import Iterator
+from typing import Any, Literal
+
+from attrs import asdict, frozen
+
+from quiesce.participants.data_plane.packed import (
+    GENERATED,
+    PROMPT,
+    PackedRow,
+    SharedPrefix,
+    unpack,
+)
+from quiesce.participants.data_plane.tokens import TOKEN_BYTES, TOKEN_TYPE, TokenSpans
+from quiesce.participants.gym.servers.http.asgi import message_of
+
+
+
 import asyncio
 import json
 from contextlib import AbstractAsyncContextManager
@@ -43,7 +68,103 @@ from quiesce.participants.gym.servers.http.asgi import (
     message_from,
 )
 from quiesce.participants.gym.servers.http.listening import serving
-from quiesce.participants.gym.servers.policy import row_codec
+
+# --------------------------------------------------------------------------------------------------
+# The binary form of a capture row: a line of JSON, and then the bytes of its arrays.
+
+
+# A receiver with another byte order rejects this type, and is then sent JSON instead.
+CONTENT_TYPE = f"application/x-quiesce-row-{sys.byteorder}-endian"
+_TYPECODES = ("i", "q", "d")
+
+
+@frozen
+class Prefix:
+    """The ids that were left out of a prompt, because the capture row `key` begins with them."""
+
+    key: str
+    length: int
+    sha256: str
+
+
+@frozen
+class _Array:
+    column: str
+    typecode: Literal["i", "q", "d"]
+    size_bytes: int
+
+
+@frozen
+class _Head:
+    """The line of JSON. `row` has null in place of each array, to preserve the column order."""
+
+    key: str
+    row: dict[str, Any]
+    arrays: tuple[_Array, ...]
+    prefix: Prefix | None
+
+
+def encode(key: str, row: PackedRow, base: SharedPrefix | None) -> bytes:
+    """Encode the row, omitting the ids that its prompt shares with `base`."""
+    arrays, prefix = dict(_arrays_in(row)), None
+    if base is not None and PROMPT in arrays and arrays[PROMPT].typecode == TOKEN_TYPE:
+        digest = hashlib.sha256(memoryview(arrays[PROMPT])[: base.length]).hexdigest()
+        prefix, arrays[PROMPT] = Prefix(*base, digest), arrays[PROMPT][base.length :]
+    head = _Head(
+        key,
+        {name: None if name in arrays else unpack(value) for name, value in row.items()},
+        tuple(_Array(name, it.typecode, len(it) * it.itemsize) for name, it in arrays.items()),
+        prefix,
+    )
+    line = json.dumps(head, default=lambda part: asdict(part, recurse=False), allow_nan=False)
+    return b"".join([line.encode(), b"\n", *arrays.values()])
+
+
+def _arrays_in(row: PackedRow) -> Iterator[tuple[str, Any]]:
+    """Yield the name and array of each column that can be sent as raw bytes."""
+    for name, value in row.items():
+        if isinstance(value, TokenSpans):
+            yield name, value.toarray()
+        elif isinstance(value, array) and value.typecode in _TYPECODES:
+            yield name, value
+
+
+def decode(body: bytes) -> tuple[str, dict[str, Any], Prefix | None]:
+    """Return the key, the row and its prompt's omitted prefix. Raises Refused or ValueError."""
+    line, _, data = body.partition(b"\n")
+    head, start = message_of(_Head, line, "not a capture row"), 0
+    sizes = [part.size_bytes for part in head.arrays]
+    if sum(sizes) != len(data) or min(sizes, default=0) < 0:
+        raise ValueError(f"the sizes of its arrays do not add up to {len(data)} bytes")
+    for part in head.arrays:
+        numbers = array(part.typecode, data[start : start + part.size_bytes])
+        if part.typecode == "d" and not all(map(math.isfinite, numbers)):
+            raise ValueError(f"column {part.column!r} has a number that is not finite")
+        head.row[part.column], start = numbers, start + part.size_bytes
+    return head.key, head.row, head.prefix
+
+
+def completed(row: PackedRow, prefix: Prefix, base: PackedRow) -> PackedRow | None:
+    """Return the row with its whole prompt, or None if `base` does not begin with the prefix."""
+    try:
+        known = _token_bytes(base[PROMPT]) + _token_bytes(base.get(GENERATED, ()))
+        shared, rest = known[: prefix.length * TOKEN_BYTES], _token_bytes(row[PROMPT])
+    except (KeyError, TypeError, OverflowError):  # These rows have no token ids.
+        return None
+    if len(shared) != prefix.length * TOKEN_BYTES:
+        return None
+    if hashlib.sha256(shared).hexdigest() != prefix.sha256:
+        return None
+    return {**row, PROMPT: array(TOKEN_TYPE, shared + rest)}
+
+
+def _token_bytes(ids: Any) -> bytes:
+    return (ids if isinstance(ids, TokenSpans) else array(TOKEN_TYPE, ids)).tobytes()
+
+
+# --------------------------------------------------------------------------------------------------
+# Sends token-capture rows over HTTP to a data plane in the trainer's memory.
+
 
 PATH = "/capture"
 COMPLETES_PROMPTS = "completes_prompts"  # in a response: whether the plane can read base rows
@@ -106,7 +227,7 @@ class HttpSink:
             await self.put(key, unpack_row(row))
             return
         base = base if base and base.length and self._completes_prompts else None
-        reply = await self._post(key, row_codec.encode(key, row, base), row_codec.CONTENT_TYPE)
+        reply = await self._post(key, encode(key, row, base), CONTENT_TYPE)
         if reply.status_code == httpx.codes.UNSUPPORTED_MEDIA_TYPE:
             self._takes_binary = False
             await self.put_capture(key, row, None)
@@ -147,7 +268,7 @@ def receiver(plane: CaptureSink, token: str) -> Starlette:
         admission.check(request, without="")
         limit_bytes = limits.ROW_BYTES
         try:
-            if request.headers.get("content-type") == row_codec.CONTENT_TYPE:
+            if request.headers.get("content-type") == CONTENT_TYPE:
                 await _put_binary(plane, await body_of(request, limit_bytes))
                 return json_answer({COMPLETES_PROMPTS: offers(plane, "get_packed")})
             captured = await message_from(request, _Captured, "not a capture row", limit_bytes)
@@ -166,10 +287,10 @@ def receiver(plane: CaptureSink, token: str) -> Starlette:
 
 async def _put_binary(plane: CaptureSink, body: bytes) -> None:
     """Store a binary row. Raises Refused(conflict) if it must be resent with its full prompt."""
-    key, row, prefix = row_codec.decode(body)
+    key, row, prefix = decode(body)
     if prefix is None:
         await put_capture(plane, key, row)
-    elif whole := row_codec.completed(row, prefix, await _capture_row(plane, prefix.key)):
+    elif whole := completed(row, prefix, await _capture_row(plane, prefix.key)):
         await put_capture(plane, key, whole, SharedPrefix(prefix.key, prefix.length))
     else:
         raise Refused(wire.CONFLICT, "The base row is missing or differs. Send the whole prompt.")

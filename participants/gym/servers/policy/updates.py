@@ -1,6 +1,9 @@
-"""Keeps a policy server's version labels correct across weight updates (U8 to U11)."""
+"""A policy server's part in weight updates: freezing model servers, and labelling versions."""
 
 from __future__ import annotations
+
+
+
 
 import asyncio
 from collections.abc import Mapping, Sequence
@@ -17,7 +20,38 @@ from quiesce.participants.gym.protocol.weights import (
 from quiesce.participants.gym.servers.hold.gate import Gate
 from quiesce.participants.gym.servers.policy.model_servers import ModelServer, within
 
+
+
+import asyncio
+import contextlib
+from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
+from functools import partial
+from typing import Any
+
+from attrs import define, field
+
+from quiesce.fsm.ports.daemons import to_daemon
+from quiesce.fsm.ports.logs import logger
+from quiesce.fsm.ports.outcome import Refused
+from quiesce.fsm.ports.store import Fence
+from quiesce.participants.error_log import ThrottledLog
+from quiesce.participants.gym.client.client import to_their_ends
+from quiesce.participants.gym.protocol import wire
+from quiesce.participants.gym.protocol.weights import CANNOT_FREEZE
+from quiesce.participants.gym.servers.hold.gate import Gate
+from quiesce.participants.gym.servers.policy.model_servers import (
+    CallFailed,
+    ModelServer,
+    PauseRoutes,
+    within,
+)
+from quiesce.storage.disk import durable
+
 log = logger("quiesce.gym.policy")
+
+# --------------------------------------------------------------------------------------------------
+# Keeps a policy server's version labels correct across weight updates (U8 to U11).
+
 
 PLACEHOLDER = "{version}"
 
@@ -118,3 +152,191 @@ class Updates:
         if "model" in self._fields:
             return frozenset()
         return frozenset(str(model.get("id")) for model in await self._servers[0].models())
+
+
+# --------------------------------------------------------------------------------------------------
+# Pauses model servers in mid-generation, for as long as their policy server is held (U6).
+
+
+RETRY_PAUSE_S = 1.0
+
+
+@define
+class _Freeze:
+    """The freeze of one pause, with the tasks that begin and end it.
+
+    Attributes:
+        evaluations: The number of calls in flight that need the model during the pause.
+    """
+
+    fence: Fence
+    evaluations: int = 0
+    pausing: asyncio.Task[None] = field(init=False)
+    resuming: asyncio.Task[None] = field(init=False)
+
+
+class Freezer:
+    """Pauses and resumes the model servers of one policy server, one operation at a time.
+
+    While they are paused, a marker file exists in the root. If this process dies, its successor can
+    then tell this pause from one that the trainer made itself.
+
+    Attributes:
+        frozen: Whether this process has paused the model servers, or is about to.
+    """
+
+    def __init__(
+        self, gate: Gate, servers: Sequence[ModelServer], routes: PauseRoutes | None
+    ) -> None:
+        self._gate, self._servers, self._can_freeze = gate, servers, routes is not None
+        self._names = ", ".join(server.name for server in servers)
+        self._marker = gate.root / f"frozen-by-{gate.part.name.replace('/', '-')}"
+        self._last: asyncio.Task[None] | None = None
+        self._freeze: _Freeze | None = None
+        self._trouble = ThrottledLog(log)
+        self.frozen = False
+
+    def recover(self) -> None:
+        """Resume model servers that an earlier process left paused, unless weights are updating."""
+        updating = self._gate.weights is not None and self._gate.weights.paused
+        if self._last is None and self._can_freeze and not updating:
+            self._then(self._resume_if_marked)
+
+    def close(self) -> None:
+        """Cancel the background tasks, without resuming the model servers."""
+        if self._last is not None:
+            self._last.cancel()
+        if self._freeze is not None:
+            self._freeze.resuming.cancel()
+
+    async def is_paused(self) -> bool:
+        """Return whether a model server is known to be paused, by this process or another."""
+        return self.frozen or any(await asyncio.gather(*(s.is_paused() for s in self._servers)))
+
+    @contextlib.asynccontextmanager
+    async def thawed(self) -> AsyncIterator[None]:
+        """Let frozen model servers run for a call of an evaluation inside the pause (U12).
+
+        They are frozen again before the last such call returns, because the trainer may then
+        change the weights. Raises Refused(cannot_freeze).
+        """
+        if (freeze := self._freeze) is None or not self._stands(freeze.fence):
+            yield
+            return
+        try:
+            await self._count_evaluation(freeze, +1)
+            yield
+        finally:
+            await self._count_evaluation(freeze, -1)
+
+    async def _count_evaluation(self, freeze: _Freeze, change: int) -> None:
+        """Add `change` to the calls that need the model, and pause or resume it to match."""
+        freeze.evaluations += change
+        if self._stands(freeze.fence):
+            await asyncio.shield(self._then(partial(self._adjust, freeze)))
+
+    # -- routes --------------------------------------------------------------------------------
+
+    async def freeze(self, message: wire.Control) -> wire.Report:
+        """Pause the model servers. A repeated request gets the result of the first."""
+        if not self._can_freeze:
+            raise Refused(
+                CANNOT_FREEZE,
+                f"it does not know how to pause {self._names}: start it with "
+                "pause_routes='vllm' or 'sglang', or pause with generations='finish'",
+            )
+        if not self._stands(fence := message.fence):
+            raise Refused(wire.INVALID_PHASE, f"{message.label} does not hold this server")
+        if self._freeze is None or self._freeze.fence != fence:
+            self._freeze = freeze = _Freeze(fence)
+            freeze.pausing = self._then(partial(self._adjust, freeze))
+            freeze.resuming = asyncio.create_task(self._resume_after(freeze))
+        await within(message, self._freeze.pausing, self._late("paused"))
+        return self._gate.status()
+
+    async def resume(self, message: wire.Release) -> wire.Report:
+        """Open the gate at once, and confirm the release when the model servers run again."""
+        report = await self._gate.resume(message)
+        if self._freeze is not None and self._freeze.fence == message.fence:
+            await within(message, self._freeze.resuming, self._late("continued"))
+        return report
+
+    def _late(self, done: str) -> Refused:
+        """Return the error for model servers that have not "paused" or "continued" in time."""
+        return Refused(wire.UNREACHABLE, f"{self._names} has not {done} yet")
+
+    # -- the model servers ---------------------------------------------------------------------
+
+    def _stands(self, fence: Fence) -> bool:
+        """Return whether the hold with this fence is still in force, and has drained."""
+        return self._gate.still and self._gate.fence == fence
+
+    def _then(self, work: Callable[[], Coroutine[Any, Any, None]]) -> asyncio.Task[None]:
+        """Queue an operation to run after the previous one."""
+
+        async def after(before: asyncio.Task[None] | None) -> None:
+            """Wait for the previous operation, even if it fails, and then run this one."""
+            with contextlib.suppress(Exception):  # the caller of that operation gets its error
+                await (before or asyncio.sleep(0))
+            await work()
+
+        self._last = asyncio.create_task(after(self._last))
+        return self._last
+
+    async def _resume_after(self, freeze: _Freeze) -> None:
+        """Resume the model servers when the hold ends by release, lease expiry or a newer hold."""
+        await self._gate.until(lambda: not self._stands(freeze.fence))
+        await self._then(partial(self._adjust, freeze))
+
+    async def _adjust(self, freeze: _Freeze) -> None:
+        """Pause or resume the model servers, whichever this freeze needs now."""
+        if self._stands(freeze.fence) and not freeze.evaluations:
+            if not self.frozen:
+                self.frozen = True  # set first, since a failed request may still pause them
+                await self._mark(partial(durable.write_file, self._marker, b""))
+                await to_their_ends({str(n): s.pause() for n, s in enumerate(self._servers)})
+        elif self.frozen:
+            await self._resume_all()
+
+    async def _resume_if_marked(self) -> None:
+        """Resume the model servers if a marker file says an earlier process paused them."""
+        with contextlib.suppress(OSError):
+            if await to_daemon(durable.exists, self._marker):
+                log.warning("Resuming %s, which an earlier process left paused.", self._names)
+                await self._resume_all()
+
+    async def _resume_all(self) -> None:
+        """Resume every model server, and remove the file that marks them as paused."""
+        await asyncio.gather(*map(self._resume_one, self._servers))
+        self.frozen = False
+        await self._mark(partial(durable.remove_file, self._marker))
+
+    async def _resume_one(self, server: ModelServer) -> None:
+        """Resume a model server, retrying until it succeeds.
+
+        A server that lacks the route or rejects the key was never paused, so it is not retried.
+        """
+        while True:
+            try:
+                await server.resume()
+            except CallFailed as error:
+                then = "Check its pause routes and key." if error.is_final else "Retrying."
+                self._trouble.met(f"Could not resume generation on {server.name}", error, then)
+                if error.is_final:
+                    return
+                await asyncio.sleep(RETRY_PAUSE_S)
+            else:
+                self._trouble.over()
+                return
+
+    async def _mark(self, change: Callable[[], None]) -> None:
+        """Run `change`, which writes or removes the marker file, and only log a failure."""
+        try:
+            await to_daemon(change)
+        except (FileExistsError, FileNotFoundError):
+            pass
+        except OSError as error:
+            log.warning(
+                "Could not update %s (%s). If this policy server dies during a freeze, resume the "
+                "model servers yourself.", self._marker.name, error.strerror,
+            )  # fmt: skip

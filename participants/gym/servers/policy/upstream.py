@@ -5,6 +5,20 @@ Requests of agent loops get capture fields added, and their replies have the ext
 
 from __future__ import annotations
 
+
+
+
+import re
+from collections.abc import Hashable, Mapping
+from typing import Any
+
+from attrs import define
+
+from quiesce.participants.gym.servers.policy.request_rewrite import ModelRequest
+from quiesce.participants.gym.servers.policy.response_parser import ModelReply
+
+
+
 import asyncio
 import functools
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
@@ -30,18 +44,18 @@ from quiesce.participants.gym.client.connections import (
 from quiesce.participants.gym.client.urls import base_url
 from quiesce.participants.gym.protocol import weights, wire
 from quiesce.participants.gym.protocol.loose_json import json_of
-from quiesce.participants.gym.protocol.model_errors import RETRY_PAUSES_S
+from quiesce.participants.gym.protocol.ends import RETRY_PAUSES_S
 from quiesce.participants.gym.protocol.offload import offload_if_long
 from quiesce.participants.gym.protocol.reply import UNCOMPRESSED, Reply, headers_of
 from quiesce.participants.gym.servers.http import correction, sse
 from quiesce.participants.gym.servers.http.asgi import encoded
-from quiesce.participants.gym.servers.http.paths import below
-from quiesce.participants.gym.servers.policy import field_rejections
-from quiesce.participants.gym.servers.policy.asking import ModelRequest, asked_for, generates
+from quiesce.participants.gym.servers.http.asgi import below
+
+from quiesce.participants.gym.servers.policy.request_rewrite import ModelRequest, asked_for, generates
 from quiesce.participants.gym.servers.policy.formats import UNKNOWN, format_of
 from quiesce.participants.gym.servers.policy.formats.reply_format import ReplyFormat
 from quiesce.participants.gym.servers.policy.loop_request import LoopRequest
-from quiesce.participants.gym.servers.policy.reading import (
+from quiesce.participants.gym.servers.policy.response_parser import (
     ModelReply,
     is_aborted,
     read,
@@ -50,8 +64,83 @@ from quiesce.participants.gym.servers.policy.reading import (
 from quiesce.participants.gym.servers.policy.reply_stream import ReplyStream
 
 log = logger("quiesce.gym.policy")
-
 T = TypeVar("T")
+
+# --------------------------------------------------------------------------------------------------
+# Detects that a model server rejects capture fields, and remembers which it accepts (W12).
+#
+# A level is an index into a format's `asks`. Level 0 adds the most fields.
+
+
+IN_A_ROW = 3  # consecutive calls that need fewer fields before that becomes the default
+RECHECK_CALLS = 100  # every 100th call tries all fields again, since servers get replaced
+_NOT_UNDERSTOOD, _VAGUE = (400, 422, 501), (404, 500)
+_OF_A_FIELD = re.compile(
+    r"log.?prob|token.?ids|json compliant|not (supported|permitted)"
+    r"|(unknown|unsupported|unrecognized|unexpected|extra)[\w ]{0,20}(field|param|arg|input)",
+    re.IGNORECASE,
+)
+
+
+def is_refusal(answer: ModelReply, asked: ModelRequest) -> bool:
+    """Return whether the error calls the request invalid, or mentions a capture field."""
+    if answer.error is None or not asked.added:
+        return False
+    # Skip plain words such as `include`, which any error may contain.
+    names = (name for name in asked.added if not name.isalpha())
+    named = any(name in answer.error for name in names) or _OF_A_FIELD.search(answer.error)
+    return bool(named) or answer.reply.status in _NOT_UNDERSTOOD
+
+
+def is_vague(answer: ModelReply, asked: ModelRequest) -> bool:
+    """Return whether the error is a 404 or 500, which may be a rejection or just transient."""
+    return bool(asked.added) and answer.reply.status in _VAGUE
+
+
+def kind_of(request: Mapping[str, Any]) -> Hashable:
+    """Return a key for the request's model and the options that it uses, such as `stream`.
+
+    Servers reject capture fields only in certain combinations with these.
+    """
+    used = frozenset(name for name, value in request.items() if value)
+    return hash((str(request.get("model")), used))
+
+
+@define
+class AcceptedLevel:
+    """The level at which one kind of request is sent.
+
+    Losing the tokens of many calls is worse than a few rejections, so fields are dropped slowly and
+    added back quickly.
+    """
+
+    _level: int = 0
+    _answered: bool = False
+    _calls: int = 0
+    _lower_in_a_row: int = 0
+
+    def first_level(self) -> int:
+        """Count a new call, and return the level to try first."""
+        self._calls += 1
+        return self._level if self._calls % RECHECK_CALLS else 0
+
+    def answered_at(self, level: int, *, refused: bool) -> bool:
+        """Record a success at `level`, and return whether fewer fields are sent from now on.
+
+        Args:
+            refused: Whether the server clearly rejected a try with more fields.
+        """
+        self._lower_in_a_row = self._lower_in_a_row + 1 if level > self._level else 0
+        falls = self._lower_in_a_row >= (1 if refused and not self._answered else IN_A_ROW)
+        if falls or level <= self._level:
+            self._level, self._answered, self._lower_in_a_row = level, True, 0
+        return falls
+
+
+# --------------------------------------------------------------------------------------------------
+# Forwards requests to the model server behind a policy server.
+
+
 TRIES = 3  # attempts for a request whose connection is lost
 IDLE_S = 0.25  # longer than the gaps between a tool's consecutive model calls
 MAX_KINDS = 1024  # size of the caches of request kinds and URLs
@@ -90,7 +179,7 @@ class Upstream:
         self._asks = asks
         self._headers = [(name.lower(), value) for name, value in self.client.headers.raw]
         self._url_below = functools.lru_cache(MAX_KINDS)(self._url_below_upstream)
-        self._learned = functools.lru_cache(MAX_KINDS)(lambda *_: field_rejections.AcceptedLevel())
+        self._learned = functools.lru_cache(MAX_KINDS)(lambda *_: AcceptedLevel())
         self._losing = ThrottledLog(log)
         self._outside_calls = self._outside_calls_ended = 0  # calls without a rollout
 
@@ -188,7 +277,7 @@ class Upstream:
         """
         known, options = own.format, own.options or {}
         asks = known.asks_for(options) if self._asks else [{}]
-        learned = self._learned(known.name, field_rejections.kind_of(options))
+        learned = self._learned(known.name, kind_of(options))
         level, refused, doubted = learned.first_level(), False, False
         while True:
             asked = asked_for(own, asks[level])
@@ -202,9 +291,9 @@ class Upstream:
                 continue
             if not stream.may_start_over():
                 break
-            if field_rejections.is_refusal(answer, asked):
+            if is_refusal(answer, asked):
                 level, refused = level + 1, True
-            elif field_rejections.is_vague(answer, asked):
+            elif is_vague(answer, asked):
                 # Retry once unchanged, so that a transient error loses no tokens.
                 level, doubted = level + doubted, True
             else:

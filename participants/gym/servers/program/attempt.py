@@ -18,7 +18,7 @@ from quiesce.participants.gym.servers.program.recorded_history import RecordedHi
 from quiesce.participants.gym.servers.program.requests import Request
 from quiesce.participants.gym.servers.program.runs import ProgramRun, log
 from quiesce.participants.gym.servers.program.saver import Saver, ServerContext
-from quiesce.participants.gym.servers.program.stopwatch import STARTING
+from quiesce.participants.gym.servers.program.budget import STARTING
 from quiesce.participants.gym.servers.runs.calls import Calls, Outcome
 from quiesce.participants.gym.servers.runs.outages import failure_of, is_unsupported
 from quiesce.participants.gym.servers.runs.rollout_states import GATE

@@ -8,6 +8,22 @@ Each start of a program gets its own key, and only the key identifies the caller
 
 from __future__ import annotations
 
+
+
+
+import asyncio
+from collections.abc import Mapping
+from typing import Any
+
+from starlette.responses import Response
+
+from quiesce.participants.gym.protocol.reply import whole_number
+from quiesce.participants.gym.servers.http import sse
+from quiesce.participants.gym.servers.policy.formats import format_of, messages
+from quiesce.participants.gym.servers.program.requests import Request
+
+
+
 import asyncio
 import contextlib
 import re
@@ -26,7 +42,8 @@ from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.protocol.loose_json import json_of
 from quiesce.participants.gym.protocol.offload import offload_if_long
 from quiesce.participants.gym.protocol.reply import UNCOMPRESSED, Reply, headers_of
-from quiesce.participants.gym.servers.http import limits, paths
+from quiesce.participants.gym.servers.http import limits
+from quiesce.participants.gym.servers.http import asgi
 from quiesce.participants.gym.servers.http.asgi import (
     answered,
     body_of,
@@ -38,11 +55,84 @@ from quiesce.participants.gym.servers.policy.formats import PATHS, UNKNOWN, form
 from quiesce.participants.gym.servers.program import commands
 from quiesce.participants.gym.servers.program.attempt import ProgramAttempt
 from quiesce.participants.gym.servers.program.budget import LimitReached
-from quiesce.participants.gym.servers.program.keep_alive import KeepAlive
+
 from quiesce.participants.gym.servers.program.requests import Request
 from quiesce.participants.gym.servers.runs.outages import failure_of
 from quiesce.participants.gym.servers.runs.service_router import ServiceRouter
 from quiesce.participants.replay.journal import ReplayMismatch
+
+# --------------------------------------------------------------------------------------------------
+# Keeps a program's connection alive while its model call takes long (P19).
+
+
+INTERVAL_S = 10.0
+LATEST_START_S = 200.0  # Node and Bun wait 300 s for a response, whatever the client's timeout is
+
+
+class KeepAlive:
+    """Sends one response, preceded by keep-alives if it takes long.
+
+    Attributes:
+        begun: Whether status 200 has been sent ahead of the reply.
+    """
+
+    def __init__(self, send: Any) -> None:
+        self._send, self.begun = send, False
+
+    async def run(self, request: Request, headers: Mapping[str, str]) -> None:
+        """Send filler bytes that clients ignore, until cancelled.
+
+        It waits first, so that a quick reply keeps its own status and headers.
+        """
+        content_type, filler = _filler(request, headers)
+        await asyncio.sleep(_start_s(headers))
+        self.begun = True
+        head = [(b"content-type", content_type)]
+        await self._send({"type": "http.response.start", "status": 200, "headers": head})
+        while True:
+            await self._send({"type": "http.response.body", "body": filler, "more_body": True})
+            await asyncio.sleep(INTERVAL_S)
+
+    async def finish(self, response: Response, scope: Any, receive: Any) -> None:
+        """Send the response, or break the connection if it is an error and 200 was sent.
+
+        The broken connection makes the client retry.
+        """
+        if not self.begun:
+            await response(scope, receive, self._send)
+        elif response.status_code < 400:
+            await self._send({"type": "http.response.body", "body": response.body})
+
+
+def _start_s(headers: Mapping[str, str]) -> float:
+    """Return the delay before the first keep-alive.
+
+    The later status 200 is sent, the fewer errors lose their own status. The OpenAI and Anthropic
+    SDKs announce their timeout in a header.
+    """
+    timeout = headers.get("x-stainless-read-timeout") or headers.get("x-stainless-timeout", "")
+    timeout_s = whole_number(timeout.partition(".")[0])
+    return min(timeout_s / 2, LATEST_START_S) if timeout_s else INTERVAL_S
+
+
+def _filler(request: Request, headers: Mapping[str, str]) -> tuple[bytes, bytes]:
+    """Return a content type, and bytes that may come before a reply of that type."""
+    api = format_of(request.path, request.body)
+    if not api.streams(request.body):
+        return b"application/json", b" "
+    filler = b": keep-alive\n\n"
+    if api is messages.FORMAT:
+        filler = sse.event_of({"type": "ping"})
+    elif headers.get("originator", "").startswith("codex"):
+        # Codex's timer ignores comments. Only Codex gets this event, because the OpenAI SDK
+        # rejects any event that precedes the stream's real first one.
+        filler = sse.event_of({"type": "keepalive"})
+    return b"text/event-stream", filler
+
+
+# --------------------------------------------------------------------------------------------------
+# The gateway, which is the only part of quiesce that a sandbox can reach (P10).
+
 
 MAX_REQUESTS = 128  # concurrent requests per program
 _PLAIN_PATH = re.compile(r"(/[\w-][\w.:-]*)+/?", re.ASCII)
@@ -133,7 +223,7 @@ class SandboxGateway:
         method, query = incoming.method, incoming.scope["query_string"]
         generates = method == "POST" and format_of(path) is not UNKNOWN
         known = generates or _HARMLESS.fullmatch(f"{method} {path}")
-        if not known or not _PLAIN_PATH.fullmatch(path) or paths.is_control(path.encode()):
+        if not known or not _PLAIN_PATH.fullmatch(path) or asgi.is_control(path.encode()):
             why = f"a program may call {PATHS}, list models and count tokens"
             raise Refused(wire.NO_ROUTE, f"there is no {method} {path[:200]} here: {why}")
         target = path.encode() + (b"?" + query if re.fullmatch(rb"[\w=&.-]+", query) else b"")

@@ -12,7 +12,7 @@ from typing import Any
 
 from attrs import frozen
 
-from quiesce.participants.gym.servers.program.main_conversation import MainConversation
+from quiesce.participants.gym.servers.program.recorded_history import MainConversation
 from quiesce.participants.gym.servers.program.program_journal import ProgramJournal
 from quiesce.participants.gym.servers.program.requests import (
     Request,

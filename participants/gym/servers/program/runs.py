@@ -11,7 +11,7 @@ from quiesce.fsm.ports.logs import logger
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.servers.program.program_journal import ProgramJournal
 from quiesce.participants.gym.servers.program.saved import SavedProgram, SavePoint
-from quiesce.participants.gym.servers.program.stopwatch import RETRYING, Stopwatch
+from quiesce.participants.gym.servers.program.budget import RETRYING, Stopwatch
 from quiesce.participants.gym.servers.runs.rollout_states import RETRY, Run, SavedRun
 from quiesce.participants.replay.journal import Beginning, Journal, Record
 from quiesce.participants.sandbox.port import State

@@ -2,6 +2,22 @@
 
 from __future__ import annotations
 
+
+
+
+from quiesce.participants.gym.protocol.reply import Reply
+from quiesce.participants.gym.servers.program import replies
+from quiesce.participants.gym.servers.program.requests import Request
+
+
+
+import itertools
+
+from quiesce.participants.gym.protocol.reply import Reply
+from quiesce.participants.gym.servers.program.requests import Request
+
+
+
 import asyncio
 from collections import Counter
 from collections.abc import Callable, Collection
@@ -11,18 +27,146 @@ from attrs import evolve, frozen
 from quiesce.fsm.ports.daemons import to_daemon
 from quiesce.participants.gym.protocol.values import as_json
 from quiesce.participants.gym.servers.hold.gate import Gate
-from quiesce.participants.gym.servers.program import turn_files
+from quiesce.participants.gym.servers.program import saved
 from quiesce.participants.gym.servers.program.budget import Budget, Limits
-from quiesce.participants.gym.servers.program.conversations import Conversations
-from quiesce.participants.gym.servers.program.lost_calls import LostCalls
-from quiesce.participants.gym.servers.program.main_conversation import MainConversation
-from quiesce.participants.gym.servers.program.patterns import CommandPatterns
+
+
+from quiesce.participants.gym.servers.program.recorded_history import MainConversation
+from quiesce.participants.gym.servers.program.command_line import CommandPatterns
 from quiesce.participants.gym.servers.program.recorded_history import ResumeMethod
 from quiesce.participants.gym.servers.program.runs import ProgramRun
 from quiesce.participants.gym.servers.program.saved import SavePoint
 from quiesce.participants.gym.servers.runs.service_router import ServiceRouter
 from quiesce.participants.sandbox.contents import Contents
 from quiesce.participants.sandbox.port import IncompleteState, Sandbox, State
+
+# --------------------------------------------------------------------------------------------------
+# Infers from requests and replies which of a program's conversations are using tools (P3).
+
+
+class Conversations:
+    """Tracks a program's conversations, each identified by the digest of its last request.
+
+    Attributes:
+        working: The conversations whose last reply called a tool and that have sent no request
+            since, each with the ids in that reply.
+    """
+
+    def __init__(self) -> None:
+        self.working: dict[str, set[str]] = {}
+        self._ends, self._replies = set[str](), 0
+
+    def asked(self, request: Request) -> int:
+        """Record a request, and return how many replies in its history bypassed the gateway."""
+        known = [at for at, prefix in enumerate(request.prefixes, 1) if prefix in self._ends]
+        self._ends.add(request.end)
+        back = self.working.keys() & request.prefixes
+        if not back:  # some programs shorten old messages
+            answers = request.last_ids
+            back = {end for end, ids in self.working.items() if not ids.isdisjoint(answers)}
+        if not back and not known and request.tools:
+            # A new conversation with tools is taken for their sub-agent, so they are waiting.
+            back = set(self.working)
+        for end in back:
+            del self.working[end]
+        return max(0, request.turns_after(known[0]) - self._replies) if known else 0
+
+    def answered(self, request: Request, reply: Reply) -> None:
+        """Record a reply, and mark its conversation as working if the reply calls a tool."""
+        self._replies += reply.good
+        if replies.calls_tools(reply):
+            self.working[request.end] = replies.ids_in(reply)
+
+
+# --------------------------------------------------------------------------------------------------
+# Tracks model calls whose reply a program never got. It must repeat them to get a reward (P15).
+
+
+DELIBERATE_S = 60.0  # a program that hangs up later than this is assumed to have timed out
+
+
+class LostCalls:
+    """The failed and abandoned model calls of one start of a program.
+
+    A call is identified by the digest of its history (`Request.end`), so that a repeat is
+    recognized.
+    """
+
+    def __init__(self) -> None:
+        self._lost: dict[str, str] = {}  # what went wrong, by `Request.end`
+        self._deferred: dict[str, Reply] = {}
+        self._cancelled: dict[str, int] = {}  # sequence numbers of calls perhaps dropped on purpose
+        # The path and failure of each call to a route that has never worked.
+        self._probes: dict[str, tuple[str, str]] = {}
+        self._working_paths = set[str]()
+        self._sequence, self._last_answered = itertools.count(1), 0
+        self._last_begun = ""
+
+    def __bool__(self) -> bool:
+        """Return whether there is a lost call that the program has not repeated yet."""
+        return bool(self._lost)
+
+    def begin(self, request: Request) -> int:
+        """Record the start of a call, which may repeat a lost one. Return its sequence number."""
+        self._last_begun = request.end
+        self._lost.pop(request.end, None)
+        self._cancelled.pop(request.end, None)
+        self._probes.pop(request.end, None)
+        for end in self._cancelled.keys() & request.prefixes:
+            self._lost[end] = "it hung up"
+        return next(self._sequence)
+
+    def answered(self, request: Request, sequence: int) -> None:
+        """Record a reply. Its route works, so earlier failures on it now count as lost calls."""
+        self._last_answered = max(self._last_answered, sequence)
+        self._working_paths.add(request.path)
+        for end, (path, why) in list(self._probes.items()):
+            if path == request.path:
+                self._lost[end] = why
+                del self._probes[end]
+
+    def failed(self, request: Request, why: str, *, unsupported: bool = False) -> None:
+        """Record a failed call.
+
+        A call to an unsupported route that never works is a probe or a configuration error, and
+        does not count as lost (W50).
+        """
+        if unsupported and request.path not in self._working_paths:
+            self._probes[request.end] = request.path, why
+        else:
+            self._lost[request.end] = why
+
+    def hung_up(self, request: Request, sequence: int, waited_s: float, *, held: bool) -> None:
+        """Record a disconnect. It is a failure if the call took long or was delayed by a hold."""
+        if held or waited_s >= DELIBERATE_S:
+            self.failed(request, f"it hung up after {waited_s:.0f} s. Raise its HTTP timeout")
+        else:
+            self._cancelled[request.end] = sequence
+
+    def defer(self, request: Request, error: Reply) -> None:
+        """Store an error for the retry of its request, because status 200 was already sent."""
+        self._deferred[request.end] = error
+        self.failed(request, f"status {error.status} came after the response had begun")
+
+    def deferred(self, request: Request) -> Reply | None:
+        """Remove and return the error that was stored for this request's retry, if any."""
+        return self._deferred.pop(request.end, None)
+
+    @property
+    def outage(self) -> str:
+        """The reason why the program gets no reward if it ends now, or an empty string."""
+        for end, why in self._lost.items():
+            if end == self._last_begun:
+                return f"the program ended after its last model call failed: {why}"
+            return f"the program continued without repeating a model call that failed: {why}"
+        if max(self._cancelled.values(), default=0) > self._last_answered:
+            return "the program hung up on a model call, and then ended. Raise its HTTP timeout"
+        return ""
+
+
+# --------------------------------------------------------------------------------------------------
+# Takes the save points of one running program (P2, P3).
+
 
 SAVE_TIMEOUT_S = 900.0  # a reply waits for the copy, so a copy that hangs must time out
 UNSAVED_TURNS = 10  # turns without a save point before a warning is logged
@@ -118,23 +262,23 @@ class Saver:
         self._setting.saved(state)
         return state
 
-    async def _steps(self, number: int) -> turn_files.TurnFiles | None:
+    async def _steps(self, number: int) -> saved.TurnFiles | None:
         """Return the files of all turns so far, or None if any turn's were not retained (P20)."""
         sandbox, last = self._setting.sandbox, self._run.saved.point
         is_of_use = self.replayable and "replay" in self._setting.resume
-        if not (is_of_use and isinstance(sandbox, turn_files.Splitting)) or (
+        if not (is_of_use and isinstance(sandbox, saved.Splitting)) or (
             last and not last.steps
         ):
             return None
         if (parts := await sandbox.split(self._name, self.contents)) is None:
             return None
-        before = (last and last.steps) or turn_files.TurnFiles(parts[0])
+        before = (last and last.steps) or saved.TurnFiles(parts[0])
         now = await to_daemon(before.then, number, *parts, self.contents)
-        if now.replaced_bytes <= turn_files.MAX_BYTES:
+        if now.replaced_bytes <= saved.MAX_BYTES:
             return now
         self._run.warn(
             "steps",
-            f"earlier versions of its files exceed {turn_files.MAX_BYTES} bytes and are dropped. "
+            f"earlier versions of its files exceed {saved.MAX_BYTES} bytes and are dropped. "
             "After a restore it may start over when it summarizes its history",
         )
         return None

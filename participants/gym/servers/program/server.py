@@ -28,12 +28,12 @@ from quiesce.participants.gym.servers.program.attempt import ProgramAttempt
 from quiesce.participants.gym.servers.program.budget import Limit, Limits, OwnLimits
 from quiesce.participants.gym.servers.program.command_line import Command, CommandLine, arguments_of
 from quiesce.participants.gym.servers.program.gateway import SandboxGateway
-from quiesce.participants.gym.servers.program.patterns import CommandPatterns
+from quiesce.participants.gym.servers.program.command_line import CommandPatterns
 from quiesce.participants.gym.servers.program.recorded_history import ResumeMethod
 from quiesce.participants.gym.servers.program.runs import ProgramRun, log
 from quiesce.participants.gym.servers.program.saver import ServerContext
 from quiesce.participants.gym.servers.program.state_gc import StateCollector
-from quiesce.participants.gym.servers.program.stopwatch import HELD
+from quiesce.participants.gym.servers.program.budget import HELD
 from quiesce.participants.gym.servers.runs import outages
 from quiesce.participants.gym.servers.runs.rollout_states import GATE, RetainedResult, SavedRun
 from quiesce.participants.gym.servers.runs.server import RunServer

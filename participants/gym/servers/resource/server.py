@@ -23,7 +23,7 @@ from quiesce.fsm.ports.outcome import Refused
 from quiesce.fsm.ports.parsing import check_choice
 from quiesce.participants.gym.protocol import branching, recovery, wire
 from quiesce.participants.gym.protocol.reply import Reply
-from quiesce.participants.gym.protocol.tracked import TrackedDict
+from quiesce.participants.gym.protocol.deltas import TrackedDict
 from quiesce.participants.gym.servers.hold.gate import Gate
 from quiesce.participants.gym.servers.hold.part import Export, Part, Read
 from quiesce.participants.gym.servers.hold.recovery_cache import RecoveryCache
@@ -38,14 +38,14 @@ from quiesce.participants.gym.servers.http.asgi import (
     error_answer,
     log_raised,
 )
-from quiesce.participants.gym.servers.http.caller import Caller, caller_of, number_in
+from quiesce.participants.gym.servers.http.asgi import Caller, caller_of, number_in
 from quiesce.participants.gym.servers.http.reply_cache import ReplyCache
 from quiesce.participants.gym.servers.http.sse import subscribes
 from quiesce.participants.gym.servers.resource import sessions as saved
 from quiesce.participants.gym.servers.resource.calls import CallTracker, Outlived
-from quiesce.participants.gym.servers.resource.codec_adapter import CodecAdapter
+from quiesce.participants.gym.servers.resource.sessions import CodecAdapter
 from quiesce.participants.gym.servers.resource.mcp import is_handshake, refusing_questions
-from quiesce.participants.gym.servers.resource.request_identity import (
+from quiesce.participants.gym.servers.resource.calls import (
     RequestIdentity,
     ToolRequest,
     answer_of,
@@ -54,7 +54,7 @@ from quiesce.participants.gym.servers.resource.request_identity import (
     named_apart,
 )
 from quiesce.participants.gym.servers.resource.request_log import RequestLog, SessionDiverged
-from quiesce.participants.gym.servers.resource.rewinding import chained, rewind, with_chain
+from quiesce.participants.gym.servers.resource.sessions import chained, rewind, with_chain
 from quiesce.participants.gym.servers.resource.sessions import Answer, Mode, Session, SessionCodec
 
 log = logger("quiesce.gym.resource")

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+
+
+
 import base64
 import itertools
 import json
@@ -16,7 +19,7 @@ from quiesce.fsm.ports import strict
 from quiesce.fsm.ports.outcome import Refused
 from quiesce.participants.gym.protocol import recovery, wire
 from quiesce.participants.gym.protocol.reply import Reply
-from quiesce.participants.gym.protocol.tracked import TrackedDict
+from quiesce.participants.gym.protocol.deltas import TrackedDict
 from quiesce.participants.gym.servers.hold.chunked_records import (
     GrowingRecords,
     SavedParts,
@@ -24,7 +27,7 @@ from quiesce.participants.gym.servers.hold.chunked_records import (
     part_key,
     put_together,
 )
-from quiesce.participants.gym.servers.hold.export_cache import ExportCache
+from quiesce.participants.gym.servers.hold.part import ExportCache
 from quiesce.participants.gym.servers.hold.part import Export, Keyed, Read, Still, own_line
 from quiesce.participants.gym.servers.resource.request_log import (
     NOTHING_ASKED,
@@ -32,6 +35,28 @@ from quiesce.participants.gym.servers.resource.request_log import (
     RequestLog,
     SavedLog,
 )
+
+
+
+from typing import Any
+
+from attrs import frozen
+
+from quiesce.fsm.ports.logs import logger
+from quiesce.fsm.ports.outcome import Refused
+from quiesce.participants.gym.protocol import wire
+
+
+
+import copy
+import hashlib
+
+from quiesce.participants.gym.protocol import recovery
+from quiesce.participants.gym.protocol.reply import Reply
+
+from quiesce.participants.gym.servers.resource.request_log import RequestLog
+
+log = logger("quiesce.gym.resource")
 
 MAX_ANSWERS = 1024  # recorded responses per session
 _REWINDS = itertools.count(1)
@@ -328,3 +353,98 @@ def _answer(saved: _SavedAnswer) -> Answer:
     """Decode a recorded response from the form that a snapshot stores."""
     body = msgspec.convert(saved.body_base64, bytes)  # three times as fast as `base64`
     return Answer(saved.digest, saved.revision, Reply(saved.status, saved.headers, body))
+
+
+# --------------------------------------------------------------------------------------------------
+# Drops and imports an environment's sessions through its codec.
+
+
+@frozen
+class CodecAdapter:
+    """Wraps an optional codec, and limits its errors to one session unless state is shared."""
+
+    codec: SessionCodec | None
+    isolation: wire.Isolation
+
+    def drop(self, rollout_id: str) -> None:
+        """Delete the rollout's session through the codec, if there is one."""
+        if self.codec is not None:
+            self.codec.drop_session(rollout_id)
+
+    def clear_away(self, rollout_id: str) -> None:
+        """Drop a finished session, and only log a codec error unless state is shared.
+
+        The error must not fail the restore of other sessions. The codec is called again before
+        another history of this rollout begins.
+        """
+        try:
+            self.drop(rollout_id)
+        except Exception as error:
+            if self.isolation != "per_session":
+                raise
+            log.warning("drop_session(%r): %s: %s", rollout_id, type(error).__name__, error)
+
+    def puts(self, rollout_id: str, state: Any) -> bool:
+        """Import a session, and return whether that succeeded.
+
+        A failure does not affect other sessions: this rollout expects a revision that is missing,
+        and starts over. Shared state must be complete, so there a failure raises Refused.
+        """
+        if self.codec is None or state is None:
+            return True
+        try:
+            self.codec.import_session(rollout_id, state)
+        except Exception as error:
+            detail = f"import_session({rollout_id!r}): {type(error).__name__}: {error}"
+            if self.isolation != "per_session":
+                raise Refused(wire.BAD_STATE, detail) from error
+            log.warning("%s starts over: %s", rollout_id, detail)
+            self.clear_away(rollout_id)
+            return False
+        return True
+
+
+# --------------------------------------------------------------------------------------------------
+# Rewinds a session to a point from which its agent can send the later calls again (L5).
+
+
+CHAIN_LETTERS = 16
+_OF_THE_MOMENT = frozenset({"date", "content-length", recovery.CHAIN})
+
+
+def chained(before: str, asked: str, reply: Reply) -> Reply:
+    """Return the reply to a mutation, with the session's next chain digest in a header.
+
+    Two histories can reach the same revision, and only the chain tells them apart.
+    """
+    headers = [pair for pair in reply.headers if pair[0] not in _OF_THE_MOMENT]
+    digest = hashlib.sha256(repr((before, asked, reply.status, headers)).encode())
+    digest.update(reply.body)
+    return with_chain(reply, digest.hexdigest()[:CHAIN_LETTERS])
+
+
+def with_chain(reply: Reply, chain: str) -> Reply:
+    """Return the reply with this digest of the session's history in a header."""
+    headers = [pair for pair in reply.headers if pair[0] != recovery.CHAIN]
+    return Reply(reply.status, (*headers, (recovery.CHAIN, chain)), reply.body)
+
+
+def rewind(
+    rollout_id: str, session: Session, spare: Session | None, limit: int, states: CodecAdapter
+) -> bool:
+    """Rewind the session to revision `limit` or earlier, and return whether it changed.
+
+    It gets the newest state that qualifies: its current one, the saved `spare`, or an empty one.
+    """
+    if spare is not None and (spare.lineage != session.lineage or spare.revision > limit):
+        spare = None
+    if (spare.revision if spare else 0) <= session.revision <= limit and not session.uncertain:
+        return False
+    states.drop(rollout_id)
+    session.begin_anew(session.run, session.lineage)
+    session.note_rewind()
+    if spare is not None and states.puts(rollout_id, copy.deepcopy(spare.state)):
+        session.revision, session.chain = spare.revision, spare.chain
+        session.answers.update(spare.answers)
+        session.log = RequestLog(spare.log.record().saved())
+    return True

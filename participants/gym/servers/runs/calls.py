@@ -13,7 +13,7 @@ import httpx
 from quiesce.participants.gym.client.client import NEVER_SENT
 from quiesce.participants.gym.protocol import branching, recovery, weights, wire
 from quiesce.participants.gym.protocol.loose_json import json_of, mapping
-from quiesce.participants.gym.protocol.model_errors import RETRY_PAUSES_S
+from quiesce.participants.gym.protocol.ends import RETRY_PAUSES_S
 from quiesce.participants.gym.protocol.reply import Reply, headers_of
 from quiesce.participants.gym.servers.hold.state import GateView
 from quiesce.participants.gym.servers.http import correction

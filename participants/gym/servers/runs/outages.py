@@ -7,7 +7,7 @@ from itertools import starmap
 
 from quiesce.participants.gym.protocol import ends, wire
 from quiesce.participants.gym.protocol.ends import Outage
-from quiesce.participants.gym.protocol.model_errors import caused_by_request
+from quiesce.participants.gym.protocol.ends import caused_by_request
 from quiesce.participants.gym.protocol.reply import Reply
 from quiesce.participants.gym.servers.runs.calls import DELAYED, UNSENDABLE, Outcome, error_code_of
 from quiesce.participants.replay.journal import REPLY, STEP, Entry, Failure, Record

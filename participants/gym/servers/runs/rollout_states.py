@@ -17,7 +17,7 @@ from quiesce.participants.gym.protocol.values import as_json
 from quiesce.participants.gym.servers.hold.chunked_records import SavedParts
 from quiesce.participants.replay.journal import Journal, Record
 from quiesce.participants.replay.records import record_of
-from quiesce.participants.replay.rewinding import rewound
+from quiesce.participants.replay.journal import rewound
 from quiesce.storage.format.jsontext import canonical
 
 # The places where a call in flight can be. A call that waits at the gate counts as parked (H5).

@@ -15,14 +15,14 @@ from attrs import frozen
 from quiesce.fsm.ports import strict
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.protocol.branching import ALIGNING
-from quiesce.participants.gym.protocol.tracked import TrackedDict
+from quiesce.participants.gym.protocol.deltas import TrackedDict
 from quiesce.participants.gym.servers.hold.chunked_records import (
     GrowingRecords,
     part_in,
     part_key,
     put_together,
 )
-from quiesce.participants.gym.servers.hold.export_cache import ExportCache
+from quiesce.participants.gym.servers.hold.part import ExportCache
 from quiesce.participants.gym.servers.hold.part import Export, Keyed, Read, own_line
 from quiesce.participants.gym.servers.runs.rollout_states import (
     RetainedResult,

@@ -16,7 +16,7 @@ from starlette.responses import Response
 
 from quiesce.fsm.ports.outcome import Refused
 from quiesce.participants.gym.protocol import branching, recovery, wire
-from quiesce.participants.gym.protocol.tracked import TrackedDict
+from quiesce.participants.gym.protocol.deltas import TrackedDict
 from quiesce.participants.gym.servers.hold.gate import Gate
 from quiesce.participants.gym.servers.hold.part import Export, Part
 from quiesce.participants.gym.servers.hold.recovery_cache import RecoveryCache

@@ -2,6 +2,18 @@
 
 from __future__ import annotations
 
+
+
+
+import contextlib
+from collections.abc import Iterable
+from pathlib import Path
+
+from quiesce.participants.gym.protocol.wire import RunId
+from quiesce.storage.disk import durable, tree
+
+
+
 import asyncio
 import contextlib
 import json
@@ -16,12 +28,80 @@ from quiesce.fsm.ports.daemons import to_daemon
 from quiesce.fsm.ports.logs import logger
 from quiesce.participants.error_log import ThrottledLog
 from quiesce.participants.gym.protocol import wire
-from quiesce.participants.gym.servers.hold import journal_files
+
 from quiesce.participants.gym.servers.runs.rollout_states import Run, SavedRun
 from quiesce.participants.gym.servers.runs.saved import journal_line, runs_in
 from quiesce.participants.replay.journal import Record
 
 log = logger("quiesce.gym.agent")
+
+# --------------------------------------------------------------------------------------------------
+# The write-ahead journal files of agent servers (L12).
+#
+# They are at `journals/<incarnation>/<rollout>.d/<run>.jsonl` below the root. Each run has its own
+# file, so a run that continues after it was declared lost cannot corrupt that of its successor.
+#
+# These functions block, and do not fsync. A closed file survives a crash of its process, and on a
+# shared file system also a crash of its machine.
+
+
+FOLDER = "journals"
+
+
+def append(root: Path, rollout_id: str, run: RunId, lines: bytes, *, first: bool) -> None:
+    """Append lines to a run's journal file, which is created if they are the `first`."""
+    name, place = f"{run.attempt_index}.jsonl", _place(rollout_id, run.incarnation)
+    with durable.opened(durable.open_below(root, place, make_from=0 if first else None)) as folder:
+        opening = durable.create_file if first else durable.append_to
+        with durable.opened(opening(name, folder)) as file:
+            durable.write_all(file, lines, name)
+
+
+def last_before(root: Path, rollout_id: str, run: RunId, lineage: int) -> list[bytes]:
+    """Return the complete lines of the latest earlier run of this history that has any."""
+    with contextlib.suppress(FileNotFoundError):
+        place = _place(rollout_id, run.incarnation)
+        with durable.opened(durable.open_below(root, place)) as folder:
+            for attempt_index in reversed(range(lineage, run.attempt_index)):
+                with contextlib.suppress(FileNotFoundError):
+                    content = b"".join(durable.chunks_of(f"{attempt_index}.jsonl", folder))
+                    if lines := content.split(b"\n")[:-1]:
+                        return lines
+    return []
+
+
+def rollouts_up_to(root: Path, incarnation: int) -> list[str]:
+    """Return the ids of rollouts with journal files of this or an earlier incarnation."""
+    found = list[str]()
+    with contextlib.suppress(OSError):  # Other replicas remove folders meanwhile.
+        for name in durable.names_in(root / FOLDER):
+            if name.isdecimal() and int(name) <= incarnation:
+                found += (it.removesuffix(".d") for it in durable.names_in(root / FOLDER / name))
+    return found
+
+
+def remove(root: Path, rollouts: Iterable[tuple[str, int]]) -> None:
+    """Remove the files of these (rollout id, incarnation) pairs."""
+    for rollout in rollouts:
+        tree.remove_tree(root.joinpath(*_place(*rollout)))
+
+
+def remove_older(root: Path, incarnation: int) -> None:
+    """Remove the files of earlier incarnations, ignoring errors since all replicas race here."""
+    with contextlib.suppress(OSError):
+        for name in durable.names_in(root / FOLDER):
+            if name.isdecimal() and int(name) < incarnation:
+                tree.remove_tree(root / FOLDER / name)
+
+
+def _place(rollout_id: str, incarnation: int) -> tuple[str, ...]:
+    """Return the path components of a rollout's journal folder, relative to the root."""
+    return FOLDER, str(incarnation), f"{rollout_id}.d"
+
+
+# --------------------------------------------------------------------------------------------------
+# Keeps each run's journal on the shared disk, at most one turn behind (L12).
+
 
 PATIENCE_S = 5.0  # a disk that hangs must not stop the rollouts
 
@@ -86,12 +166,12 @@ class WriteAhead:
     def _read(self, request: wire.RunRequest) -> SavedRun | None:
         """Load the journal that the latest earlier run wrote, or return None. This blocks."""
         name = request.rollout_id
-        lines = journal_files.last_before(self._root, name, request.run, request.lineage)
+        lines = last_before(self._root, name, request.run, request.lineage)
         return runs_in(lambda _: map(json.loads, lines)).get(name)
 
     async def rollouts(self, incarnation: int) -> list[str]:
         """Return the rollouts that have files of this incarnation or an earlier one."""
-        return await to_daemon(journal_files.rollouts_up_to, self._root, incarnation)
+        return await to_daemon(rollouts_up_to, self._root, incarnation)
 
     def forget(self, rollouts: Sequence[tuple[str, int]]) -> None:
         """Remove the files of ended rollouts, given as (rollout id, incarnation) pairs."""
@@ -136,11 +216,11 @@ class WriteAhead:
         for run, lines, first in batch:
             try:
                 data = b"".join(lines)
-                journal_files.append(self._root, run.rollout_id, run.run, data, first=first)
+                append(self._root, run.rollout_id, run.run, data, first=first)
             except OSError as error:
                 failed[run] = error
         with contextlib.suppress(OSError):  # the next restore removes any leftovers
-            journal_files.remove(self._root, over)
+            remove(self._root, over)
         if older:
-            journal_files.remove_older(self._root, older)
+            remove_older(self._root, older)
         return failed

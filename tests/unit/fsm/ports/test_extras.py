@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from quiesce.fsm.ports.extras import install_command
+from quiesce.fsm.ports.importing import install_command
 from tests.fresh import REPOSITORY
 
 GIT = {"vcs_info": {"vcs": "git", "commit_id": "abc"}}

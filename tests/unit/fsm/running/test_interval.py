@@ -11,7 +11,7 @@ from prometheus_client import CollectorRegistry
 
 from quiesce import Attempt, Config, Engine, MemoryStore, Participant, Restore, Saved
 from quiesce.cli.status import status_lines
-from quiesce.fsm.running.budget import now_s
+from quiesce.fsm.running.timing import now_s
 from quiesce.metrics import Metrics
 from quiesce.participants.testing.virtual_time import run
 

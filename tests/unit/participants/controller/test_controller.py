@@ -10,9 +10,9 @@ import pytest
 from attrs import evolve
 
 from quiesce.fsm.ports.outcome import InvariantError, Refused, Unavailable
-from quiesce.participants.controller import acks
+from quiesce.participants.controller import cleanup
 from quiesce.participants.controller.controller import RlController
-from quiesce.participants.controller.join import CAPTURE_MISSING
+from quiesce.participants.controller.restoring import CAPTURE_MISSING
 from quiesce.participants.controller.restoring import GAVE_UP
 from quiesce.participants.controller.state import Found
 from quiesce.participants.data_plane.plane import CAPTURE, TRAIN
@@ -208,7 +208,7 @@ async def test_acks_that_do_not_go_through_stay_owed() -> None:
 async def test_one_message_that_does_not_go_through_keeps_back_no_other(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(acks, "BATCH", 1)
+    monkeypatch.setattr(cleanup, "BATCH", 1)
     job = world()
     await buffered(job)
     job.gym.ack_failures.append(Unavailable("agent-0 is away"))

@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 from quiesce.fsm.ports.outcome import Saved, SnapshotRejected
-from quiesce.participants.controller.data_set import SAMPLE_ROWS, column_digests
+from quiesce.participants.controller.loader import SAMPLE_ROWS, column_digests
 from quiesce.participants.controller.loader import ListLoader, Place
 from quiesce.participants.data_plane.plane import CAPTURE, TRAIN
 from quiesce.storage.memory.store import MemoryDisk

@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 import pytest
 
-from quiesce.participants.controller.join import (
+from quiesce.participants.controller.restoring import (
     BEGAN_AFTER,
     CAPTURE_MISSING,
     NOT_IN_GYM,
@@ -20,7 +20,7 @@ from quiesce.participants.controller.join import (
 )
 from quiesce.participants.controller.ledger import Ledger, Totals
 from quiesce.participants.controller.restoring import ControllerState, resolve
-from quiesce.participants.controller.rollout import LedgerEntry
+from quiesce.participants.controller.ledger import LedgerEntry
 from quiesce.participants.controller.state import Found, Loaded
 from quiesce.participants.controller.training_queue import TrainingQueue
 from quiesce.participants.gym.protocol import merge, wire

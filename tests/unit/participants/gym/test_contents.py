@@ -117,7 +117,7 @@ def test_it_is_read_where_no_server_is_installed() -> None:
     absent = (
         "import sys; sys.modules |= dict.fromkeys(('httptools', 'orjson', 'starlette', 'uvicorn'))"
     )
-    program = f"{absent}; import quiesce.participants.gym.contents"
+    program = f"{absent}; import quiesce.participants.gym.participant"
     done = subprocess.run(
         [sys.executable, "-c", program], capture_output=True, text=True, check=False
     )

@@ -15,9 +15,10 @@ from hypothesis import strategies as st
 
 from quiesce import FolderStore, Saved
 from quiesce.local import LocalJob, LocalRollouts, play, recorded
-from quiesce.participants.local import log_entries, write_ahead
+from quiesce.participants.local import write_ahead
+from quiesce.participants.local import write_ahead
 from quiesce.participants.local.catch_up import Schedule
-from quiesce.participants.local.log_files import LogFile
+from quiesce.participants.local.write_ahead import LogFile
 from quiesce.participants.testing import virtual_time
 from quiesce.storage.disk import durable
 from tests.crashes.whole import told
@@ -102,11 +103,11 @@ async def test_damage_at_any_byte_leaves_an_earlier_cut(tmp_path, damage):
         await living.play(lambda: living.game(turns=1))
     (path,), store = log_files(tmp_path), living.engine.store
     access, whole = store.log_access(), path.read_bytes()
-    start = log_entries.Cut([], Schedule(), bytes.fromhex(path.stem.partition("_")[2]))
+    start = write_ahead.Cut([], Schedule(), bytes.fromhex(path.stem.partition("_")[2]))
 
     def restored(content):
         path.write_bytes(content)
-        return log_entries.replay(access, start, None)[-1]
+        return write_ahead.replay(access, start, None)[-1]
 
     at, expected = 0, []
     while at < len(whole):

@@ -17,12 +17,12 @@ from quiesce.participants.gym.protocol.reply import Reply
 from quiesce.participants.gym.servers.runs.rollout_states import SavedRun
 from quiesce.participants.gym.servers.runs.saved import journal_line, runs_in
 from quiesce.participants.histories.history import requests_of
-from quiesce.participants.replay import excerpts
-from quiesce.participants.replay.excerpts import PatchedReply
+from quiesce.participants.replay import deltas
+from quiesce.participants.replay.deltas import PatchedReply
 from quiesce.participants.replay.journal import Beginning, Entry, Journal, Record
 from quiesce.participants.replay.records import journal_of, record_of
-from quiesce.participants.replay.rewinding import cut, rewound
-from quiesce.participants.replay.text_deltas import Patcher, find_repeats
+from quiesce.participants.replay.journal import cut, rewound
+from quiesce.participants.replay.deltas import Patcher, find_repeats
 
 IDS = random.Random(1).choices(range(150_000), k=40_000)
 BLOCKS = [
@@ -67,7 +67,7 @@ def with_ids(start: int, count: int, choices: int = 1, name: str = "prompt_token
 @given(BODIES, st.lists(BODIES, max_size=3))
 def test_repeats_are_in_their_sources_and_do_not_overlap(text, sources):
     done = 0
-    for at, size, source, start in find_repeats(text, sources, 48, anchor=excerpts.PROMPT_IDS):
+    for at, size, source, start in find_repeats(text, sources, 48, anchor=deltas.PROMPT_IDS):
         assert at >= done
         assert size >= 48
         assert text[at : at + size] == sources[source][start : start + size]
@@ -137,9 +137,9 @@ def test_reading_a_reply_takes_steps_in_proportion_to_its_size():
     for _ in range(200):
         recorder.answer(recorder.ask(server="tools"), page)
     replies = [entry.outcome for entry in recorder.journal.record().entries]
-    steps = [len(list(excerpts._chunks(r.pieces))) for r in replies if isinstance(r, PatchedReply)]
+    steps = [len(list(deltas._chunks(r.pieces))) for r in replies if isinstance(r, PatchedReply)]
     assert len(steps) > 180
-    assert max(steps) <= len(page) / excerpts.MIN_BYTES_PER_STEP
+    assert max(steps) <= len(page) / deltas.MIN_BYTES_PER_STEP
 
 
 def two_turns() -> Record:

@@ -9,7 +9,7 @@ import pytest
 from quiesce.fsm.running.machine import IllegalEvent
 from quiesce.fsm.tables.run import BUSY, CANCEL, CANCELLED, CATCH_UP, FINISH, IDLE
 from quiesce.participants.replay.event_loop import ParkingLoop
-from quiesce.participants.replay.run_state import RunState
+from quiesce.participants.replay.scheduler import RunState
 
 
 def test_a_run_rests_when_nothing_of_it_is_ready_and_stirs_once() -> None:

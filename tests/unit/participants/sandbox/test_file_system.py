@@ -13,7 +13,7 @@ import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from quiesce.participants.sandbox import host
+from quiesce.participants.sandbox import overlay
 from quiesce.sandbox import SandboxError
 from tests.fresh import REPOSITORY
 from tests.sampling import EXAMPLES
@@ -151,10 +151,10 @@ def test_a_security_module_that_refuses_namespaces_is_named(
     """A test cannot load one, so this /proc is a folder."""
     (tmp_path / file).parent.mkdir(parents=True)
     (tmp_path / file).write_text(f"{text}\n")
-    monkeypatch.setattr(host, "PROC", tmp_path)
+    monkeypatch.setattr(overlay, "PROC", tmp_path)
     refused = "bwrap: setting up uid map: Permission denied"
-    assert cause in str(host.failure("/opt/bwrap", refused))
-    assert cause not in str(host.failure("/opt/bwrap", "bwrap: Can't mkdir /usr/nowhere"))
+    assert cause in str(overlay.failure("/opt/bwrap", refused))
+    assert cause not in str(overlay.failure("/opt/bwrap", "bwrap: Can't mkdir /usr/nowhere"))
 
 
 async def test_a_copy_never_takes_the_last_room(lab, monkeypatch):

@@ -3,7 +3,7 @@
 import pytest
 
 from quiesce.participants.gym.servers.program.requests import Request
-from quiesce.participants.testing.request_differences import first_unexpected
+from quiesce.participants.testing.program_check import first_unexpected
 
 
 def run(*printed):

@@ -20,7 +20,7 @@ from quiesce.participants.data_plane.records import Record  # noqa: E402
 from quiesce.participants.data_plane.tokens import PrefixTree, TokenSpans  # noqa: E402
 from quiesce.participants.gym.protocol.loose_json import json_of  # noqa: E402
 from quiesce.participants.gym.servers.policy.capture import row_of  # noqa: E402
-from quiesce.participants.gym.servers.policy.labels import CallVersions  # noqa: E402
+from quiesce.participants.gym.servers.policy.capture import CallVersions  # noqa: E402
 from quiesce.participants.gym.servers.policy.loop_request import read_request  # noqa: E402
 from quiesce.participants.gym.servers.policy.prompt_ids import PromptParser  # noqa: E402
 from quiesce.participants.transfer_queue import columns  # noqa: E402

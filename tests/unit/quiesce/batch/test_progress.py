@@ -2,7 +2,7 @@
 
 import asyncio
 
-from quiesce.batch.progress import Scan
+from quiesce.batch.run import Scan
 from quiesce.batch.task_files import TaskFile
 
 

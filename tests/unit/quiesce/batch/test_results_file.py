@@ -7,7 +7,7 @@ import pytest
 
 from quiesce.batch import results_file
 from quiesce.batch.results_file import ResultsFile
-from quiesce.batch.summary import Result, Summary
+from quiesce.batch.results_file import Result, Summary
 
 
 def results_of(index, rewards):
@@ -39,7 +39,7 @@ def test_a_reward_is_moved_up_only_if_a_loader_would_miss_it(
         if restarts:
             results.move_a_reward_to_the_start()
         assert len(results.finished) == 5
-    lines = (tmp_path / results_file.FILE).read_text().splitlines()
+    lines = (tmp_path / results_file.RESULTS_FILE).read_text().splitlines()
     assert [json.loads(line)["id"] for line in lines] == [
         f"p{index}_g{sample}" for index in order for sample in (0, 1)
     ]

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from quiesce.batch.summary import FILE, Summary
+from quiesce.batch.results_file import SUMMARY_FILE, Summary
 
 
 def test_a_full_disk_leaves_the_earlier_summary(tmp_path, monkeypatch):
@@ -18,4 +18,4 @@ def test_a_full_disk_leaves_the_earlier_summary(tmp_path, monkeypatch):
     monkeypatch.setattr(Path, "write_text", write_nothing)
     with pytest.raises(OSError, match="No space"):
         Summary(samples=1).write(tmp_path, {})
-    assert json.loads((tmp_path / FILE).read_text())["tasks"] == 0
+    assert json.loads((tmp_path / SUMMARY_FILE).read_text())["tasks"] == 0

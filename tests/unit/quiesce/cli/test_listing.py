@@ -10,7 +10,8 @@ from typing import Any
 
 import pytest
 
-from quiesce.cli import listing, main
+from quiesce.cli import main
+from quiesce.cli import list_snapshots
 from quiesce.storage.folder.store import FolderStore
 from tests.folders import root_with, save, went_back
 
@@ -95,8 +96,8 @@ def test_list_does_not_promise_a_restore_of_what_is_damaged(
 def test_a_large_snapshot_is_not_read_by_a_list(
     root: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(listing, "CHECKED_BYTES", 0)
-    monkeypatch.delattr(listing, "check_files")
+    monkeypatch.setattr(list_snapshots, "CHECKED_BYTES", 0)
+    monkeypatch.delattr(list_snapshots, "check_files")
     assert main(["list", str(root)]) == 0
     assert "takes this one, if it is whole (quiesce verify)" in capsys.readouterr().out
 

@@ -15,7 +15,7 @@ import pytest
 from attrs import evolve
 
 from quiesce.cli import main
-from quiesce.cli.side_by_side import side_by_side
+from quiesce.cli.replay import side_by_side
 from quiesce.participants.histories.archive import RolloutArchive
 from quiesce.participants.testing.replay_check.verdict import Act
 from tests.branches import job as branches

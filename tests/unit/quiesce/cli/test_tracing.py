@@ -24,7 +24,7 @@ from prometheus_client import CollectorRegistry
 from quiesce import Attempt, Config, Engine, FolderStore, Restored, Saved, Skipped, SkipReason
 from quiesce.cli import main
 from quiesce.metrics import Metrics
-from quiesce.participants.gym.client.timings import SHOWN, Timing, Timings
+from quiesce.participants.gym.client.client import SHOWN, Timing, Timings
 from quiesce.participants.testing import virtual_time
 from quiesce.participants.testing.memory import Fault, MemoryParticipant
 from quiesce.spans import Spans

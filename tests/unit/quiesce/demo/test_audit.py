@@ -8,7 +8,7 @@ import pytest
 from attrs import evolve
 
 from quiesce.demo.audit import Evidence, Figures, Finish, audit
-from quiesce.demo.effects import Effect
+from quiesce.demo.events import Effect
 
 
 def session(

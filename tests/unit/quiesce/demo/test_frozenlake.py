@@ -13,7 +13,7 @@ import pytest
 
 pytest.importorskip("gymnasium", reason="the demo's lake is Gymnasium's (extra demo)")
 
-from quiesce.demo.effects import Effect, EffectLog, read_effects
+from quiesce.demo.events import Effect, EffectLog, read_effects
 from quiesce.demo.frozenlake import ACTIONS, MAX_TURNS, MIN_TURNS, Lake, turns_of
 from quiesce.fsm.ports.strict import BadInput, write
 from quiesce.participants.gym.protocol import wire

@@ -13,7 +13,7 @@ from rich.console import Console
 
 from quiesce.demo import local_ray
 from quiesce.demo.options import Options
-from quiesce.demo.progress import Progress
+from quiesce.demo.events import Progress
 from quiesce.demo.report import Display
 from quiesce.demo.supervisor import RAY_ATTEMPTS, DemoFailed, Supervisor
 

@@ -13,7 +13,7 @@ import pytest
 pytest.importorskip("gymnasium", reason="the demo's lake is Gymnasium's (extra demo)")
 
 from quiesce.demo.frozenlake import ACTIONS, Lake, turns_of
-from quiesce.demo.loop import FALLBACK, MOVES, play
+from quiesce.demo.servers import FALLBACK, MOVES, play
 from quiesce.demo.options import GENERATIONS, Options
 from quiesce.demo.scripted import Scripted, answer
 from quiesce.demo.spec import Spec

@@ -6,10 +6,10 @@ from typing import Any
 
 import pytest
 
-from quiesce.demo.effects import Effect
-from quiesce.demo.losing import LossStory, start_overs
+from quiesce.demo.events import Effect
+from quiesce.demo.supervisor import LossStory, start_overs
 from quiesce.demo.options import Options
-from quiesce.demo.progress import Progress
+from quiesce.demo.events import Progress
 
 
 def test_a_loss_takes_the_place_of_the_kills() -> None:

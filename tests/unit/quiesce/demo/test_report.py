@@ -15,7 +15,7 @@ from rich.console import Console, RenderableType
 
 from quiesce.demo.audit import Figures
 from quiesce.demo.events import EventLog, Follow
-from quiesce.demo.progress import Progress
+from quiesce.demo.events import Progress
 from quiesce.demo.report import GRID_ROWS, Display, grid, tables
 
 EVENTS: list[dict[str, Any]] = [

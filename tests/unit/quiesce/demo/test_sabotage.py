@@ -16,9 +16,9 @@ from attrs import evolve
 
 from quiesce.demo import sabotage
 from quiesce.demo.audit import Evidence, Finish, audit
-from quiesce.demo.effects import read_effects
+from quiesce.demo.events import read_effects
 from quiesce.demo.frozenlake import Lake
-from quiesce.demo.loop import play
+from quiesce.demo.servers import play
 from quiesce.demo.scripted import Scripted
 from quiesce.fsm.ports.outcome import SnapshotRejected
 from quiesce.participants.data_plane.memory import MemoryDataPlane

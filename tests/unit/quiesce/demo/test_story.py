@@ -6,8 +6,8 @@ from typing import Any
 
 from quiesce.demo.audit import Audit
 from quiesce.demo.options import Options
-from quiesce.demo.progress import Progress
-from quiesce.demo.story import QUIET_S, SLOW_START_S, Story
+from quiesce.demo.events import Progress
+from quiesce.demo.report import QUIET_S, SLOW_START_S, Story
 
 
 class Reader:

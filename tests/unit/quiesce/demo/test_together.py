@@ -12,9 +12,9 @@ import pytest
 pytest.importorskip("gymnasium", reason="the demo's lake is Gymnasium's (extra demo)")
 
 from quiesce.demo.audit import Finish, tool_calls
-from quiesce.demo.effects import read_effects
+from quiesce.demo.events import read_effects
 from quiesce.demo.frozenlake import Lake, turns_of
-from quiesce.demo.loop import play
+from quiesce.demo.servers import play
 from quiesce.demo.sabotage import double_effect
 from quiesce.demo.scripted import Scripted
 from quiesce.fsm.ports.strict import read, write

@@ -8,13 +8,13 @@ from pathlib import Path
 import pytest
 
 from quiesce.storage.bucket import requests
-from quiesce.storage.folder import publish
+from quiesce.storage.folder import draft
 from tests import s3
 
 
 @pytest.fixture(autouse=True)
 def _look_again_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(publish, "LOOK_AGAIN_S", 0.0)
+    monkeypatch.setattr(draft, "LOOK_AGAIN_S", 0.0)
     monkeypatch.setattr(requests, "CONFLICT_PAUSES_S", (0.0, 0.0))
 
 

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 from obstore.store import S3Store
 
-from quiesce.storage.bucket.clients import client_of
+from quiesce.storage.bucket.requests import client_of
 from quiesce.storage.bucket.requests import Bucket
 from tests import s3
 

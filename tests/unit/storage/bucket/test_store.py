@@ -18,7 +18,7 @@ from quiesce.fsm.ports.outcome import SnapshotRejected
 from quiesce.fsm.ports.store import Publication, SavedSnapshot
 from quiesce.storage.bucket import requests as bucket
 from quiesce.storage.bucket.store import BucketStore
-from quiesce.storage.folder.catalog import read_catalog
+from quiesce.storage.folder.maintenance import read_catalog
 from quiesce.storage.folder.reader import list_snapshots
 from quiesce.storage.folder.store import FolderStore
 from quiesce.storage.format.manifest import encode

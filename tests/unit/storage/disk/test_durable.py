@@ -11,7 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from quiesce.storage.disk import durable, parallel, tree
+from quiesce.storage.disk import durable, tree
+from quiesce.storage.disk import tree
 
 
 def test_short_writes_are_finished(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -121,8 +122,8 @@ def test_descriptors_do_not_leak(tmp_path: Path) -> None:
 def test_only_fsyncs_that_take_long_have_threads(
     monkeypatch: pytest.MonkeyPatch, quick_s: float, threads: int
 ) -> None:
-    monkeypatch.setattr(parallel, "QUICK_S", quick_s)
-    assert len(set(parallel.run_all([threading.current_thread] * 3))) == threads
+    monkeypatch.setattr(tree, "QUICK_S", quick_s)
+    assert len(set(tree.run_all([threading.current_thread] * 3))) == threads
 
 
 @pytest.mark.parametrize("quick_s", [3600.0, 0.0])
@@ -132,6 +133,6 @@ def test_a_failed_fsync_is_raised_with_or_without_threads(
     def fails() -> int:
         raise OSError(errno.EIO, "no more")
 
-    monkeypatch.setattr(parallel, "QUICK_S", quick_s)
+    monkeypatch.setattr(tree, "QUICK_S", quick_s)
     with pytest.raises(OSError, match="no more"):
-        parallel.run_all([lambda: 1, fails, lambda: 3])
+        tree.run_all([lambda: 1, fails, lambda: 3])

@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from quiesce.storage.folder.catalog import AbandonReason, read_catalog
+from quiesce.storage.folder.maintenance import AbandonReason, read_catalog
 from quiesce.storage.folder.reader import list_snapshots
 from quiesce.storage.format.lineage import Record, eligible, left_behind
 from quiesce.storage.format.names import Order, order_of
@@ -114,7 +114,7 @@ def test_what_retention_takes_meanwhile_is_gone_and_not_refused(
     first, second = lived(tmp_path, 2)
     listed = list_snapshots(tmp_path)
     (tmp_path / first).rename(tmp_path / "trash")
-    monkeypatch.setattr("quiesce.storage.folder.catalog.list_snapshots", lambda *_: listed)
+    monkeypatch.setattr("quiesce.storage.folder.maintenance.list_snapshots", lambda *_: listed)
     found = read_catalog(tmp_path)
     assert [entry.id for entry in found.snapshots] == [second]
     with pytest.raises(FileNotFoundError, match=first):

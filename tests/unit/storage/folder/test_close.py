@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 
 from quiesce import Attempt, Config, Engine
-from quiesce.fsm.running import leftovers
+from quiesce.fsm.running import locks
 from quiesce.participants.testing.memory import MemoryParticipant
 from quiesce.storage.disk import durable
 from quiesce.storage.folder import store
@@ -261,7 +261,7 @@ def test_an_engine_waits_for_threads_of_attempts_that_are_over(
         saving.cancel()
         await asyncio.wait({saving})
         if not in_time:
-            monkeypatch.setattr(leftovers, "CLOSE_WAIT_S", 0.05)
+            monkeypatch.setattr(locks, "CLOSE_WAIT_S", 0.05)
         closing = asyncio.create_task(engine.close())
         if in_time:
             with pytest.raises(BlockingIOError):

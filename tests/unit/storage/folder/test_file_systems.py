@@ -11,7 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from quiesce.storage.disk import durable, renameat2
+from quiesce.storage.disk import durable
+from quiesce.storage.disk import durable
 from quiesce.storage.folder.reader import verify_snapshot
 from quiesce.storage.folder.store import FolderStore
 from tests.folders import folders, root_with, save_turns
@@ -51,7 +52,7 @@ async def test_a_denied_lock_keeps_its_cause_and_says_what_smb_means(tmp_path, m
 
 
 async def test_a_libc_without_renameat2_saves_and_warns_once(tmp_path, monkeypatch, caplog):
-    monkeypatch.setattr(renameat2, "_libc", object())
+    monkeypatch.setattr(durable, "_libc", object())
     await saves_and_prunes(tmp_path)
     assert caplog.text.count("no RENAME_NOREPLACE") == 1
 

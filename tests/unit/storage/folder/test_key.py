@@ -10,7 +10,7 @@ import pytest
 from quiesce import FolderStore
 from quiesce.cli import main
 from quiesce.storage.format import manifest
-from quiesce.storage.format.keys import normalized
+from quiesce.storage.format.manifest import normalized
 from tests.crashes.whole import told
 from tests.folders import root_with
 

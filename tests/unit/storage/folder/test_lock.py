@@ -19,7 +19,7 @@ from typing import Any
 import pytest
 
 from quiesce.storage.disk import durable
-from quiesce.storage.folder.lock import described
+from quiesce.storage.folder.root import described
 from quiesce.storage.folder.store import FolderStore
 
 REPO = Path(__file__).parents[4]

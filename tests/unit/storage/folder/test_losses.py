@@ -12,7 +12,7 @@ import pytest
 from quiesce.fsm.ports.outcome import SnapshotRejected
 from quiesce.fsm.ports.store import Publication
 from quiesce.storage.disk import durable, tree
-from quiesce.storage.folder import publish
+from quiesce.storage.folder import draft as publish
 from quiesce.storage.folder.store import FolderStore
 from quiesce.storage.format import manifest
 from tests.folders import (

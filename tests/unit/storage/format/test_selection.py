@@ -6,7 +6,7 @@ import pytest
 
 from quiesce.fsm.ports.outcome import SnapshotRejected
 from quiesce.storage.format.lineage import Record, eligible
-from quiesce.storage.format.selection import first_whole, surplus
+from quiesce.storage.format.lineage import first_whole, surplus
 
 
 def ids(*places: tuple[int, int]) -> list[str]:

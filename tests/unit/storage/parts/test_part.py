@@ -14,7 +14,7 @@ from attrs import evolve
 
 from quiesce.fsm.ports.outcome import SnapshotRejected
 from quiesce.storage.format import names
-from quiesce.storage.parts import new_file
+from quiesce.storage.parts import part as part_module
 from quiesce.storage.parts import part as part_module
 from quiesce.storage.parts.part import PartFolder, SavedFolder
 
@@ -219,7 +219,7 @@ def test_a_part_is_not_finished_after_an_fsync_that_failed_meanwhile(
 ) -> None:
     """F1.4: its files are closed while others are written, and opened again at the end."""
     monkeypatch.setattr(part_module, "MAX_OPEN", 2)
-    monkeypatch.setattr(new_file, "BUFFER_BYTES", 1)
+    monkeypatch.setattr(part_module, "BUFFER_BYTES", 1)
     with pytest.raises(OSError, match="given up"), PartFolder(root, DRAFT, PART) as part:
         part.document("a", 1)
         part.document("b", 1)

@@ -11,9 +11,10 @@ from pathlib import Path
 import httpx
 import pytest
 
-from quiesce.participants.gym.client import connections, http1
+from quiesce.participants.gym.client import connections
+from quiesce.participants.gym.client import connections
 from quiesce.participants.gym.client.connections import Connections
-from quiesce.participants.gym.client.http1 import Http1Connection
+from quiesce.participants.gym.client.connections import Http1Connection
 from tests.gym_support import run, until
 from tests.waiting import hung_up
 
@@ -62,9 +63,9 @@ async def at_once(http: httpx.AsyncClient, url: str, server: Server, count: int)
 
 def test_a_request_does_not_look_at_other_connections(monkeypatch: pytest.MonkeyPatch) -> None:
     looks = list[object]()
-    real = http1._Protocol.is_reusable
+    real = connections._Protocol.is_reusable
 
-    def seen(self: http1._Protocol) -> bool:
+    def seen(self: connections._Protocol) -> bool:
         looks.append(self)
         return real(self)
 
@@ -76,7 +77,7 @@ def test_a_request_does_not_look_at_other_connections(monkeypatch: pytest.Monkey
             assert len(server.writers) == count
             return len(looks)
 
-    monkeypatch.setattr(http1._Protocol, "is_reusable", seen)
+    monkeypatch.setattr(connections._Protocol, "is_reusable", seen)
     assert run(lambda: looks_beside(20)) == run(lambda: looks_beside(1)) == 1
 
 

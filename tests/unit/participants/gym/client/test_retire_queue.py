@@ -12,7 +12,7 @@ import pytest
 from quiesce.fsm.ports.outcome import Refused
 from quiesce.participants.gym.client import retire_queue
 from quiesce.participants.gym.client.client import GymClient, GymServer
-from quiesce.participants.gym.client.presence import Presence
+from quiesce.participants.gym.client.health import Presence
 from quiesce.participants.gym.protocol import placement, wire
 from quiesce.participants.testing.virtual_time import VirtualTimeLoop
 from tests.cluster import Cluster, replicas

@@ -14,7 +14,7 @@ from quiesce.participants.gym.protocol.deltas import (
     completed,
     with_lists,
 )
-from quiesce.participants.gym.protocol.tracked import TrackedDict
+from quiesce.participants.gym.protocol.deltas import TrackedDict
 
 LISTS = st.dictionaries(st.sampled_from("abcde"), st.integers(0, 3))
 

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from quiesce.batch.task_files import json_scanner
+from quiesce.batch.task_files import json_reader
 
 A, B = {"id": 1, "task": "a: b"}, {"id": 2, "task": "é", "meta": {"tags": [{"x": None}]}}
 LINES = f"{json.dumps(A)}\n{json.dumps(B)}\n"
@@ -183,7 +183,7 @@ VALUES = st.recursive(
 @settings(suppress_health_check=list(HealthCheck), deadline=None, max_examples=50)
 @given(values=st.lists(VALUES, min_size=1), block=st.integers(1, 50), escape=st.booleans())
 def test_block_boundaries_do_not_change_values(files, monkeypatch, values, block, escape) -> None:
-    monkeypatch.setattr(json_scanner, "_BLOCK_SIZE", block)
+    monkeypatch.setattr(json_reader, "_BLOCK_SIZE", block)
     tasks = [{"v": value} for value in values]
     assert files.read("t.json", json.dumps(tasks, ensure_ascii=escape, indent=1)) == tasks
     lines = "".join(json.dumps(task, ensure_ascii=escape) + "\n" for task in [A, *tasks])

@@ -12,7 +12,7 @@ import pytest
 
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.protocol.reply import Reply
-from quiesce.participants.gym.servers.agent.streams import response_of
+from quiesce.participants.gym.servers.agent.calls import response_of
 from tests.gym_world import World, code, drain, fence, lines, prepare, release, until
 from tests.streaming import (
     DONE,

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from quiesce.participants.gym.protocol.growing import GrowingList
+from quiesce.participants.replay.deltas import GrowingList
 from quiesce.participants.gym.servers.hold import chunked_records
 from quiesce.participants.gym.servers.hold.chunked_records import (
     GrowingRecords,

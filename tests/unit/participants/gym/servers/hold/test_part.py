@@ -10,7 +10,7 @@ import pytest
 from attrs import evolve
 
 from quiesce.participants.gym.protocol import wire
-from quiesce.participants.gym.protocol.tracked import TrackedDict
+from quiesce.participants.gym.protocol.deltas import TrackedDict
 from quiesce.participants.gym.servers.hold.part import own_line
 from quiesce.participants.gym.servers.policy import ledger as ledgers
 from quiesce.participants.gym.servers.policy.ledger import Call, Ledger

@@ -15,7 +15,7 @@ from quiesce.fsm.ports.outcome import Refused
 from quiesce.participants.gym.client.actor import NemoGymActor
 from quiesce.participants.gym.client.client import GymServer
 from quiesce.participants.gym.protocol import offload, wire
-from quiesce.participants.gym.protocol.tracked import TrackedDict
+from quiesce.participants.gym.protocol.deltas import TrackedDict
 from quiesce.participants.gym.servers.hold import writing
 from quiesce.participants.gym.servers.hold.part import Export, Keyed
 from quiesce.participants.gym.servers.hold.writing import Writer

@@ -6,7 +6,7 @@ import re
 
 import pytest
 
-from quiesce.participants.gym.servers.nemo.known import KNOWN
+from quiesce.participants.gym.servers.nemo.inventory import KNOWN
 from tests.nemo_gym.survey_page import PAGES, reason
 
 SITE = "/home/somebody/.venv/lib/python3.12/site-packages/"

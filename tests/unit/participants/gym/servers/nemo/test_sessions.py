@@ -17,9 +17,9 @@ import pytest
 
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.servers.nemo import checkpointed, sessions_of
-from quiesce.participants.gym.servers.nemo.places import Places
+from quiesce.participants.gym.servers.nemo.inventory import Places
 from quiesce.participants.gym.servers.nemo.sessions import Dictionaries, report_sessions
-from quiesce.participants.gym.servers.nemo.settings import Settings
+from quiesce.participants.gym.servers.nemo.wrapping import Settings
 from quiesce.participants.gym.servers.nemo.wrapping import resource_server
 
 HELPERS = """

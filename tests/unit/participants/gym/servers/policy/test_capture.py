@@ -13,10 +13,10 @@ from quiesce.participants.data_plane.packed import unpack_row
 from quiesce.participants.data_plane.plane import check_row
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.servers.http import sse
-from quiesce.participants.gym.servers.policy.asking import ModelRequest, asked_for
+from quiesce.participants.gym.servers.policy.request_rewrite import ModelRequest, asked_for
 from quiesce.participants.gym.servers.policy.capture import is_captured, row_of
 from quiesce.participants.gym.servers.policy.formats import format_of
-from quiesce.participants.gym.servers.policy.labels import CallVersions
+from quiesce.participants.gym.servers.policy.capture import CallVersions
 from quiesce.participants.gym.servers.policy.loop_request import read_request
 from quiesce.participants.gym.servers.policy.prompt_ids import PromptParser
 from quiesce.participants.gym.servers.policy.server import PolicyServer

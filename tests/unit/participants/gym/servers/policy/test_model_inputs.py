@@ -7,7 +7,7 @@ import pytest
 
 from quiesce.controller import trajectories
 from quiesce.participants.gym.servers.http.sse import event_of
-from quiesce.participants.gym.servers.policy.model_inputs import images_in
+from quiesce.participants.gym.servers.policy.loop_request import images_in
 from tests.streaming import DONE, chunk
 from tests.unit.participants.controller.test_trajectory import assembled
 from tests.unit.participants.gym.servers.policy.test_transparent import STREAMED, Job, after, stream

@@ -15,11 +15,11 @@ from hypothesis import strategies as st
 from quiesce.participants.data_plane.packed import SharedPrefix, unpack_row
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.protocol.loose_json import json_of
-from quiesce.participants.gym.servers.http import id_arrays
+from quiesce.participants.gym.servers.http import reply_cache
 from quiesce.participants.gym.servers.policy import prompt_ids
 from quiesce.participants.gym.servers.policy.formats.fields import text_length
 from quiesce.participants.gym.servers.policy.loop_request import read_request
-from quiesce.participants.gym.servers.policy.model_inputs import image_id, images_in
+from quiesce.participants.gym.servers.policy.loop_request import image_id, images_in
 from quiesce.participants.gym.servers.policy.prompt_ids import IN_REPLY, PromptParser
 from quiesce.participants.gym.servers.policy.server import PolicyServer
 from quiesce.participants.testing.in_process import InProcess
@@ -77,7 +77,7 @@ def conversations(draw: st.DrawFn) -> list[bytes]:
 def test_any_text_is_read_and_written_as_json_does(texts):
     parser = PromptParser()
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(id_arrays, "PROBE_EVERY_BYTES", 5)
+        patch.setattr(reply_cache, "PROBE_EVERY_BYTES", 5)
         for text in texts:
             value = parser.shorten(text, IN_REPLY).parse()
             assert json.dumps(value, default=list) == by_the_standard_library(text)

@@ -15,7 +15,7 @@ from starlette.responses import Response
 from quiesce.participants.data_plane.memory import MemoryDataPlane
 from quiesce.participants.data_plane.packed import SharedPrefix, unpack_row
 from quiesce.participants.data_plane.plane import CAPTURE
-from quiesce.participants.gym.servers.policy import row_codec
+from quiesce.participants.gym.servers.policy import sink
 from quiesce.participants.gym.servers.policy.sink import PATH, HttpSink, receiver, receiving
 from tests.gym_world import Rows
 
@@ -170,7 +170,7 @@ async def test_a_receiver_that_needs_whole_rows_costs_one_extra_request(only_jso
     assert len(network.sizes) == 3
 
 
-ENCODED = row_codec.encode("k", ROW, None)
+ENCODED = sink.encode("k", ROW, None)
 
 
 @pytest.mark.parametrize(
@@ -181,13 +181,13 @@ ENCODED = row_codec.encode("k", ROW, None)
         ENCODED + b"\0",
         ENCODED.replace(b'"d"', b'"u"', 1),
         ENCODED.replace(b"[2]", b"{}", 1),
-        row_codec.encode("k", {"logprobs": array("d", [float("nan")])}, None),
+        sink.encode("k", {"logprobs": array("d", [float("nan")])}, None),
     ],
     ids=["empty", "cut", "longer", "unknown type", "no column", "not finite"],
 )
 async def test_a_damaged_binary_row_is_refused(body: bytes) -> None:
     plane = MemoryDataPlane()
-    headers = {"authorization": f"Bearer {TOKEN}", "content-type": row_codec.CONTENT_TYPE}
+    headers = {"authorization": f"Bearer {TOKEN}", "content-type": sink.CONTENT_TYPE}
     async with httpx.AsyncClient(transport=served(plane), base_url="http://t") as http:
         assert (await http.post(PATH, content=body, headers=headers)).status_code == 400
     assert await plane.keys(CAPTURE) == {}

@@ -15,7 +15,8 @@ from hypothesis import strategies as st
 from quiesce.participants.gym.client.connections import NEW_CONNECTION
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.servers.http.sse import event_of
-from quiesce.participants.gym.servers.policy import field_rejections, reading
+from quiesce.participants.gym.servers.policy import response_parser
+from quiesce.participants.gym.servers.policy import upstream
 from quiesce.participants.gym.servers.policy.formats import FORMATS
 from quiesce.participants.gym.servers.policy.upstream import TRIES
 from quiesce.participants.testing.virtual_time import run
@@ -185,7 +186,7 @@ async def test_a_stream_arrives_byte_for_byte_however_it_is_spelled(tmp_path, sp
 
 @pytest.mark.parametrize("then", [LOST, asyncio.Event()], ids=["cut", "left open"])
 async def test_a_reply_is_whole_with_its_last_event(tmp_path, monkeypatch, then):
-    monkeypatch.setattr(reading, "LINGER_S", 0.0)
+    monkeypatch.setattr(response_parser, "LINGER_S", 0.0)
     job = Job(tmp_path, after(stream(chunk("a", 1), DONE, then)))
     [heard] = await job.hears(STREAMED)
     assert (heard.content, job.column()) == (stripped("a") + DONE, [[1]])
@@ -255,7 +256,7 @@ REFUSALS = {
 @pytest.mark.parametrize("refusal", REFUSALS.values(), ids=REFUSALS)
 async def test_no_loop_hears_a_refusal_of_our_fields(tmp_path, refusal):
     job = Job(tmp_path, lambda asked: generation(asked) if asked == STREAMED else refusal())
-    heard = await job.hears(*[STREAMED] * (field_rejections.IN_A_ROW + 1))
+    heard = await job.hears(*[STREAMED] * (upstream.IN_A_ROW + 1))
     assert {reply.content for reply in heard} == {stripped("hi") + DONE}
     assert [json.loads(sent.content) for sent in job.requests[-2:]] == [STREAMED] * 2, "learned"
 
@@ -298,7 +299,7 @@ async def test_a_server_that_has_learned_our_fields_is_asked_for_them_again(tmp_
     def model(asked):
         return REFUSALS["400"]() if asked != PLAIN and not job.column() else generation(asked)
 
-    monkeypatch.setattr(field_rejections, "RECHECK_CALLS", 3)
+    monkeypatch.setattr(upstream, "RECHECK_CALLS", 3)
     job = Job(tmp_path, model)
     await job.hears(*[PLAIN] * 4)
     assert job.column() == [[], [], [7], [7]]

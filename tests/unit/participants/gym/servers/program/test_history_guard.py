@@ -2,7 +2,7 @@
 
 import pytest
 
-from quiesce.participants.gym.servers.program import turn_files
+from quiesce.participants.gym.servers.program import saved
 from quiesce.sandbox import SandboxError
 from tests.program_world import DictSandbox, SplittingSandbox, World, saved_at, starts_over
 
@@ -180,7 +180,7 @@ async def test_digits_count_as_a_difference_if_a_turns_files_cannot_be_put_back(
 
 
 async def test_earlier_files_are_dropped_when_they_grow_too_large(root, monkeypatch, caplog):
-    monkeypatch.setattr(turn_files, "MAX_BYTES", 50)
+    monkeypatch.setattr(saved, "MAX_BYTES", 50)
     async with World(root, SplittingSandbox(agent(summarizes, at=0))) as world:
         await world.stop_at(4)
         point = world.live().saved.point

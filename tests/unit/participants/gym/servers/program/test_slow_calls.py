@@ -11,7 +11,8 @@ from quiesce.fsm.ports.pause_block import enclosing_pause
 from quiesce.participants.gym.protocol.weights import pause_id
 from quiesce.participants.gym.servers.http import sse
 from quiesce.participants.gym.servers.policy.formats import format_of
-from quiesce.participants.gym.servers.program import keep_alive, lost_calls
+from quiesce.participants.gym.servers.program import gateway
+from quiesce.participants.gym.servers.program import saver
 from tests.program_world import TOOLS, DictSandbox, World, until
 
 CHAT = "/v1/chat/completions"
@@ -20,7 +21,7 @@ PROMPT = [{"role": "user", "content": "fix it"}]
 
 @pytest.fixture
 def quick(monkeypatch):
-    monkeypatch.setattr(keep_alive, "INTERVAL_S", 0.002)
+    monkeypatch.setattr(gateway, "INTERVAL_S", 0.002)
 
 
 async def read_slowly(box, path, body, release, headers=None):
@@ -76,14 +77,14 @@ async def test_a_call_that_waits_for_a_pause_gets_keep_alives(root, quick):
 @pytest.mark.parametrize(
     ("headers", "start_s"),
     [
-        ({}, keep_alive.INTERVAL_S),
+        ({}, gateway.INTERVAL_S),
         ({"x-stainless-timeout": "60"}, 30),
-        ({"x-stainless-read-timeout": "600.0"}, keep_alive.LATEST_START_S),
-        ({"x-stainless-read-timeout": "None"}, keep_alive.INTERVAL_S),
+        ({"x-stainless-read-timeout": "600.0"}, gateway.LATEST_START_S),
+        ({"x-stainless-read-timeout": "None"}, gateway.INTERVAL_S),
     ],
 )
 def test_the_status_waits_as_long_as_the_client_says_that_it_can(headers, start_s):
-    assert keep_alive._start_s(headers) == start_s
+    assert gateway._start_s(headers) == start_s
 
 
 @pytest.mark.parametrize("retries", [True, False])
@@ -99,7 +100,7 @@ async def test_a_late_error_breaks_the_response_and_answers_its_retry(
         body = {"messages": PROMPT, "stream": True}
         with pytest.raises(httpx.RemoteProtocolError):
             await read_slowly(box, CHAT, body, release)
-        monkeypatch.setattr(keep_alive, "INTERVAL_S", 600)
+        monkeypatch.setattr(gateway, "INTERVAL_S", 600)
         asked = len(world.model.asked)
         if retries:
             response = await box.http.post(CHAT, json=body)
@@ -170,7 +171,7 @@ async def test_a_hang_up_is_an_outage_unless_the_call_was_plainly_not_needed(roo
 async def test_a_program_that_times_out_and_continues_gets_no_reward_and_no_save_point(
     root, monkeypatch
 ):
-    monkeypatch.setattr(lost_calls, "DELIBERATE_S", 0.0)
+    monkeypatch.setattr(saver, "DELIBERATE_S", 0.0)
     reply, world = await played(root, does_something_else)
     assert (reply.end, world.server.counts["save_points"]) == ("model_server", 2)
 

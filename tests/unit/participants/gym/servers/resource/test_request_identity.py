@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from quiesce.participants.gym.protocol.wire import RunId
-from quiesce.participants.gym.servers.resource.request_identity import ToolRequest, named_apart
+from quiesce.participants.gym.servers.resource.calls import ToolRequest, named_apart
 from quiesce.participants.gym.servers.resource.request_log import RequestLog
 from quiesce.participants.gym.servers.resource.sessions import Session
 

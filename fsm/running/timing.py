@@ -1,0 +1,142 @@
+"""Decides how often to save, and how long each step of a save with a deadline may take."""
+
+from __future__ import annotations
+
+
+
+
+import asyncio
+
+from attrs import field, frozen
+
+from quiesce.fsm.tables.save import RULES
+
+
+
+from collections import deque
+
+from quiesce.fsm.ports.config import EngineConfig
+from quiesce.fsm.ports.outcome import Saved, SaveOutcome, Skipped
+
+# --------------------------------------------------------------------------------------------------
+# Divides the time of a save with a deadline among its steps (S14).
+
+
+MAX_ANSWER_S = 5.0
+RELEASE_S = 1.0  # a release gets this much even after the deadline (S6)
+MADE_WAY = "save_before() needed the time"
+
+
+def now_s() -> float:
+    """Return the running event loop's time in seconds."""
+    return asyncio.get_running_loop().time()
+
+
+@frozen
+class Budget:
+    """The time available to a save with a deadline: `total_s` seconds from `begun_s`.
+
+    Attributes:
+        write_s: How long writing took recently, if known.
+    """
+
+    total_s: float
+    write_s: float | None = None
+    begun_s: float = field(factory=now_s)
+
+    @property
+    def end_s(self) -> float:
+        """The save's deadline, on the event loop's clock."""
+        return self.begun_s + self.total_s
+
+    @property
+    def last_s(self) -> float:
+        """The time by which everything except the release must be done."""
+        return self.end_s - min(RELEASE_S, self.total_s / 20)
+
+    @property
+    def answer_s(self) -> float:
+        """How long a server may take to respond to a short message before it counts as silent."""
+        return min(MAX_ANSWER_S, self.total_s / 10)
+
+    @property
+    def reserve_s(self) -> float:
+        """The time reserved for writing. A straggler costs one rollout, but a late write all."""
+        return self.total_s / 2 if self.write_s is None else max(self.total_s / 4, 2 * self.write_s)
+
+    def share_s(self) -> float:
+        """Return the limit for one wait that others will follow: half of the remaining time."""
+        return max(RELEASE_S, self.end_s - now_s()) / 2
+
+    def deadline_s(self, step: str) -> float:
+        """Return the time at which the step is late."""
+        return max(self.end_s, now_s() + RELEASE_S) if step in RULES.releasing else self.last_s
+
+    def target_s(self, step: str) -> float:
+        """Return the deadline that the step's hooks see. Overrunning it a little does not abort.
+
+        Servers give up on stragglers at the target of `prepare`, so that of `drain` must be later.
+        """
+        left_s = max(0.0, self.last_s - now_s())
+        patience_s = max(left_s - self.reserve_s, left_s / 10)
+        shares_s = {
+            "pause": left_s / 10,
+            "prepare": patience_s,
+            "drain": patience_s + min(patience_s, (left_s - patience_s) / 4),
+        }
+        return now_s() + shares_s[step] if step in shares_s else self.deadline_s(step)
+
+
+# --------------------------------------------------------------------------------------------------
+# The automatic interval: save as often as the rollouts can afford (S18).
+
+
+MIN_INTERVAL_S = 1.0
+CREDIT_S = 60.0  # the longest stretch of cheap saves that pays for a later, expensive one
+GROWTH = 8.0  # relative to the longest recent interval
+
+
+class AutoInterval:
+    """Chooses the time from the end of one periodic save to the start of the next.
+
+    It is a token bucket. A save that costs a rollout 20 ms, at a share of 1%, is paid for after 2
+    seconds.
+
+    Attributes:
+        interval_s: The time to wait before the next save.
+    """
+
+    def __init__(self, config: EngineConfig, now_s: float) -> None:
+        self._share, self._max_s = config.max_lost_share, config.max_backoff_s
+        self.interval_s = min(MIN_INTERVAL_S, self._max_s)
+        self._paid_at_s = now_s
+        self._recent = deque([(now_s, self.interval_s)])  # when each interval began, and its length
+
+    def update(self, outcome: SaveOutcome, now_s: float) -> None:
+        """Choose the next interval, after a save that has just ended."""
+        # A slow store costs released rollouts nothing, but it still needs idle time between saves.
+        took_s = 0.0 if isinstance(outcome, Skipped) else sum(outcome.phases.values())
+        owed_s = max(self._paid_at_s - now_s, -CREDIT_S) + lost_s(outcome) / self._share
+        # It shrinks slowly, because the next save may meet the same slow tool.
+        wanted_s = max(MIN_INTERVAL_S, owed_s, took_s, self.interval_s / 2)
+        self.interval_s = min(wanted_s, self._max_s, GROWTH * self._longest_recent_s(now_s))
+        self._paid_at_s = now_s + min(owed_s, self.interval_s)  # what the limits cut off is waived
+        self._recent.append((now_s, self.interval_s))
+
+    def _longest_recent_s(self, now_s: float) -> float:
+        """Forget intervals older than twice `max_backoff_s`, and return the longest left."""
+        while len(self._recent) > 1 and self._recent[0][0] < now_s - 2 * self._max_s:
+            self._recent.popleft()
+        return max(interval_s for _, interval_s in self._recent)
+
+
+def lost_s(outcome: SaveOutcome) -> float:
+    """Return how much time a save has cost the average rollout."""
+    if isinstance(outcome, Skipped) or not outcome.pause_s:
+        return 0.0
+    if not isinstance(outcome, Saved):
+        return outcome.pause_s
+    # The precopy competes with rollouts for their event loops. That is taken to delay as large a
+    # part of them as the pause did: nearly none if model calls are long, and all if they are short.
+    busy_s = outcome.pause_s + outcome.phases.get("precopy", 0.0)
+    return busy_s * outcome.waited_s / outcome.pause_s

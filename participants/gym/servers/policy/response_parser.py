@@ -1,0 +1,253 @@
+"""Reads a model server's response, and splits it into the loop's reply and the data to capture."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections.abc import AsyncIterator, Callable, Sequence
+from functools import partial
+from typing import Any
+
+import httpx
+from attrs import evolve, frozen
+
+from quiesce.fsm.ports.outcome import Refused
+from quiesce.participants.gym.protocol import wire
+from quiesce.participants.gym.protocol.loose_json import json_of, mapping
+from quiesce.participants.gym.protocol.ends import caused_by_request
+from quiesce.participants.gym.protocol.offload import LONG_BYTES, offload_if
+from quiesce.participants.gym.protocol.reply import Reply
+from quiesce.participants.gym.servers.http import sse
+from quiesce.participants.gym.servers.policy.request_rewrite import ModelRequest, beside, decodable
+from quiesce.participants.gym.servers.policy.formats import UNKNOWN
+from quiesce.participants.gym.servers.policy.formats.reply_format import ABORT, ERROR, ReplyFormat
+from quiesce.participants.gym.servers.policy.prompt_ids import IN_REPLY, Shortened
+from quiesce.participants.gym.servers.policy.reply_stream import ReplyStream
+
+ABORTED = "the model server aborted the generation"
+LINGER_S = 2.0  # how long to wait for a stream to close after its last event
+
+
+@frozen
+class ModelReply:
+    """A model server's response.
+
+    Attributes:
+        reply: The response for the agent loop, without the extra data for capture.
+        data: The complete parsed response. A stream is folded into a single reply.
+        error: The server's error text, if it reported an error with any status.
+        unfinished: Whether the server closed the stream before the generation ended.
+        events: The data of each event, or None if the reply was not streamed.
+        is_long: Whether it is long enough, even without its prompt ids, to process in a thread.
+    """
+
+    reply: Reply
+    format: ReplyFormat
+    data: Any = None
+    error: str | None = None
+    unfinished: bool = False
+    events: Sequence[Any] | None = None
+    is_long: bool = False
+
+    @property
+    def succeeded(self) -> bool:
+        return self.error is None and httpx.codes.is_success(self.reply.status)
+
+    @property
+    def finish_reasons(self) -> list[str]:
+        return self.format.finish_reasons(self.data)
+
+    def check_finished(self) -> None:
+        """Raise Refused for a generation that was cut short, and would look finished (W53)."""
+        if not self.succeeded:
+            return
+        if ABORT in (reasons := self.finish_reasons):
+            raise Refused(wire.GENERATION_ABORTED, ABORTED)
+        if ERROR in reasons:
+            raise _failed("ended the generation with an error")
+        if self.unfinished and (reasons or not self.events):
+            raise _failed("closed the stream before the generation ended")
+        if self._is_empty():
+            raise _failed("sent a reply without a generation")
+
+    def _is_empty(self) -> bool:
+        """Return whether the reply clearly contains no generation.
+
+        The check is lenient, because APIs that quiesce cannot read also use paths like /generate.
+        """
+        encoded = "content-encoding" in dict(self.reply.headers)
+        if self.format is UNKNOWN or self.unfinished or encoded:
+            return False
+        if self.data is None:  # such as a proxy's HTML page, or truncated JSON
+            return not self.reply.body.rstrip().endswith((b"}", b"]"))
+        return not mapping(self.data).get("choices", True)
+
+    def for_the_caller(self) -> Reply:
+        """Return the reply, with a header if it hides a server's error behind a good status."""
+        status = self.reply.status
+        if self.error is None or not self.reply.good or caused_by_request(status, self.error):
+            return self.reply
+        return evolve(self.reply, headers=(*self.reply.headers, (wire.MODEL_ERROR, "yes")))
+
+
+def _failed(what: str) -> Refused:
+    """Return the error for a failed generation. `what` says what the model server did."""
+    return Refused(wire.GENERATION_FAILED, f"the model server {what}")
+
+
+async def read(
+    response: httpx.Response, head: Reply, asked: ModelRequest, stream: ReplyStream
+) -> ModelReply:
+    """Read a response to its end. Raises httpx.RequestError if it does not arrive.
+
+    Args:
+        head: The status and headers to give to the agent loop.
+        stream: Receives each event as it arrives, until the last event or an error, which are
+            withheld.
+    """
+    readable = "content-encoding" not in dict(head.headers)
+    if not (response.is_success and readable and sse.is_stream(response.headers)):
+        reply = evolve(head, body=await response.aread())
+        if not reply.good:
+            return ModelReply(reply, asked.format, error=reply.body.decode(errors="replace"))
+        if sse.looks_like_a_stream(reply.body):
+            events = _Events(asked, lambda _: None)
+            return await offload_if(len(reply.body) > LONG_BYTES, partial(events.of_whole, reply))
+        text = asked.parser.shorten(decodable(reply.body), IN_REPLY)
+        return await offload_if(len(text.text) > LONG_BYTES, partial(_whole, reply, text, asked))
+    events = _Events(asked, partial(stream.add, head))
+    lost = await _follow(response, events)
+    answer = await offload_if(events.is_long, partial(events.answer, head))
+    if lost is not None and not events.ended:
+        raise lost
+    # Without either header, the end of the body and a lost connection look the same.
+    if answer.unfinished and not {"content-length", "transfer-encoding"} & set(response.headers):
+        raise httpx.RemoteProtocolError("the stream ended half-way")
+    return answer
+
+
+def is_aborted(known: ReplyFormat, body: bytes) -> bool:
+    """Return whether a reply body in the format `known` reports an aborted generation."""
+    return ABORT in known.finish_reasons(json_of(decodable(body)))
+
+
+async def unless_aborted(known: ReplyFormat, pieces: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
+    """Pass a stream on, but end it with an error if its generation was aborted."""
+    cutter, said = sse.EventSplitter(), list[Any]()
+    async for piece in pieces:
+        for event in cutter.feed(piece):
+            said.append(sse.data_of(decodable(event)))
+            if known.is_last(said[-1]) and _was_aborted(known, said):
+                error = {"code": wire.GENERATION_ABORTED, "message": ABORTED}
+                yield sse.event_of({"type": "error", "error": error})
+                return
+            yield event
+    yield cutter.rest()
+
+
+def _was_aborted(known: ReplyFormat, events: Sequence[Any]) -> bool:
+    """Return whether these events in the format `known` report an aborted generation."""
+    return ABORT in known.finish_reasons(beside(partial(known.fold, events)))
+
+
+def _whole(reply: Reply, text: Shortened, asked: ModelRequest) -> ModelReply:
+    """Parse a non-streamed reply, and strip the token fields that the loop did not request."""
+    data = text.parse()
+    error = _words_of(data) if asked.format.has_failed(data) else None
+    reply = evolve(reply, body=asked.stripped(reply.body, data))
+    return ModelReply(reply, asked.format, data, error, is_long=len(text.text) > LONG_BYTES)
+
+
+async def _follow(response: httpx.Response, events: _Events) -> httpx.TransportError | None:
+    """Feed the stream to `events`, and return the error if the connection was lost."""
+    cutter, lost = sse.EventSplitter(), None
+    try:
+        async with asyncio.timeout(None) as linger:
+            async for piece in response.aiter_bytes():
+                count = len(events.said)
+                for event in cutter.feed(piece):
+                    events.take(event)
+                if events.ended and len(events.said) > count:
+                    linger.reschedule(asyncio.get_running_loop().time() + LINGER_S)
+    except httpx.TransportError as error:
+        lost = error
+    except TimeoutError:
+        pass
+    events.take(cutter.rest())  # the standard drops an unterminated event; many clients do not
+    return lost
+
+
+class _Events:
+    """Collects the events of one stream.
+
+    Args:
+        hand_on: Receives each event before the end. The rest wait until the call is recorded.
+
+    Attributes:
+        said: The parsed data of each event.
+        ended: Whether a client would know by now that the reply is complete, or has failed.
+    """
+
+    def __init__(self, asked: ModelRequest, hand_on: Callable[[bytes], None]) -> None:
+        self._asked, self._hand_on = asked, hand_on
+        self._parsed_bytes = 0
+        self._for_the_loop: list[bytes] = []
+        self._error: str | None = None
+        self.said: list[Any] = []
+        self.ended = False
+
+    @property
+    def is_long(self) -> bool:
+        """Whether the stream is large enough to be processed in a thread."""
+        return self._parsed_bytes > LONG_BYTES
+
+    def of_whole(self, reply: Reply) -> ModelReply:
+        """Read a stream that has arrived in one piece."""
+        for event in sse.cut(reply.body):
+            self.take(event)
+        return self.answer(reply)
+
+    def take(self, event: bytes) -> None:
+        """Record one event, and forward it without capture data unless the stream has ended."""
+        text = sse.text_of(event)
+        data = sse.data_in(decodable(text), self._parse)
+        if isinstance(data, str) and b"\n" in text:  # events without empty lines between them
+            for line in event.splitlines(keepends=True):
+                self.take(line)
+            return
+        if self._asked.format.has_failed(data):
+            self._error = _words_of(data)
+        elif sse.is_error(event):
+            self._error = event.decode(errors="replace")
+        if data is not None:
+            self.said.append(data)
+        self.ended = self.ended or self._error is not None or self._asked.format.is_last(data)
+        less = self._asked.stripped(text, data, next(iter(self.said), None))
+        if text and not less:
+            return
+        self._for_the_loop.append(event if less == text else sse.with_text(event, less))
+        if not self.ended:
+            self._hand_on(self._for_the_loop[-1])
+
+    def _parse(self, text: bytes) -> Any:
+        """Parse an event's JSON, reusing the prompt ids that were parsed before."""
+        shortened = self._asked.parser.shorten(text, IN_REPLY)
+        self._parsed_bytes += len(shortened.text)
+        return shortened.parse()
+
+    def answer(self, head: Reply) -> ModelReply:
+        """Merge the events so far into one reply, with the status and headers of `head`."""
+        known = self._asked.format
+        folded = beside(partial(known.fold, self.said))
+        finished = self.ended or known is UNKNOWN or all(known.finish_reasons(folded) or [""])
+        reply = evolve(head, body=b"".join(self._for_the_loop))
+        return ModelReply(reply, known, folded, self._error, not finished, self.said, self.is_long)
+
+
+def _words_of(failed: Any) -> str:
+    """Return only the error, since a failed response also echoes the added capture fields."""
+    inside = mapping(mapping(failed).get("response")) or mapping(failed)
+    error = inside.get("error")
+    if isinstance(error, str):  # TGI's `error_type` says whether the request was at fault
+        return json.dumps({"error": error, "error_type": inside.get("error_type")})
+    return json.dumps(error or failed, default=list)

@@ -1,0 +1,908 @@
+"""The tests of the conformance suite for participants."""
+
+from __future__ import annotations
+
+
+
+
+import asyncio
+from typing import Any, Literal
+
+import pytest
+
+from quiesce.fsm.ports.outcome import Aborted, Saved, SaveOutcome
+from quiesce.participants.testing.conformance import rules
+from quiesce.participants.testing.conformance.bench import Bench, Benches, lose, on_bench, refuse
+from quiesce.participants.testing.conformance.plugin import Plugin, skip_because
+from quiesce.storage.format import names
+
+
+
+import asyncio
+import contextlib
+from typing import Any
+
+from quiesce.fsm.ports.outcome import Aborted, Refused, Saved
+from quiesce.participants.testing.conformance import rules
+from quiesce.participants.testing.conformance.bench import Bench, Benches, on_bench
+from quiesce.participants.testing.conformance.plugin import Plugin, skip_because
+
+
+
+import asyncio
+import contextlib
+from typing import Any
+
+from quiesce.fsm.ports.outcome import Aborted, QuiesceError, Saved, SaveOutcome
+from quiesce.participants.testing.conformance import rules
+from quiesce.participants.testing.conformance.bench import Bench, Benches, lose, on_bench
+from quiesce.participants.testing.conformance.plugin import Plugin, skip_because
+
+
+
+from typing import Any
+
+import pytest
+
+from quiesce.fsm.ports.outcome import Aborted, Refused, Saved
+from quiesce.participants.testing.conformance import rules
+from quiesce.participants.testing.conformance.bench import Bench, Benches, lose, on_bench
+from quiesce.participants.testing.conformance.plugin import Plugin, skip_because
+
+
+
+import errno
+import hashlib
+import json
+import os
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+from unittest.mock import patch
+
+import pytest
+
+from quiesce.fsm.ports.outcome import Aborted, SnapshotRejected
+from quiesce.fsm.ports.participant import Attempt
+from quiesce.fsm.ports.store import PartWriter
+from quiesce.participants.testing.conformance import rules
+from quiesce.participants.testing.conformance.bench import Bench, Benches, on_bench, on_disk
+from quiesce.participants.testing.conformance.plugin import Plugin
+from quiesce.storage.folder.reader import opened, read_manifest, verify_snapshot
+
+
+
+from typing import Any, Literal
+
+import pytest
+
+from quiesce.fsm.ports.outcome import QuiesceError
+from quiesce.participants.testing.conformance import rules
+from quiesce.participants.testing.conformance.bench import Bench, Benches, lose, on_bench, refuse
+from quiesce.participants.testing.conformance.plugin import Plugin, skip_because
+
+
+
+import asyncio
+from typing import Any
+
+from quiesce.fsm.ports.outcome import QuiesceError
+from quiesce.participants.testing.conformance import rules
+from quiesce.participants.testing.conformance.bench import Bench, Benches, on_bench, refuse
+
+from quiesce.participants.testing.conformance.plugin import Plugin, skip_because
+
+# --------------------------------------------------------------------------------------------------
+# Tests names, every way in which a save ends, and repeated messages (specs/save.md).
+
+
+SAVE_STEPS = ("pause", "prepare", "drain", "commit", "cut")
+How = Literal["refused by another", "answer lost", "cancelled"]
+HOW: tuple[How, ...] = ("refused by another", "answer lost", "cancelled")
+
+
+class SaveRules(Plugin):
+    @on_bench
+    async def test_work_can_be_observed(self, benches: Benches) -> None:
+        bench = await benches.start()
+        before = await bench.observe()
+        await bench.work(1)
+        rules.VISIBLE.must(await bench.observe() != before, before)
+
+    @on_bench
+    async def test_name_and_version(self, benches: Benches) -> None:
+        participant = (await benches.start()).participant
+        version = participant.format_version
+        try:
+            good = len(names.check_parts(participant.name)) == 1
+        except (ValueError, TypeError):
+            good = False
+        rules.NAME.must(good and type(version) is int and version >= 1, (participant.name, version))
+
+    @on_bench
+    async def test_describe_is_stable(self, benches: Benches) -> None:
+        bench = await benches.start()
+        first = await bench.participant.describe()
+        await bench.work(1)
+        rules.DESCRIBE.must(await bench.participant.describe() == first, first)
+        bench = await benches.replace()
+        again = await bench.participant.describe()
+        rules.DESCRIBE.must(again == first, rules.differ(again, first))
+
+    @on_bench
+    async def test_a_save_changes_nothing(self, benches: Benches) -> None:
+        bench = await benches.start()
+        await bench.work(1)
+        before = await bench.observe()
+        await bench.saved()
+        await bench.must_show(rules.HARMLESS, before)
+        await bench.must_go_on(2)
+
+    @pytest.mark.parametrize("step", SAVE_STEPS)
+    @pytest.mark.parametrize("how", HOW)
+    @on_bench
+    async def test_abort_from_every_phase(self, benches: Benches, step: str, how: How) -> None:
+        bench = await benches.start()
+        if how != "refused by another" and not bench.relay.has(step):
+            pytest.skip(f"it has no hook {step!r}")
+        await bench.work(1)
+        before = await bench.observe()
+        outcome = await _failed(bench, step, how)
+        _check_outcome(outcome, how)
+        await bench.must_show(rules.UNCHANGED, before)
+        await bench.must_go_on(2)
+        await self._must_be_whole(benches, bench)
+
+    @on_bench
+    async def test_a_repeated_release_changes_nothing(self, benches: Benches) -> None:
+        bench = await benches.start()
+        await bench.work(1)
+        bench.relay.twice = {"resume"}
+        outcome = await bench.save()
+        released = isinstance(outcome, Saved) and not outcome.unreleased
+        rules.REPEATED_RELEASE.must(released, outcome)
+        await bench.work(2)
+        if "resume" not in bench.relay.seen:
+            pytest.skip("it is never told, so never released")
+        now = await bench.observe()
+        await _again(bench, "resume", rules.REPEATED_RELEASE)
+        await bench.must_show(rules.REPEATED_RELEASE, now)
+        await bench.must_go_on(3)
+
+    @on_bench
+    async def test_messages_may_arrive_twice(self, benches: Benches) -> None:
+        skip_because(self.no_fence)
+        bench = await benches.start()
+        await bench.work(1)
+        wanted = await bench.observe()
+        bench.relay.twice = {"pause", "prepare", "drain", "renew", "resume"}
+        outcome = await bench.save()
+        rules.REPEATED.must(not isinstance(outcome, Aborted), outcome)
+        await bench.must_show(rules.REPEATED, wanted)
+        bench = await benches.replace()
+        bench.relay.twice = {"fence", "restore", "reconcile", "renew", "resume"}
+        await bench.restored(rules.REPEATED)
+        await bench.must_show(rules.REPEATED, wanted)
+
+    async def _must_be_whole(self, benches: Benches, bench: Bench) -> None:
+        """Assert that the save after a failed one is complete and can be restored."""
+        wanted = await bench.observe()
+        await bench.saved()
+        left = [path.name for path in self.root.glob("tmp_*")]
+        rules.SWEPT.must(not left, left)
+        bench = await benches.replace()
+        await bench.restored()
+        await bench.must_show(rules.ROUND_TRIP, wanted)
+
+
+async def _failed(bench: Bench, step: str, how: How) -> SaveOutcome | None:
+    """Run a save that fails in `step`. Return its outcome, or None if it was cancelled."""
+    if how == "refused by another":
+        bench.witness.at[step] = refuse
+    elif how == "answer lost":
+        bench.relay.after[step] = lose
+    attempt = asyncio.create_task(bench.save())
+
+    async def cancel() -> None:
+        """Cancel the save on the event loop's next iteration."""
+        asyncio.get_running_loop().call_soon(attempt.cancel)
+
+    if how == "cancelled":
+        bench.relay.before[step] = cancel
+    await asyncio.wait({attempt})
+    bench.witness.at.clear()
+    bench.relay.after.clear()
+    bench.relay.before.clear()
+    return None if attempt.cancelled() else attempt.result()
+
+
+def _check_outcome(outcome: SaveOutcome | None, how: How) -> None:
+    """Assert that the save was cancelled, or aborted with every participant resumed."""
+    if how == "cancelled":
+        assert outcome is None, outcome
+        return
+    assert isinstance(outcome, Aborted), outcome
+    rules.CONFIRMED.must(outcome.unreleased == {}, outcome.unreleased)
+
+
+async def _again(bench: Bench, hook: str, rule: rules.Rule) -> Any:
+    """Deliver the last message of `hook` again. Any exception violates `rule`."""
+    try:
+        return await getattr(bench.participant, hook)(bench.relay.seen[hook])
+    except Exception as error:  # noqa: BLE001  any such error violates the rule
+        rule.must(False, repr(error))
+
+
+# --------------------------------------------------------------------------------------------------
+# Tests that the hold makes a snapshot describe a single instant (specs/save.md, S4).
+
+
+class HoldRules(Plugin):
+    @on_bench
+    async def test_held_from_prepare_to_resume(self, benches: Benches) -> None:
+        skip_because(self.no_hold)
+        bench, held = await benches.start(), dict[str, bool]()
+
+        async def look(when: str) -> None:
+            """Note under `when` whether the participant is paused."""
+            held[when] = await bench.is_held()
+
+        bench.relay.after[bench.relay.writes_in] = lambda: look("after it wrote its part")
+        bench.relay.before["resume"] = lambda: look("before its resume")
+        await bench.work(1)
+        await bench.saved()
+        rules.HELD.must(len(held) == 2 and all(held.values()), held)
+        rules.RELEASED.must(not await bench.is_held())
+
+    @on_bench
+    async def test_a_snapshot_is_of_one_instant(self, benches: Benches) -> None:
+        bench = await benches.start()
+        await bench.work(1)
+        seen: dict[str, Any] = {}
+        tasks: list[asyncio.Task[None]] = []
+
+        async def before() -> None:
+            """Start work just before the state is written, and note the state."""
+            tasks.append(await bench.work_under_hold(2))
+            seen["written"] = await bench.observe()
+
+        async def after() -> None:
+            """Start more work just after the state is written."""
+            tasks.append(await bench.work_under_hold(3))
+
+        async def released() -> None:
+            """Note the state just before the participant resumes."""
+            seen["released"] = await bench.observe()
+
+        bench.relay.before[bench.relay.writes_in] = before
+        bench.relay.after[bench.relay.writes_in] = after
+        bench.relay.before["resume"] = released
+        outcome = await bench.save()
+        await _must_end(bench, tasks)
+        if isinstance(outcome, Aborted):
+            return  # the participant noticed that its state had changed
+        rules.SAVES.must(isinstance(outcome, Saved), outcome)
+        if not self.no_hold:
+            got = seen.get("released", seen["written"])
+            rules.MOVED.must(got == seen["written"], rules.differ(got, seen["written"]))
+        bench = await benches.replace()
+        await bench.restored()
+        await bench.must_show(rules.INSTANT, seen["written"])
+
+    @on_bench
+    async def test_work_that_came_as_it_closed_is_in_the_snapshot(self, benches: Benches) -> None:
+        """Check that work that arrives as the hold begins is saved, or waits for the release.
+
+        A participant that copies its state before it is held misses some of that work.
+        """
+        skip_because(self.no_hold)
+        bench = await benches.start()
+        seen: dict[str, Any] = {}
+        tasks: list[asyncio.Task[None]] = []
+
+        async def closing() -> None:
+            """Start work just as the participant is asked to pause."""
+            tasks.append(asyncio.create_task(_work_on(bench)))
+
+        async def closed() -> None:
+            """Note the state just before it is written."""
+            seen["written"] = await bench.observe()
+
+        bench.relay.before["pause"] = bench.relay.before["prepare"] = closing
+        bench.relay.before[bench.relay.writes_in] = closed
+        outcome = await bench.save()
+        await _must_end(bench, tasks)
+        if not isinstance(outcome, Saved):
+            return  # the participant refuses to save while work is in flight
+        bench = await benches.replace()
+        await bench.restored()
+        await bench.must_show(rules.INSTANT, seen["written"])
+
+
+async def _work_on(bench: Bench) -> None:
+    """Change the participant's state five times, ignoring refusals."""
+    for number in range(1, 6):
+        with contextlib.suppress(Refused):
+            await bench.work(number)
+
+
+async def _must_end(bench: Bench, tasks: list[asyncio.Task[None]]) -> None:
+    """Assert that work that waited for the release finishes."""
+    for task in tasks:
+        _, waiting = await asyncio.wait({task}, timeout=bench.plugin.limit_s / 2)
+        for stuck in waiting:
+            stuck.cancel()
+        rules.WAITING.must(not waiting)
+        await task
+
+
+# --------------------------------------------------------------------------------------------------
+# Tests that an unrenewed hold expires, and voids its save or restore (specs/hold.md, H3).
+
+
+# Short enough to wait for on the real clock, long enough for a message to arrive in.
+SHORT: dict[str, Any] = {"lease_s": 0.4, "renew_every_s": 0.1}
+RENEWED: dict[str, Any] = {"lease_s": 1.0, "renew_every_s": 0.1}
+# Longer times, for when a busy machine makes the renewals late.
+RENEWED_LATE: dict[str, Any] = {"lease_s": 4.0, "renew_every_s": 0.4}
+
+
+class LeaseRules(Plugin):
+    @on_bench
+    async def test_a_hold_ends_with_its_lease(self, benches: Benches) -> None:
+        self._needs_lease()
+        bench = await benches.start(**SHORT)
+        await bench.work(1)
+        bench.relay.before["resume"] = lose
+        attempt = asyncio.create_task(bench.save())
+
+        async def die() -> None:
+            """Cancel the save, as if the trainer had died."""
+            attempt.cancel()
+
+        bench.relay.after["prepare"] = die
+        await asyncio.wait({attempt})
+        rules.LEASE.must(await bench.becomes_free())
+        await bench.must_go_on(2)
+
+    @on_bench
+    async def test_a_renewed_hold_stands(self, benches: Benches) -> None:
+        self._needs_lease()
+
+        async def outlasted(bench: Bench) -> SaveOutcome:
+            """Run a save that lasts longer than one lease, and return its outcome."""
+            held = []
+
+            async def outlast() -> None:
+                """Sleep for longer than one lease, and note whether it is still paused."""
+                await asyncio.sleep(1.5 * bench.engine.config.lease_s)
+                held.append(await bench.is_held())
+
+            bench.witness.at["drain"] = outlast
+            outcome = await bench.save()
+            rules.RENEWED.must(held == [True] or isinstance(outcome, Aborted), outcome)
+            return outcome
+
+        bench = await benches.start(**RENEWED)
+        await bench.work(1)
+        if isinstance(await outlasted(bench), Saved):
+            return
+        outcome = await outlasted(await benches.restart(**RENEWED_LATE))
+        rules.RENEWED.must(isinstance(outcome, Saved), outcome)
+
+    @on_bench
+    async def test_a_lapsed_hold_is_not_published(self, benches: Benches) -> None:
+        self._needs_lease()
+        bench, free = await benches.start(**SHORT), []
+        await bench.work(1)
+
+        async def wait() -> None:
+            """Wait until the unrenewed pause expires, then let renewals through again."""
+            free.append(await bench.becomes_free())
+            bench.relay.drop.clear()
+
+        bench.relay.drop = {"renew"}
+        bench.relay.after["prepare"] = wait
+        outcome = await bench.save()
+        rules.LEASE.must(free == [True])
+        rules.LAPSED.must(isinstance(outcome, Aborted), outcome)
+        await bench.must_go_on(2)
+
+    @on_bench
+    async def test_a_lapsed_restore_is_not_activated(self, benches: Benches) -> None:
+        self._needs_lease()
+        bench = await benches.start()
+        await bench.work(1)
+        await bench.saved()
+        bench = await benches.replace(**SHORT)
+        before, free = await bench.observe(), []
+
+        async def wait() -> None:
+            """Wait until the unrenewed pause expires, then let renewals through again."""
+            free.append(await bench.becomes_free())
+            bench.relay.drop.clear()
+
+        bench.relay.drop = {"renew"}
+        bench.relay.after["restore"] = wait
+        with contextlib.suppress(QuiesceError):
+            found = await bench.restore()
+            rules.LAPSED_RESTORE.must(False, found)
+        # On a busy machine, the lease may have expired before `restore` was called.
+        bench.relay.drop.clear()
+        rules.LEASE.must(free in ([], [True]) and await bench.becomes_free())
+        await bench.must_show(rules.LAPSED_RESTORE, before)
+        await bench.must_go_on(2)
+
+    def _needs_lease(self) -> None:
+        """Skip the test if the participant declares `no_hold` or `no_lease`."""
+        skip_because(self.no_hold)
+        skip_because(self.no_lease)
+
+
+# --------------------------------------------------------------------------------------------------
+# Tests the fencing of messages that arrive late or out of order (specs/hold.md, H1).
+
+
+class FenceRules(Plugin):
+    @pytest.mark.parametrize("hook", ["prepare", "drain", "renew"])
+    @on_bench
+    async def test_a_late_message_of_a_save_does_not_hold(
+        self, benches: Benches, hook: str
+    ) -> None:
+        self._needs_fence()
+        bench = await benches.start()
+        if not bench.relay.has(hook):
+            pytest.skip(f"it has no hook {hook!r}")
+        old = []
+        for number in (1, 2):
+            await bench.work(number)
+            await bench.saved()
+            old.append(bench.relay.seen["prepare"])
+        for attempt in old:
+            await _late(bench, hook, attempt)
+            rules.LATE.must(not await bench.is_held(), hook)
+        await bench.must_go_on(3)
+
+    @on_bench
+    async def test_a_late_fence_of_a_restore_does_not_hold(self, benches: Benches) -> None:
+        self._needs_fence()
+        bench = await benches.start()
+        await bench.work(1)
+        await bench.saved()
+        bench = await benches.replace()
+        await bench.restored()
+        if bench.relay.has("fence"):
+            await _late(bench, "fence", bench.relay.seen["fence"])
+        rules.LATE.must(not await bench.is_held(), "fence")
+        await bench.must_go_on(2)
+
+    @on_bench
+    async def test_a_release_may_overtake_its_prepare(self, benches: Benches) -> None:
+        self._needs_fence()
+        bench = await benches.start()
+        bench.relay.before["prepare"] = lose
+        outcome = await bench.save()
+        assert isinstance(outcome, Aborted), outcome
+        await _late(bench, "prepare", bench.relay.seen["prepare"])
+        rules.OVERTAKEN.must(not await bench.is_held())
+        bench.relay.before.clear()
+        await bench.must_go_on(1)
+        await bench.saved()
+
+    @on_bench
+    async def test_a_late_release_leaves_a_newer_hold_alone(self, benches: Benches) -> None:
+        self._needs_fence()
+        bench = await benches.start()
+        await bench.work(1)
+        await bench.saved()
+        old, held = bench.relay.seen["resume"], []
+
+        async def late() -> None:
+            """Deliver the earlier save's `resume`, and note whether it is still paused."""
+            await _late(bench, "resume", old)
+            held.append(await bench.is_held())
+
+        await bench.work(2)
+        bench.relay.after["prepare"] = late
+        await bench.save()
+        rules.LATE_RELEASE.must(held == [True], held)
+        await bench.must_go_on(3)
+
+    @on_bench
+    async def test_a_newer_attempt_takes_over(self, benches: Benches) -> None:
+        self._needs_fence()
+        bench = await benches.start()
+        await bench.work(1)
+        bench.relay.before["resume"] = lose
+        await bench.save()
+        rules.HELD.must(await bench.is_held())
+        bench = await benches.restart()
+        await bench.engine.open()
+        await bench.store.restored(None)
+        outcome = await bench.save()
+        rules.NEWER.must(isinstance(outcome, Saved), outcome)
+        await bench.must_go_on(2)
+
+    def _needs_fence(self) -> None:
+        """Skip the test if the participant declares `no_hold` or `no_fence`."""
+        skip_because(self.no_hold)
+        skip_because(self.no_fence)
+
+
+async def _late(bench: Bench, hook: str, given: Any) -> None:
+    """Deliver a stale message, which the participant may refuse."""
+    try:
+        await getattr(bench.participant, hook)(given)
+    except Refused:
+        return
+    except Exception as error:  # noqa: BLE001  any such error violates the rule
+        rules.ERRORS.must(False, f"{hook}, after its time: {error!r}")
+
+
+# --------------------------------------------------------------------------------------------------
+# Tests that a part is durable once committed, complete, and never changed (specs/folder.md).
+
+
+class FolderRules(Plugin):
+    @on_disk
+    async def test_the_part_is_on_the_disk_when_it_is_answered(self, benches: Benches) -> None:
+        bench, unsynced = await benches.start(), list[str]()
+        await bench.work(1)
+        with _fsyncs() as synced:
+
+            async def look() -> None:
+                """Collect the participant's files and folders that have not been fsynced."""
+                (draft,) = self.root.glob("tmp_*")
+                part = draft / bench.participant.name
+                below = [part, *part.rglob("*")] if part.is_dir() else []
+                unsynced.extend(str(p.relative_to(draft)) for p in below if not synced.has(p))
+
+            bench.relay.after[_writes(bench)] = look
+            await bench.saved()
+        rules.FSYNC.must(not unsynced, ", ".join(unsynced))
+
+    @on_disk
+    async def test_the_manifest_describes_its_files(self, benches: Benches) -> None:
+        snapshot = await self._snapshot(await benches.start())
+        try:
+            manifest = verify_snapshot(snapshot)
+        except SnapshotRejected as error:
+            rules.DIGESTS.must(False, error)
+            raise
+        prefix = f"{self._name}/"
+        inside = [entry.path for entry in manifest.files if entry.path.startswith(prefix)]
+        rules.INSIDE.must(bool(inside), [entry.path for entry in manifest.files])
+
+    @on_disk
+    async def test_a_snapshot_stays_as_it_was_published(self, benches: Benches) -> None:
+        bench = await benches.start()
+        snapshot = await self._snapshot(bench)
+        before = _content(snapshot)
+        await bench.work(2)
+        await bench.saved()
+        changed = sorted(dict(before.items() ^ _content(snapshot).items()))
+        rules.STAYS.must(not changed, ", ".join(changed))
+
+    @on_bench
+    async def test_a_full_disk_is_no_snapshot(self, benches: Benches) -> None:
+        bench, asked, part = await benches.start(), list[str](), Attempt.part
+
+        def full(attempt: Attempt) -> PartWriter:
+            """Replace `Attempt.part`, raising ENOSPC for the participant under test."""
+            if attempt.participant != bench.participant.name:
+                return part(attempt)
+            asked.append(attempt.participant)
+            raise OSError(errno.ENOSPC, "the suite fills the disk")
+
+        await bench.work(1)
+        with patch.object(Attempt, "part", full):
+            outcome = await bench.save()
+        if not asked:
+            pytest.skip("others write its part: it does not ask for `attempt.part()`")
+        rules.SAID.must(isinstance(outcome, Aborted), outcome)
+        await bench.must_go_on(2)
+
+    @on_disk
+    async def test_a_restore_leaves_the_snapshot_untouched(self, benches: Benches) -> None:
+        snapshot = await self._snapshot(await benches.start())
+        before = _content(snapshot)
+        for _ in range(2):
+            bench = await benches.replace()
+            await bench.restored()
+            await bench.work(2)
+            changed = sorted(dict(before.items() ^ _content(snapshot).items()))
+            rules.UNTOUCHED.must(not changed, ", ".join(changed))
+
+    @on_disk
+    async def test_inspect_understands_the_part(self, benches: Benches) -> None:
+        bench = await benches.start()
+        snapshot = await self._snapshot(bench)
+        before = _content(snapshot)
+        part = opened(read_manifest(snapshot), snapshot.parent).part(self._name)
+        try:
+            said = type(bench.participant).inspect(part)
+            json.dumps({key: said[key] for key in said if not key.startswith("_")})
+        except Exception as error:  # noqa: BLE001  any such error violates the rule
+            rules.INSPECTED.must(False, repr(error))
+        rules.UNTOUCHED.must(_content(snapshot) == before, "after `inspect`")
+
+    async def _snapshot(self, bench: Bench) -> Path:
+        """Do some work, save, and return the new snapshot's folder."""
+        self._name: str = bench.participant.name
+        await bench.work(1)
+        return self.root / (await bench.saved()).snapshot
+
+
+def _writes(bench: Bench) -> str:
+    """Return the name of the hook that writes the participant's files, or skip the test."""
+    hook = bench.relay.writes_in
+    if not bench.relay.has(hook):
+        pytest.skip("it writes nothing: it has neither `commit` nor `cut`")
+    return hook
+
+
+def _content(folder: Path) -> dict[str, str]:
+    """Return the SHA-256 of each file below the folder, by relative path."""
+    files = sorted(path for path in folder.rglob("*") if path.is_file())
+    return {
+        path.relative_to(folder).as_posix(): hashlib.sha256(path.read_bytes()).hexdigest()
+        for path in files
+    }
+
+
+class _Synced:
+    """The files that this process has fsynced, with their size and mtime at that moment.
+
+    Other processes that write files are responsible for their own fsyncs.
+    """
+
+    def __init__(self) -> None:
+        self._states: set[tuple[int, ...]] = set()
+
+    def add(self, fd: Any) -> None:
+        """Record that this descriptor's file was just fsynced."""
+        self._states.add(_state(os.fstat(fd)))
+
+    def has(self, path: Path) -> bool:
+        """Return whether the file was fsynced and has not changed since."""
+        return _state(path.stat()) in self._states
+
+
+def _state(status: os.stat_result) -> tuple[int, ...]:
+    """Return the file's identity, size and mtime, which change if it is written or replaced."""
+    return status.st_dev, status.st_ino, status.st_size, status.st_mtime_ns
+
+
+@contextmanager
+def _fsyncs() -> Iterator[_Synced]:
+    """Patch `os.fsync` inside the block, and yield the record of the files that it synced."""
+    synced, fsync = _Synced(), os.fsync
+
+    def noted(fd: Any) -> None:
+        """Call the real `os.fsync`, and record the file as synced."""
+        fsync(fd)
+        synced.add(fd)
+
+    with patch.object(os, "fsync", noted):
+        yield synced
+
+
+# --------------------------------------------------------------------------------------------------
+# Tests that a restore is all or nothing, into a new or a used participant (specs/restore.md).
+
+
+RESTORE_STEPS = ("fence", "restore", "reconcile")
+Who = Literal["another", "itself"]
+WHO: tuple[Who, ...] = ("another", "itself")
+
+
+class RestoreRules(Plugin):
+    @on_bench
+    async def test_round_trip(self, benches: Benches) -> None:
+        _, wanted = await _saved(benches, works=3)
+        bench = await benches.replace()
+        await bench.restored()
+        await bench.must_show(rules.ROUND_TRIP, wanted)
+        await bench.must_go_on(4)
+
+    @on_bench
+    async def test_round_trip_of_nothing(self, benches: Benches) -> None:
+        _, wanted = await _saved(benches, works=0)
+        bench = await benches.replace()
+        await bench.restored()
+        await bench.must_show(rules.ROUND_TRIP, wanted)
+        await bench.must_go_on(1)
+
+    @on_bench
+    async def test_save_and_restore_again_and_again(self, benches: Benches) -> None:
+        bench = await benches.start()
+        for number in range(1, 4):
+            await bench.work(2 * number)
+            await bench.saved()
+            await bench.work(2 * number + 1)
+            wanted = await bench.observe()
+            await bench.saved()
+            bench = await benches.replace()
+            await bench.restored(rules.AGAIN)
+            await bench.must_show(rules.AGAIN, wanted)
+        bench = await benches.replace()
+        await bench.restored(rules.AGAIN)
+        await bench.must_show(rules.AGAIN, wanted)
+
+    @on_bench
+    async def test_what_is_staged_is_inert(self, benches: Benches) -> None:
+        skip_because(self.no_staging)
+        await _saved(benches)
+        bench = await benches.replace()
+        before, staged = await bench.observe(), []
+
+        async def look() -> None:
+            """Note the live state after `restore` and before `resume`."""
+            staged.append(await bench.observe())
+
+        bench.relay.after["restore"] = look
+        await bench.restored()
+        for seen in staged:
+            rules.STAGED.must(seen == before, rules.differ(seen, before))
+
+    @pytest.mark.parametrize("step", RESTORE_STEPS)
+    @pytest.mark.parametrize("who", WHO)
+    @on_bench
+    async def test_a_failed_restore_into_a_fresh_one(
+        self, benches: Benches, step: str, who: Who
+    ) -> None:
+        _, wanted = await _saved(benches)
+        await _fails_then_succeeds(await benches.replace(), step, who, wanted)
+
+    @pytest.mark.parametrize("step", RESTORE_STEPS)
+    @pytest.mark.parametrize("who", WHO)
+    @on_bench
+    async def test_a_failed_restore_into_one_that_lived_on(
+        self, benches: Benches, step: str, who: Who
+    ) -> None:
+        skip_because(self.fresh_only)
+        bench, wanted = await _saved(benches)
+        await bench.work(2)
+        await _fails_then_succeeds(await benches.restart(), step, who, wanted)
+
+    @on_bench
+    async def test_restore_into_one_that_lived_on(self, benches: Benches) -> None:
+        skip_because(self.fresh_only)
+        bench, wanted = await _saved(benches)
+        await bench.work(2)
+        bench = await benches.restart()
+        await bench.restored(rules.LIVED_ON)
+        await bench.must_show(rules.LIVED_ON, wanted)
+        await bench.must_go_on(3)
+
+    @on_bench
+    async def test_a_repeated_activation_changes_nothing(self, benches: Benches) -> None:
+        await _saved(benches)
+        bench = await benches.replace()
+        await bench.restored()
+        if "resume" not in bench.relay.seen:
+            pytest.skip("it has no hook 'resume'")
+        await bench.work(2)
+        now = await bench.observe()
+        try:
+            await bench.participant.resume(bench.relay.seen["resume"])
+        except QuiesceError as error:
+            rules.REPEATED_ACTIVATION.must(False, repr(error))
+        await bench.must_show(rules.REPEATED_ACTIVATION, now)
+        await bench.must_go_on(3)
+
+    @on_bench
+    async def test_start_from_nothing(self, benches: Benches) -> None:
+        bench = await benches.start()
+        before = await bench.observe()
+        await bench.restored(rules.FROM_NOTHING, if_none="start")
+        await bench.must_show(rules.FROM_NOTHING, before)
+        rules.FROM_NOTHING.must(not await bench.is_held(), "it is held")
+        await bench.must_go_on(1)
+
+
+async def _saved(benches: Benches, works: int = 1) -> tuple[Bench, Any]:
+    """Start a participant, change it `works` times and save. Return the bench and the state."""
+    bench = await benches.start()
+    for number in range(1, works + 1):
+        await bench.work(number)
+    state = await bench.observe()
+    await bench.saved()
+    return bench, state
+
+
+async def _fails_then_succeeds(bench: Bench, step: str, who: Who, wanted: Any) -> None:
+    """Check that a restore that fails in `step` is rolled back, and that a retry gives `wanted`."""
+    if who == "another":
+        bench.witness.at[step] = refuse
+    elif bench.relay.has(step):
+        bench.relay.after[step] = lose
+    else:
+        pytest.skip(f"it has no hook {step!r}")
+    before = await bench.observe(), await bench.is_held()
+    try:
+        await bench.restore()
+    except QuiesceError as error:
+        rules.ROLLED_BACK.must("everything was rolled back" in str(error), error)
+    else:
+        rules.ROLLED_BACK.must(False, "the restore went on after the failure")
+    after = await bench.observe(), await bench.is_held()
+    rules.ROLLED_BACK.must(after == before, f"(state, held): {rules.differ(after, before)}")
+    bench.witness.at.clear()
+    bench.relay.after.clear()
+    await bench.restored(rules.ROLLED_BACK)
+    await bench.must_show(rules.ROLLED_BACK, wanted)
+    await bench.must_go_on(9)
+
+
+# --------------------------------------------------------------------------------------------------
+# Tests a restore that one process begins and another finishes (specs/restore.md, R8).
+
+
+class HandOverRules(Plugin):
+    """Tests of a split restore.
+
+    The first process is gone when the second begins, so nothing that the first instance kept in
+    memory between its hooks is available.
+    """
+
+    @on_bench
+    async def test_another_process_renews_and_activates(self, benches: Benches) -> None:
+        self._needs_hand_over()
+        bench, wanted = await self._lived_on(benches)
+        other, token = await benches.hand_over(bench, **RENEWED_LATE)
+        held = []
+
+        async def outlast() -> None:
+            """Sleep for longer than one lease, and note whether it is still paused."""
+            await asyncio.sleep(1.5 * other.engine.config.lease_s)
+            held.append(await other.is_held())
+
+        other.witness.at["reconcile"] = outlast
+        await other.restored(rules.TAKEN_OVER, token=token)
+        rules.TAKEN_OVER.must(held == [True], f"held after the first lease: {held}")
+        await other.must_show(rules.TAKEN_OVER, wanted)
+        rules.TAKEN_OVER.must(not await other.is_held(), "held after its activation")
+        await other.must_go_on(3)
+
+    @on_bench
+    async def test_another_process_rolls_back(self, benches: Benches) -> None:
+        self._needs_hand_over()
+        bench, _ = await self._lived_on(benches)
+        before = await bench.observe()
+        other, token = await benches.hand_over(bench)
+        reached = []
+
+        async def fail() -> None:
+            """Note that `reconcile` was reached, and make it fail."""
+            reached.append("reconcile")
+            await refuse()
+
+        other.witness.at["reconcile"] = fail
+        try:
+            await other.restore(token=token)
+        except QuiesceError as error:
+            whole = reached and "everything was rolled back" in str(error)
+            rules.TAKEN_BACK.must(bool(whole), error)
+        else:
+            rules.TAKEN_BACK.must(False, "the restore went on after the failure")
+        rules.TAKEN_BACK.must(not await other.is_held(), "it is held")
+        await other.must_show(rules.TAKEN_BACK, before)
+        await other.must_go_on(3)
+
+    async def _lived_on(self, benches: Benches) -> tuple[Bench, Any]:
+        """Return a bench whose participant differs from its snapshot, and the saved state."""
+        bench = await benches.start()
+        await bench.work(1)
+        wanted = await bench.observe()
+        await bench.saved()
+        if self.fresh_only:
+            return await benches.replace(), wanted
+        await bench.work(2)
+        return await benches.restart(), wanted
+
+    def _needs_hand_over(self) -> None:
+        """Skip the test if the participant declares `no_hold`, `no_lease` or `no_hand_over`."""
+        for reason in (self.no_hold, self.no_lease, self.no_hand_over):
+            skip_because(reason)

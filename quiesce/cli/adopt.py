@@ -1,0 +1,39 @@
+"""`quiesce adopt ROOT FOLDER`: give a copied or renamed snapshot folder its original name."""
+
+from __future__ import annotations
+
+import argparse
+
+from attrs import asdict
+
+from quiesce.cli.command import OK, USAGE, Command, Failed, answer
+from quiesce.cli.locations import root_of
+from quiesce.storage.folder.maintenance import rename_back
+from quiesce.storage.format.names import long_id
+
+
+def _arguments(parser: argparse.ArgumentParser) -> None:
+    """Add the arguments of `quiesce adopt` to its parser."""
+    parser.add_argument("root", help="the snapshot root; stop its trainer first")
+    parser.add_argument("folder", help="the name or path of the folder to rename, inside the root")
+
+
+def _run(given: argparse.Namespace) -> int:
+    """Run `quiesce adopt`, and return its exit code."""
+    root = root_of(given.root)
+    if not given.folder.strip():
+        raise Failed("the folder's name is empty: is a variable unset?", USAGE)
+    folder = given.folder if (root / given.folder).exists() else long_id(given.folder)
+    adopted = rename_back(root, folder, given.key)
+    answer(given, asdict(adopted), [str(adopted)])
+    return OK
+
+
+ADOPT = Command(
+    "adopt",
+    "rename a copied or renamed snapshot folder to its original name, so that it can be restored",
+    _arguments,
+    _run,
+    signed=True,
+    destructive=True,
+)

@@ -1,0 +1,150 @@
+"""`quiesce list ROOT`: list all snapshots, and mark those that `restore()` chooses from."""
+
+from __future__ import annotations
+
+import argparse
+from collections.abc import Iterator
+from typing import Any
+
+from attrs import asdict
+
+from quiesce.cli.locations import looked_into
+from quiesce.cli.command import OK, Command, answer, files, size
+from quiesce.cli.locations import explained, say_if_taken_away, surveyed
+from quiesce.fsm.ports.outcome import DAMAGED, SnapshotRejected
+from quiesce.history import Told, told_of_snapshots
+from quiesce.storage.disk import durable
+from quiesce.storage.disk.paths import is_root
+from quiesce.storage.folder.access import sign_command
+from quiesce.storage.folder.maintenance import Catalog, CatalogEntry, utc
+from quiesce.storage.folder.reader import check_files, read_manifest
+from quiesce.storage.folder.root import read_identity
+from quiesce.storage.format.manifest import check_root
+from quiesce.storage.format.manifest import SIGN_COMMAND
+from quiesce.storage.format.names import MANIFEST
+
+TAKEN = "<- restore() takes this one"
+# For a snapshot whose files are not checked: the local copy of a bucket may have only the manifest,
+# and a large snapshot takes minutes to read.
+TAKEN_IF_WHOLE = f"{TAKEN}, if it is whole (quiesce verify)"
+CHECKED_BYTES = 4 << 30
+REFUSED = "<- restore() refuses this one"
+
+
+def _arguments(parser: argparse.ArgumentParser) -> None:
+    """Add the arguments of `quiesce list` to its parser."""
+    parser.add_argument("root", help="a folder, or a URL such as s3://bucket/run7")
+
+
+def _run(given: argparse.Namespace) -> int:
+    """Run `quiesce list`, and return its exit code."""
+    with looked_into(given.root, given.key, "none") as where:
+        found = surveyed(where.whole_root(), given.key)
+        told = told_of_snapshots(found.root)
+        listed = [entry(found, snapshot, told) for snapshot in found.snapshots]
+        mark = _check_newest(found, listed, given.key)
+        mark = mark.replace(SIGN_COMMAND, sign_command(where.name))
+        answer(given, listed, _lines(where.name, listed, mark))
+        say_if_taken_away("list", found.root)
+    return OK
+
+
+def _check_newest(found: Catalog, listed: list[dict[str, Any]], key: bytes | None) -> str:
+    """Check the newest snapshot's files, and return the mark that says what a restore would do.
+
+    If the snapshot is rejected, the problem is recorded in its entry in `listed`.
+    """
+    facts = next((facts for facts in listed if facts["newest_on_line"]), None)
+    if facts is None:
+        return ""
+    snapshot = found.root / facts["id"]
+    try:
+        manifest = read_manifest(snapshot, key)
+        if is_root(found.root):
+            check_root(manifest, read_identity(found.root))
+        only_manifest = manifest.files and durable.names_in(snapshot) == [MANIFEST]
+        if only_manifest or facts["size_bytes"] > CHECKED_BYTES:
+            return TAKEN_IF_WHOLE
+        check_files(snapshot, manifest)
+    except OSError as error:
+        if durable.exists(snapshot):
+            return f"{REFUSED}; {explained(error)}"
+    except SnapshotRejected as error:
+        if durable.exists(snapshot):  # otherwise retention has just deleted it
+            facts["problem"] = f"{error.what}: {error.why}"
+            return "; ".join(filter(None, (REFUSED, _way_out(error, listed))))
+    return TAKEN
+
+
+def _way_out(error: SnapshotRejected, listed: list[dict[str, Any]]) -> str:
+    """Return advice on what to do about the rejected snapshot."""
+    if error.way_out != DAMAGED:
+        return error.way_out
+    if any(facts["on_line"] and facts["problem"] is None for facts in listed):
+        return "restore(if_bad='older') tries the ones before it"
+    return "put an intact copy in its place"
+
+
+def entry(found: Catalog, snapshot: CatalogEntry, told: dict[str, Told]) -> dict[str, Any]:
+    """Return one snapshot's JSON entry. `durable` is None if only a new fsync could tell."""
+    said = told.get(snapshot.id, Told())
+    return asdict(snapshot.summary) | {
+        "on_line": snapshot.left is None,
+        "newest_on_line": snapshot.id == found.newest,
+        "left": left(snapshot),
+        "durable": True if snapshot.durable or said.durable else None,
+        "restored_at": None if said.restored_s is None else utc(said.restored_s),
+    }
+
+
+def left(snapshot: CatalogEntry) -> dict[str, Any] | None:
+    """Return why and when the snapshot was abandoned, or None if a restore may choose it."""
+    if snapshot.left is None:
+        return None
+    since = None if snapshot.left.since_s is None else utc(snapshot.left.since_s)
+    return {
+        "reason": snapshot.left.why.name.lower(),
+        "since": since,
+        "to": snapshot.left.to,
+        "text": str(snapshot.left),
+    }
+
+
+def _lines(root: str, listed: list[dict[str, Any]], mark: str) -> Iterator[str]:
+    """Yield a line of output for each snapshot. `mark` is appended to the newest one's."""
+    if not listed:
+        yield f"no published snapshot below {root}"
+    for facts in listed:
+        fields = "  ".join(_format_fields(facts, mark))
+        yield f"{'*' if facts['on_line'] else ' '} {facts['id']}  {fields}"
+    if listed:
+        yield "* the current line, which restore() chooses from"
+
+
+def _format_fields(facts: dict[str, Any], mark: str) -> Iterator[str]:
+    """Yield the fields of one snapshot's line of output."""
+    if facts["problem"] is not None:
+        yield f"refused: {facts['problem']}"
+    else:
+        yield f"step {facts['anchor']['step']}" if facts["anchor"] else "no anchor"
+        yield facts["created_at"]
+        yield f"{size(facts['size_bytes'])} in {files(facts['files'])}"
+        yield from (f"{name} {count}" for name, count in facts["counts"].items() if count)
+    if facts["durable"]:
+        yield "durable"
+    if facts["restored_at"]:
+        yield f"verified and restored {facts['restored_at']}"
+    if facts["left"]:
+        yield facts["left"]["text"]
+    if facts["newest_on_line"]:
+        yield mark
+
+
+LIST = Command(
+    "list",
+    "list the snapshots of a root; * marks those that restore() chooses from",
+    _arguments,
+    _run,
+    signed=True,
+    aliases=("ls",),
+)

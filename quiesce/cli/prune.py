@@ -1,0 +1,130 @@
+"""`quiesce prune ROOT`: delete old or abandoned snapshots manually."""
+
+from __future__ import annotations
+
+import argparse
+import time
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+from quiesce.cli.command import (
+    INTERRUPTED,
+    OK,
+    REFUSED,
+    USAGE,
+    Command,
+    Failed,
+    age_s,
+    answer,
+    at_least,
+    say,
+    size,
+)
+from quiesce.cli.locations import root_of, surveyed
+from quiesce.fsm.ports.outcome import SnapshotRejected
+from quiesce.storage.folder.maintenance import Pruned, Rule, prune, would_prune
+
+
+def _arguments(parser: argparse.ArgumentParser) -> None:
+    """Add the arguments of `quiesce prune` to its parser."""
+    parser.add_argument("root", help="the snapshot root; stop its trainer first")
+    parser.add_argument(
+        "--keep",
+        type=at_least(1),
+        metavar="N",
+        help="keep the newest N snapshots that restore() chooses from, and delete the older ones",
+    )
+    parser.add_argument(
+        "--older-than",
+        type=age_s,
+        metavar="AGE",
+        help="with --keep: delete only snapshots older than AGE, such as 7d",
+    )
+    parser.add_argument(
+        "--left",
+        type=age_s,
+        metavar="AGE",
+        help="delete the snapshots that were abandoned at least AGE ago by restoring an older one "
+        "(0s deletes all of them; by default they are kept)",
+    )
+    parser.add_argument("--dry-run", action="store_true", help="only list what would be deleted")
+
+
+def _run(given: argparse.Namespace) -> int:
+    """Run `quiesce prune`, and return its exit code."""
+    rule = _rule(given)
+    root = root_of(given.root)
+    surveyed(root, given.key)  # Report damaged lineage records clearly, before the lock is taken.
+    do = would_prune if given.dry_run else prune
+    try:
+        pruned = do(root, rule, time.time(), key=given.key)
+    except SnapshotRejected as error:
+        raise Failed(
+            f"nothing is deleted, because the newest snapshot does not verify, and you "
+            f"may need an older one: {error}; restore(if_bad='older') puts it aside"
+        ) from error
+    except BlockingIOError as error:
+        raise Failed(
+            f"{root}: {error.strerror}. An engine prunes by itself (keep_latest); to do it by "
+            f"hand, stop that process first; --dry-run works beside it"
+        ) from error
+    except KeyboardInterrupt:
+        why = "interrupted: the remaining snapshots are intact; run the command again to finish"
+        raise Failed(why, INTERRUPTED) from None
+    answer(given, _facts(given, root, pruned), _lines(given, root, pruned))
+    bad = [snapshot for snapshot in pruned if snapshot.problem]
+    for snapshot in bad:
+        say("prune", f"{snapshot.seen.id}: {snapshot.problem}")
+    return REFUSED if bad else OK
+
+
+def _rule(given: argparse.Namespace) -> Rule:
+    """Build the rule for what to delete. Raises `Failed` if the options do not give one."""
+    if given.keep is None and given.older_than is not None:
+        raise Failed("--older-than goes with --keep N; for abandoned snapshots, use --left", USAGE)
+    if given.keep is None and given.left is None:
+        raise Failed("choose what to delete with --keep N or --left AGE", USAGE)
+    return Rule(given.keep, given.older_than or 0.0, given.left)
+
+
+def _facts(given: argparse.Namespace, root: Path, pruned: list[Pruned]) -> dict[str, Any]:
+    """Return the --json output, with the deleted snapshots and the bytes freed."""
+    return {
+        "root": str(root),
+        "dry_run": given.dry_run,
+        "deleted": [
+            {
+                "id": snapshot.seen.id,
+                "created_at": snapshot.seen.summary.created_at,
+                "size_bytes": snapshot.size_bytes,
+                "left": None if snapshot.seen.left is None else str(snapshot.seen.left),
+                "problem": snapshot.problem,
+            }
+            for snapshot in pruned
+        ],
+        "freed_bytes": sum(snapshot.size_bytes for snapshot in pruned),
+    }
+
+
+def _lines(given: argparse.Namespace, root: Path, pruned: list[Pruned]) -> Iterator[str]:
+    """Yield the text output, with a line for each deleted snapshot and the space freed."""
+    done = "would delete" if given.dry_run else "deleted"
+    for snapshot in pruned:
+        if snapshot.problem is None:
+            why = f", {snapshot.seen.left}" if snapshot.seen.left else ""
+            yield f"{done} {snapshot.seen.id}, {size(snapshot.size_bytes)}{why}"
+    if not pruned:
+        yield f"nothing to delete below {root} (see quiesce list {root})"
+    freed = size(sum(snapshot.size_bytes for snapshot in pruned))
+    yield f"{'would free' if given.dry_run else 'freed'} {freed}"
+
+
+PRUNE = Command(
+    "prune",
+    "delete old snapshots from a root that no trainer is using",
+    _arguments,
+    _run,
+    signed=True,
+    destructive=True,
+)

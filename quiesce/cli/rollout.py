@@ -1,0 +1,81 @@
+"""`quiesce rollout ROOT ID`: show one rollout as a conversation."""
+
+from __future__ import annotations
+
+import argparse
+import re
+from itertools import islice
+
+from quiesce.cli.command import MAX_LINES, OK, USAGE, Command, Failed, tell, tell_data
+from quiesce.cli.finding import add_source, one
+from quiesce.cli.locations import path_of
+
+END_TURNS = 5  # shown at each end of a long rollout
+NO_END = 10**9
+
+
+def _turns(text: str) -> list[range]:
+    """Parse --turns, such as `1,5-7`. It also accepts `10..20`, as `quiesce rollouts` does."""
+    ranges = []
+    for part in text.replace("..", "-").split(","):
+        found = re.fullmatch(r" *([0-9]{1,9}) *(- *([0-9]{1,9})? *)?", part)
+        first = int(found[1]) if found else 0
+        last = int(found[3] or NO_END) if found and found[2] else first
+        if not 1 <= first <= last:
+            examples = "7, 10-20, 190- or 1,5-7; the first turn is 1"
+            raise argparse.ArgumentTypeError(
+                f"{text!r} is not a choice of turns such as {examples}"
+            )
+        ranges.append(range(first, last + 1))
+    return ranges
+
+
+def _arguments(parser: argparse.ArgumentParser) -> None:
+    """Add the arguments of `quiesce rollout` to its parser."""
+    add_source(parser)
+    parser.add_argument("id", help="a rollout id such as p7_g2, or p7_g2@1 for its run 1")
+    parser.add_argument("--turns", type=_turns, metavar="10-20", help="only these turns")
+    parser.add_argument(
+        "--all", action="store_true", help="show every turn, and long texts in full"
+    )
+    parser.add_argument("--html", metavar="FILE", help="write the conversation as an HTML page")
+
+
+def _run(given: argparse.Namespace) -> int:
+    """Run `quiesce rollout`, and return its exit code."""
+    # Imported here because they load httpx and the model server formats, which other commands do
+    # not need.
+    from quiesce.cli.transcript import counted, missing_calls_note, sections, summary
+    from quiesce.cli.transcript import page
+    from quiesce.cli.transcript import Screen
+    from quiesce.participants.histories.conversation import conversation
+
+    file = None if given.html is None else path_of(given.html)
+    found = one(given, given.id)
+    told = conversation(found.history)
+    if note := missing_calls_note(found):
+        told["notes"] = [note]
+    name, count = told["rollout_id"], len(told["turns"])
+    wanted = given.turns or [range(NO_END)]
+    turns = [number for number in range(1, count + 1) if any(number in some for some in wanted)]
+    if given.turns and not turns:
+        raise Failed(f"--turns names no turn of {name}, which has {counted(count, 'turn')}", USAGE)
+    head, chosen = summary(found, told), set(turns)
+    if file is not None:
+        file.write_text(page(name, head, list(sections(told, chosen))), encoding="utf-8")
+    if given.json:
+        facts = {"state": found.state, "source": found.source, **told}
+        tell_data(facts | {"turns": [turn for turn in told["turns"] if turn["turn"] in chosen]})
+    elif file is not None:
+        tell([f"wrote {counted(len(turns), 'turn')} of {name} to {file}"])
+    else:
+        if not (given.all or given.turns) and count > 3 * END_TURNS:
+            chosen = {*turns[:END_TURNS], *turns[-END_TURNS:]}
+        screen = Screen(whole=given.all)
+        lines = screen.lines(name, head, list(sections(told, chosen)), gaps=not given.turns)
+        while some := list(islice(lines, MAX_LINES)):
+            tell(some)
+    return OK
+
+
+ROLLOUT = Command("rollout", "show one rollout as a conversation", _arguments, _run, signed=True)

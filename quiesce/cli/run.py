@@ -1,0 +1,260 @@
+"""`quiesce run` and `quiesce fork`: the commands that play rollouts."""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import contextlib
+import json
+import logging
+import os
+import shlex
+from collections.abc import Iterator
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from attrs import evolve, fields_dict
+
+from quiesce.batch import task_files
+from quiesce.batch.task_files import TaskFileError
+from quiesce.cli.command import (
+    INTERRUPTED,
+    OK,
+    USAGE,
+    Command,
+    Failed,
+    answer,
+    at_least,
+    duration_s,
+    say,
+    tell,
+)
+from quiesce.cli.locations import path_of
+from quiesce.fsm.ports.importing import missing_extra
+from quiesce.fsm.ports.logs import logger
+from quiesce.fsm.ports.outcome import QuiesceError, SnapshotRejected
+from quiesce.jobs.errors import Preempted
+
+if TYPE_CHECKING:
+    from quiesce.batch.run import Run
+    from quiesce.batch.settings import Settings
+
+SOME_FAILED = 3  # exit status
+
+
+def _parse_name_value(text: str) -> tuple[str, str]:
+    name, equals, value = text.partition("=")
+    if not (name and equals):
+        raise argparse.ArgumentTypeError("write it as NAME=VALUE")
+    return name, value
+
+
+def _add_agent_arguments(parser: argparse.ArgumentParser) -> None:
+    add = parser.add_argument
+    add("--agent", metavar="MODULE:FUNCTION", help="a function of a task, async or blocking")
+    add(
+        "--model", dest="models", action="append", metavar="URL",
+        help="the base URL of the model server; repeat it for several",
+    )  # fmt: skip
+    add("--api-key-env", metavar="NAME", help="the variable with its key (default: OPENAI_API_KEY)")
+    add(
+        "--tool", dest="tools", action="append", type=_parse_name_value, metavar="NAME=APP",
+        help="a name or URL that the agent calls, and MODULE:APP or a running server's URL",
+    )  # fmt: skip
+    add(
+        "--tool-mode", dest="tool_modes", action="append", type=_parse_name_value,
+        metavar="NAME=MODE",
+        help="how a tool is saved: replay (the default for an app), stateless or restart_only",
+    )  # fmt: skip
+    add(
+        "--forkable", action="append", metavar="NAME",
+        help="this tool finds its sessions by the header x-quiesce-rollout alone",
+    )  # fmt: skip
+
+
+def _add_run_arguments(parser: argparse.ArgumentParser) -> None:
+    add = parser.add_argument
+    add("tasks", help="a JSONL, JSON, CSV, TSV or Parquet file")
+    add("--out", required=True, metavar="FOLDER", help="where results and snapshots go")
+    _add_agent_arguments(parser)
+    add("--command", dest="command_line", metavar="LINE", help="a program as the agent")
+    add("--image", metavar="FOLDER", help="the folder that its workspace starts as")
+    add("--check", metavar="LINE", help="a shell command whose success is its reward")
+    add(
+        "--check-timeout", dest="check_timeout_s", type=duration_s, metavar="TIME",
+        help="a check that takes longer has failed (default: 10min)",
+    )  # fmt: skip
+    add("--read-only", action="append", metavar="PATH", help="a further path that it sees")
+    add(
+        "--env",
+        action="append",
+        type=_parse_name_value,
+        metavar="NAME=VALUE",
+        help="a variable for it",
+    )
+    add("--max-turns", type=at_least(1), metavar="N", help="end it after so many model calls")
+    add(
+        "--samples", "-n", type=at_least(1), metavar="N", help="rollouts for each task (default: 1)"
+    )
+    add(
+        "--concurrency", type=at_least(1), metavar="N",
+        help="rollouts at once (default: 32, or 4 with --command)",
+    )  # fmt: skip
+    add(
+        "--timeout", dest="timeout_s", type=duration_s, metavar="TIME",
+        help="a function that takes longer has failed; a program is ended and checked",
+    )  # fmt: skip
+    add("--workers", type=at_least(1), default=1, metavar="N", help="processes that run agents")
+    add(
+        "--pass-reward", type=float, default=1.0, metavar="R",
+        help="the least reward that passes, for pass@k (default: 1)",
+    )  # fmt: skip
+    add("--retry-failed", action="store_true", help="play the tasks with a failed rollout again")
+    add("--token-ids", action="store_true", help="ask the model for token ids and logprobs too")
+    task_files.add_arguments(parser)
+
+
+def _settings(given: argparse.Namespace, earlier: Settings) -> Settings:
+    """Return the earlier settings, with the options that were given."""
+    options = {**vars(given), "command": getattr(given, "command_line", None)}
+    changes: dict[str, Any] = {}
+    for name in fields_dict(type(earlier)):
+        if value := options.get(name):
+            kind = type(getattr(earlier, name))
+            changes[name] = kind(value) if isinstance(value, list) else value
+    settings = evolve(earlier, **changes)
+    if not settings.models:
+        raise Failed("Give the base URL of the model server with --model.", USAGE)
+    return settings
+
+
+def _run(given: argparse.Namespace) -> int:
+    """Run `quiesce run`, repeating it if the task file changes, and return its exit code."""
+    with _explained("quiesce run"):
+        from quiesce.batch.run import Run
+        from quiesce.batch.settings import Settings
+
+        settings = _settings(given, Settings())
+        tasks = task_files.from_arguments(Path(given.tasks).expanduser(), given)
+        retry_failed, seen = given.retry_failed, None
+        # Tasks that were appended while it ran are picked up by another pass.
+        while seen != (seen := _stamp(tasks.path)):
+            run = Run(
+                tasks, given.out, settings, workers=given.workers, pass_reward=given.pass_reward,
+                concurrency=given.concurrency or (32 if settings.agent else 4),
+                retry_failed=retry_failed,
+            )  # fmt: skip
+            try:
+                if stopped := _play(run):
+                    return stopped
+            except (TaskFileError, ExceptionGroup) as error:
+                # The reader may have met a line that was still being written.
+                if not isinstance(_first_in(error), TaskFileError) or _stamp(tasks.path) == seen:
+                    raise
+            retry_failed = retry_failed and not run.has_opened_results
+    tell([*run.summary.lines(run.costs), f"results      {Path(given.out) / 'results.jsonl'}"])
+    return SOME_FAILED if run.summary.failed else OK
+
+
+def _play(run: Run) -> int | None:
+    """Play the run. Return the exit status if a signal stopped it, and otherwise None."""
+    try:
+        asyncio.run(run.play())
+    except (KeyboardInterrupt, Preempted) as stop:
+        say("run", "Stopped. Run the same command again to continue.")
+        return int(stop.code or 0) if isinstance(stop, Preempted) else INTERRUPTED
+    return None
+
+
+def _stamp(path: Path) -> tuple[int, ...]:
+    """Return the file's size and modification time, to detect changes."""
+    try:
+        status = os.stat(path)
+    except OSError:
+        return ()  # the task reader reports the error
+    return status.st_size, status.st_mtime_ns
+
+
+def _add_fork_arguments(parser: argparse.ArgumentParser) -> None:
+    add = parser.add_argument
+    add("run", help="the folder of a run or a job")
+    add("id", help="the rollout to fork, such as p12_g0")
+    add("--turn", type=at_least(0), metavar="N", help="turns that the forks share (default: all)")
+    add("-n", dest="forks", type=at_least(1, 10_000), metavar="K", help="how many (default: 1)")
+    add(
+        "--say", action="append", metavar="TEXT",
+        help="the model's next reply in one fork; repeat it for more forks",
+    )  # fmt: skip
+    _add_agent_arguments(parser)
+
+
+def _fork(given: argparse.Namespace) -> int:
+    """Run `quiesce fork`, and return its exit code."""
+    with _explained("quiesce fork"):
+        from quiesce.batch.fork import fork
+        from quiesce.batch.settings import Settings
+
+        folder, said = path_of(given.run), given.say or []
+        if not folder.is_dir():
+            raise Failed(f"There is no folder {given.run}. Give the --out of a run.", USAGE)
+        if given.forks and given.forks < len(said):
+            raise Failed(f"Each --say is one fork, so -n must be at least {len(said)}.", USAGE)
+        earlier = Settings.read(folder)
+        if earlier is not None and earlier.command is not None:
+            raise Failed("The rollouts of a --command cannot be forked, only an --agent's.", USAGE)
+        if earlier is None and not (given.agent and given.models):
+            raise Failed(
+                f"{given.run} is no folder of `quiesce run`: add --agent and --model.", USAGE
+            )
+        actions = [*said, *[None] * ((given.forks or len(said) or 1) - len(said))]
+        settings = _settings(given, earlier or Settings())
+        forks = asyncio.run(fork(folder, given.id, settings, turn=given.turn, actions=actions))
+    facts = [
+        {"id": one.id, "turns": one.turns, "reward": one.row.get("reward"), "result": one.result}
+        for one in forks
+    ]
+    lines = [f"{one.id}  {one.turns} turns  {json.dumps(one.result):.100}" for one in forks]
+    reading = shlex.join(["quiesce", "rollout", given.run, forks[0].id])
+    answer(given, facts, [*lines, f"Read one with: {reading}"])
+    return OK
+
+
+@contextlib.contextmanager
+def _explained(command: str) -> Iterator[None]:
+    """Print warnings and the run's own log messages, and convert errors to `Failed`."""
+    notes, handler = logger("quiesce.run"), logging.StreamHandler()
+    notes.setLevel(logging.INFO)
+    handler.addFilter(lambda record: record.levelno > logging.INFO or record.name == notes.name)
+    logging.root.addHandler(handler)
+    try:
+        try:
+            yield
+        except BaseExceptionGroup as group:
+            raise _first_in(group) from None
+    except ModuleNotFoundError as error:
+        is_explained = "pip install" in str(error)
+        raise Failed(
+            str(error if is_explained else missing_extra(command, "server", error)), USAGE
+        ) from None
+    except SnapshotRejected:
+        raise
+    except ValueError as error:
+        raise Failed(str(error), USAGE) from None
+    except QuiesceError as error:
+        raise Failed(str(error)) from None
+    finally:
+        logging.root.removeHandler(handler)
+
+
+def _first_in(error: BaseException) -> BaseException:
+    """Return the first exception inside nested exception groups, or the error itself."""
+    return _first_in(error.exceptions[0]) if isinstance(error, BaseExceptionGroup) else error
+
+
+RUN = Command(
+    "run", "play every task of a file; the same command continues after a crash",
+    _add_run_arguments, _run, json=False,
+)  # fmt: skip
+FORK = Command(
+    "fork", "play new rollouts from a turn of an earlier one", _add_fork_arguments, _fork
+)

@@ -1,0 +1,58 @@
+"""`quiesce sign ROOT`: verify existing snapshots, and sign them."""
+
+from __future__ import annotations
+
+import argparse
+from functools import partial
+
+from attrs import asdict
+
+from quiesce.cli.locations import opened_root
+from quiesce.cli.command import OK, REFUSED, USAGE, Command, Failed, answer, say, tell
+from quiesce.cli.command import key_argument
+from quiesce.cli.locations import add_snapshot
+from quiesce.storage.folder.key import KEY_FILE, MAKE_ONE
+from quiesce.storage.folder.maintenance import Signed, sign
+
+
+def _arguments(parser: argparse.ArgumentParser) -> None:
+    """Add the arguments of `quiesce sign` to its parser."""
+    parser.add_argument("root", help="a folder or a URL; stop its trainer first")
+    add_snapshot(parser)
+    parser.add_argument(
+        "--old-key-file",
+        dest="old_key",
+        type=partial(key_argument, parser),
+        metavar="FILE",
+        help="when changing keys, the file with the key that signed the snapshots",
+    )
+
+
+def _run(given: argparse.Namespace) -> int:
+    """Run `quiesce sign`, and return its exit code."""
+    if given.key is None:
+        raise Failed(f"no key: set {KEY_FILE} or pass --key-file FILE; {MAKE_ONE}", USAGE)
+    results: list[Signed] = []
+    with opened_root(given.root, given.snapshot) as (root, only):
+        try:
+            for result in sign(root, given.key, old_key=given.old_key, only=only):
+                results.append(result)
+                if result.problem:
+                    say("sign", f"{result.id} is refused and left as it is: {result.problem}")
+                elif not given.json:
+                    tell([f"{result.id}: verified, {'' if result.changed else 'already '}signed"])
+        except BlockingIOError as error:
+            raise Failed(f"{root.name}: {error.strerror}. Stop the trainer, then sign") from error
+    lines = [] if results else [f"{root.name} has no snapshots to sign"]
+    answer(given, [asdict(result) for result in results], lines)
+    return REFUSED if any(result.problem for result in results) else OK
+
+
+SIGN = Command(
+    "sign",
+    "verify existing snapshots, and sign them with a key",
+    _arguments,
+    _run,
+    signed=True,
+    destructive=True,
+)

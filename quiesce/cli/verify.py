@@ -1,0 +1,93 @@
+"""`quiesce verify`: check every digest of a snapshot, and every reference between its parts."""
+
+from __future__ import annotations
+
+import argparse
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+from quiesce.cli.locations import looked_into
+from quiesce.cli.command import OK, REFUSED, Command, Failed, files, say, tell, tell_data
+from quiesce.cli.locations import RootLocation, add_snapshot, say_if_taken_away
+from quiesce.fsm.ports.outcome import SnapshotRejected
+from quiesce.storage.disk import durable
+from quiesce.storage.folder.access import access_of, open_to_others
+from quiesce.storage.folder.reader import described
+from quiesce.storage.format import names
+
+
+def _arguments(parser: argparse.ArgumentParser) -> None:
+    """Add the arguments of `quiesce verify` to its parser."""
+    parser.add_argument(
+        "path", help="a snapshot, or a root (folder or URL) to check all of its snapshots"
+    )
+    add_snapshot(parser)
+
+
+def _run(given: argparse.Namespace) -> int:
+    """Run `quiesce verify`, and return its exit code."""
+    with looked_into(given.path, given.key, "all", given.snapshot) as where:
+        return _verify(given, where)
+
+
+def _verify(given: argparse.Namespace, where: RootLocation) -> int:
+    """Verify the snapshots at `where`, print the results, and return the exit code."""
+    wrong = where.snapshot is None and say_if_taken_away("verify", where.root)
+    # Without a key, an intact snapshot may still have been written by another user.
+    others = "" if given.key else open_to_others(where.root, access_of(where.root), signed=False)
+    if others:
+        say("verify", others)
+    verdicts = []
+    for verdict in _verdicts(where, given.key):
+        verdicts.append(verdict)
+        if verdict["problem"] is not None:
+            say("verify", verdict["problem"])
+        elif not given.json:
+            tell(_lines(verdict))
+    if not verdicts:
+        raise Failed(f"no published snapshot below {where.name}: see quiesce status {where.name}")
+    if given.json:
+        tell_data(verdicts[0] if where.snapshot else verdicts)
+    return REFUSED if wrong or any(verdict["problem"] is not None for verdict in verdicts) else OK
+
+
+def _verdicts(where: RootLocation, key: bytes | None) -> Iterator[dict[str, Any]]:
+    """Verify the named snapshot, or each one in the root, and yield the results."""
+    if where.snapshot is not None:
+        yield _verdict(where.root / where.snapshot, key)
+        return
+    for snapshot in filter(names.is_snapshot, durable.names_in(where.root)):
+        verdict = _verdict(where.root / snapshot, key)
+        # A snapshot that retention deleted while it was being read is not reported as damaged.
+        if verdict["problem"] is None or durable.exists(where.root / snapshot):
+            yield verdict
+
+
+def _verdict(folder: Path, key: bytes | None) -> dict[str, Any]:
+    """Verify one snapshot, and return the result, whose `problem` is None if it is intact."""
+    # Imported here because it loads every participant, which would slow other subcommands.
+    from quiesce import inspection
+
+    try:
+        return inspection.verify(folder, key) | {"problem": None}
+    except SnapshotRejected as error:
+        return {"id": folder.name, "problem": str(error)}
+
+
+def _lines(verdict: dict[str, Any]) -> Iterator[str]:
+    """Yield the lines of output for a snapshot that passed verification."""
+    yield f"{verdict['id']}: intact; {files(verdict['files'])}, {verdict['size_bytes']} bytes"
+    if verdict.get("strays"):
+        yield f"  {described(verdict['strays'])}"
+    for name, count in verdict["references"].items():
+        yield f"  {name} references: {count} checked, none missing"
+
+
+VERIFY = Command(
+    "verify",
+    "check that snapshots are intact: their checksums and the references between their parts",
+    _arguments,
+    _run,
+    signed=True,
+)
