@@ -21,6 +21,7 @@ from typing import Any
 import httpx
 from attrs import frozen
 
+from quiesce._engine.planning import scattered
 from quiesce.participants.gym.client.actor import NemoGymActor
 from quiesce.participants.gym.client.client import GymServer
 from quiesce.participants.gym.protocol import wire
@@ -28,7 +29,6 @@ from quiesce.participants.gym.servers.agent.server import AgentServer
 from quiesce.participants.gym.servers.policy.server import PolicyServer
 from quiesce.participants.gym.servers.resource.server import ResourceServer
 from quiesce.participants.testing.in_process import ByHost
-from quiesce.planning import scattered
 
 TOKEN = secrets.token_hex(16)
 AT_ONCE = 200  # rollouts that are started together

@@ -14,8 +14,8 @@ from benchmarks.fleet import Fleet, Size, turns_taken_s
 from benchmarks.saves import Job
 from benchmarks.tables import Table
 from quiesce import Attempt, Participant, Saved
-from quiesce.planning import Job as Planned
-from quiesce.planning import waited_s
+from quiesce._engine.planning import Job as Planned
+from quiesce._engine.planning import waited_s
 
 SIZE = Size(16, turns=30, call_s=0.3, scattered=True)
 CUT_S = 0.15  # longer than noise: a pause of which a call is not much longer

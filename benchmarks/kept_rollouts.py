@@ -19,11 +19,11 @@ from pathlib import Path
 
 from attrs import evolve
 
-from quiesce.participants.gym.protocol.reply import Reply
 from quiesce.participants.histories.archive import RolloutArchive
 from quiesce.participants.histories.history import History
-from quiesce.participants.replay.journal import Beginning, Entry, Record
-from quiesce.participants.replay.deltas import Patcher
+from quiesce.participants.rollouts.deltas import Patcher
+from quiesce.participants.rollouts.journal import Beginning, Entry, Record
+from quiesce.participants.rollouts.reply import Reply
 
 READ, GENERATED = 300, 200  # new tokens in each turn
 ROLLOUTS = 100_000

@@ -26,9 +26,9 @@ from benchmarks.fleet import TOKEN, Model, Rows
 from benchmarks.program_agent import Task
 from benchmarks.saves import Job
 from quiesce.gym import GymServer, NemoGymActor, PolicyServer, ProgramServer, RunRequest
-from quiesce.participants.gym.protocol.reply import call_id
-from quiesce.participants.gym.servers.policy.formats import chat
-from quiesce.participants.gym.servers.policy.formats.reply_format import Generation, ToolCall
+from quiesce.participants.rollouts.model_apis import chat
+from quiesce.participants.rollouts.model_apis.api import Generation, ToolCall
+from quiesce.participants.rollouts.reply import call_id
 from quiesce.participants.sandbox import bubblewrap
 from quiesce.participants.testing.in_process import ByHost, InProcess
 from quiesce.sandbox import Contents, ExecSandbox, OverlaySandbox, Sandbox, State

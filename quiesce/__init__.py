@@ -11,10 +11,12 @@ Public submodules are imported on first use, so `import quiesce` is enough to re
 import importlib
 from typing import TYPE_CHECKING
 
-from quiesce.blocking import BlockingEngine, BlockingPause
-from quiesce.engine import Engine
-from quiesce.estimate import Estimate
-from quiesce.failures import TooManyFailures
+from quiesce import _moved
+from quiesce._engine.blocking import BlockingEngine, BlockingPause
+from quiesce._engine.engine import Engine
+from quiesce._engine.estimate import Estimate
+from quiesce._engine.failures import TooManyFailures
+from quiesce._engine.preemption import Preemption, Signal, ray_drain
 from quiesce.fsm.ports.config import EngineConfig as Config
 from quiesce.fsm.ports.importing import missing_extra
 from quiesce.fsm.ports.outcome import (
@@ -48,9 +50,10 @@ from quiesce.fsm.running.pause_steps import ActivePause
 from quiesce.jobs.errors import JobError, Preempted
 from quiesce.participants.data_plane.barrier import AsyncBarrier
 from quiesce.participants.testing.memory import Fault, MemoryParticipant
-from quiesce.preemption import Preemption, Signal, ray_drain
 from quiesce.storage.folder.store import FolderStore
 from quiesce.storage.memory.store import MemoryStore
+
+_moved.install()
 
 __all__ = [
     "AbortReason",
@@ -139,7 +142,7 @@ if TYPE_CHECKING:
 else:
 
     def __getattr__(name: str) -> object:
-        if name in _LAZY_MODULES:
+        if name in _LAZY_MODULES or name in _moved.MOVED:
             return importlib.import_module(f"{__name__}.{name}")
         if name in _LAZY_NAMES:
             try:

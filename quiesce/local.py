@@ -6,7 +6,7 @@ from collections.abc import AsyncIterator, Callable, Iterable
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 
-from quiesce.engine import Engine
+from quiesce._engine.engine import Engine
 from quiesce.fsm.ports.config import Duration, EngineConfig
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import Anchor

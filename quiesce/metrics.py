@@ -14,10 +14,10 @@ import time
 from collections import Counter as Counted
 from collections.abc import Iterator
 
-from quiesce.blocking import BlockingEngine
-from quiesce.engine import Engine
+from quiesce._engine.blocking import BlockingEngine
+from quiesce._engine.engine import Engine
+from quiesce._monitoring.watch import described
 from quiesce.fsm.ports.importing import missing_extra
-from quiesce.fsm.ports.participant import Outcome
 from quiesce.fsm.ports.outcome import (
     Aborted,
     NotPaused,
@@ -28,9 +28,9 @@ from quiesce.fsm.ports.outcome import (
     SkipReason,
     Unresolved,
 )
+from quiesce.fsm.ports.participant import Outcome
 from quiesce.participants.controller.costs import MEANINGS, Costs
 from quiesce.participants.local.participant import LocalRollouts
-from quiesce.watch import described
 
 try:
     from prometheus_client import REGISTRY, CollectorRegistry, Counter, Gauge, Histogram

@@ -11,13 +11,13 @@ from __future__ import annotations
 
 import time
 
-from quiesce.blocking import BlockingEngine
-from quiesce.engine import Engine
+from quiesce._engine.blocking import BlockingEngine
+from quiesce._engine.engine import Engine
+from quiesce._monitoring.timeline import Span, read, recorded
+from quiesce._monitoring.watch import described
 from quiesce.fsm.ports.importing import missing_extra
-from quiesce.fsm.ports.participant import Outcome
 from quiesce.fsm.ports.outcome import Skipped
-from quiesce.timeline import Span, read, recorded
-from quiesce.watch import described
+from quiesce.fsm.ports.participant import Outcome
 
 try:
     from opentelemetry import trace

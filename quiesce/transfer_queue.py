@@ -3,10 +3,9 @@
 from quiesce.fsm.ports.importing import missing_extra
 
 try:
-    from quiesce.participants.transfer_queue.cluster import connect, start, stop
+    from quiesce.participants.transfer_queue.cluster import TransferQueueSink, connect, start, stop
     from quiesce.participants.transfer_queue.participant import TransferQueue, TransferQueueRows
     from quiesce.participants.transfer_queue.plane import TransferQueuePlane
-    from quiesce.participants.transfer_queue.cluster import TransferQueueSink
 except ModuleNotFoundError as error:
     raise missing_extra("TransferQueue", "tq", error) from error
 

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from quiesce import watch
+from quiesce._monitoring import watch
 from quiesce.demo.local_ray import private_home
 from quiesce.fsm.running.execution import Execution
 from quiesce.participants.gym.servers.hold.part import ExportCache, Still

@@ -12,8 +12,8 @@ from attrs import frozen
 from rich.console import Console
 
 from quiesce.demo.audit import Figures
-from quiesce.demo.options import Options
 from quiesce.demo.events import Progress
+from quiesce.demo.options import Options
 from quiesce.demo.report import Display
 from quiesce.demo.supervisor import Supervisor
 

@@ -15,7 +15,7 @@ from quiesce import Config, Engine, FolderStore, Refused, Saved
 from quiesce.controller import DataPlanePart, MemoryDataPlane
 from quiesce.gym import Gym, GymServer, NemoGymActor, PolicyServer, ProgramServer, RunRequest
 from quiesce.participants.gym.protocol import placement
-from quiesce.participants.gym.servers.policy.formats.reply_format import ToolCall
+from quiesce.participants.rollouts.model_apis.api import ToolCall
 from quiesce.participants.testing.in_process import ByHost, InProcess
 from quiesce.participants.testing.loop_check.model import ScriptedModel, numbered
 from quiesce.sandbox import Exit, State

@@ -12,13 +12,13 @@ from typing import Any
 
 from attrs import Factory, frozen
 
-from quiesce.participants.gym.servers.http.sse import event_of
-from quiesce.participants.gym.servers.policy.formats import FORMATS, format_of
-from quiesce.participants.gym.servers.policy.formats.reply_format import (
+from quiesce.participants.rollouts.model_apis import APIS, api_of
+from quiesce.participants.rollouts.model_apis.api import (
     DONE,
     Generation,
-    ReplyFormat,
+    ModelApi,
 )
+from quiesce.participants.rollouts.model_apis.sse import event_of
 
 IDS, LOGPROBS = [11, 12], [-0.25, -0.5]
 PROMPT = [1, 2, 3]
@@ -39,7 +39,7 @@ class Sample:
     ids: list[int] = IDS
     logprobs: list[float] = LOGPROBS
     prompt_ids: list[int] = PROMPT
-    format: ReplyFormat = Factory(lambda self: format_of(self.path), takes_self=True)
+    format: ModelApi = Factory(lambda self: api_of(self.path), takes_self=True)
 
     @property
     def body(self) -> bytes:
@@ -97,7 +97,7 @@ RESPONSES, MESSAGES = "/v1/responses", "/v1/messages"
 
 
 def _examples(*, streamed: bool) -> Iterator[Sample]:
-    for known in FORMATS:
+    for known in APIS:
         if known.always_streams and not streamed:
             continue
         reply = [*known.events(GENERATION)] if streamed else known.reply(GENERATION)

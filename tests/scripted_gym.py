@@ -30,8 +30,7 @@ from quiesce.fsm.ports import strict
 from quiesce.fsm.ports.outcome import Refused
 from quiesce.participants.gym.client.client import GymServer
 from quiesce.participants.gym.protocol import wire
-from quiesce.participants.gym.protocol.deltas import lists_of
-from quiesce.participants.gym.protocol.deltas import TrackedDict
+from quiesce.participants.gym.protocol.deltas import TrackedDict, lists_of
 from quiesce.participants.gym.servers.hold.gate import Gate
 from quiesce.participants.gym.servers.hold.part import Export
 from quiesce.participants.gym.servers.hold.routes import ControlPlane, Route

@@ -21,8 +21,8 @@ import httpx
 
 from quiesce.controller import MemoryDataPlane
 from quiesce.demo.frozenlake import Lake
-from quiesce.demo.servers import MOVES, play
 from quiesce.demo.scripted import Scripted
+from quiesce.demo.servers import MOVES, play
 from quiesce.gym import (
     AgentServer,
     GymServer,

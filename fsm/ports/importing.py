@@ -2,32 +2,21 @@
 
 from __future__ import annotations
 
-
-
-
 import importlib
-import importlib.util
-import sys
-import traceback
-from pathlib import Path
-from types import ModuleType
-from typing import Any
-
-from quiesce.fsm.ports.parsing import nearest
-
-
-
 import importlib.util
 import json
 import re
 import shlex
 import sys
+import traceback
 from collections.abc import Iterator
 from importlib import metadata
 from pathlib import Path
+from types import ModuleType
 from typing import Any
 from urllib.parse import unquote, urlsplit
 
+from quiesce.fsm.ports.parsing import nearest
 from quiesce.fsm.ports.secrets import redacted_url
 
 # --------------------------------------------------------------------------------------------------

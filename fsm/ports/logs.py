@@ -2,14 +2,8 @@
 
 from __future__ import annotations
 
-
-
-
-import re
-
-
-
 import logging
+import re
 
 # --------------------------------------------------------------------------------------------------
 # Escapes text from models, tools and users for display in a terminal or a log.
@@ -32,6 +26,11 @@ def plain(text: str, *, lines: bool = False) -> str:
 
 def _escape(found: re.Match[str]) -> str:
     return found[0].encode("unicode_escape").decode()
+
+
+def counted(count: int, noun: str) -> str:
+    """Format a count with its noun, such as "1 turn" or "3 turns"."""
+    return f"{count:,} {noun}{'' if count == 1 else 's'}"
 
 
 # --------------------------------------------------------------------------------------------------

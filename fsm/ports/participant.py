@@ -9,20 +9,17 @@ as `InvariantError` after all participants have been released.
 
 from __future__ import annotations
 
-
-
-
 import inspect
 import re
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
-from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, nullcontext
 from graphlib import CycleError, TopologicalSorter
 from pathlib import Path
 from typing import Any, Literal, Protocol, TypeVar
 
 from attrs import field, frozen
 
-from quiesce.fsm.ports.outcome import Anchor
+from quiesce.fsm.ports.outcome import Anchor, NotPaused, Paused, Restored, SaveOutcome
 from quiesce.fsm.ports.store import (
     Draft,
     Fence,
@@ -32,12 +29,6 @@ from quiesce.fsm.ports.store import (
     SavedPart,
     SavedSnapshot,
 )
-
-
-
-from contextlib import AbstractAsyncContextManager, nullcontext
-
-from quiesce.fsm.ports.outcome import NotPaused, Paused, Restored, SaveOutcome
 from quiesce.fsm.ports.token import RestoreToken
 
 T = TypeVar("T")

@@ -1,4 +1,4 @@
-"""Keeps secrets out of messages, and out of the environment of child processes."""
+"""Validates tokens, and keeps secrets out of messages and of child processes' environments."""
 
 from __future__ import annotations
 
@@ -9,7 +9,29 @@ import threading
 from collections.abc import Iterator
 
 KEY, TOKEN, RUN_TOKEN = "QUIESCE_KEY", "QUIESCE_TOKEN", "QUIESCE_RUN_TOKEN"
+MAKE_ONE = "make one with `openssl rand -hex 32`"
+_BLANK = " \t\r\n\v\f"
+_IN_NO_HEADER = re.compile("[\0\r\n\v\f\ud800-\udfff]")
 _kept: dict[str, str] = {}
+
+
+def bearer(token: str | None, argument: str = "token") -> bytes | None:
+    """Return the value of the authorization header for this token, or None if there is none.
+
+    Raises ValueError if the token cannot be sent in a header. The error does not quote the token,
+    whereas the HTTP library would quote it in the error of every request.
+    """
+    if token is None:
+        return None
+    text = str(token)
+    if not text:
+        raise ValueError(f"{argument}: the token is empty: {MAKE_ONE}, or leave it out")
+    if text != text.strip(_BLANK):
+        why = "has a blank or a line break at an end, as text of a file does: give token.strip()"
+        raise ValueError(f"{argument}: the token {why}")
+    if _IN_NO_HEADER.search(text):
+        raise ValueError(f"{argument}: the token has what no HTTP header can carry: {MAKE_ONE}")
+    return f"Bearer {text}".encode()
 
 
 def redacted_url(url: str) -> str:

@@ -25,7 +25,6 @@ from attrs import evolve
 
 from quiesce.fsm.ports.config import Duration, EngineConfig, seconds
 from quiesce.fsm.ports.logs import logger
-from quiesce.fsm.ports.participant import Observer, Outcome
 from quiesce.fsm.ports.outcome import (
     Aborted,
     AbortReason,
@@ -41,16 +40,20 @@ from quiesce.fsm.ports.outcome import (
     Unresponsive,
 )
 from quiesce.fsm.ports.parsing import check_choice
-from quiesce.fsm.ports.participant import Generations, IfDiverged, Participant, ranks
+from quiesce.fsm.ports.participant import (
+    Generations,
+    IfDiverged,
+    Observer,
+    Outcome,
+    Participant,
+    ranks,
+)
 from quiesce.fsm.ports.pause_block import inside_pause
 from quiesce.fsm.ports.store import Fence, Store
 from quiesce.fsm.ports.token import RestoreToken
 from quiesce.fsm.running import gc_control, outcome_builder, restore_steps
-from quiesce.fsm.running.execution import BackgroundHold
-from quiesce.fsm.running.timing import MADE_WAY, Budget, now_s
-from quiesce.fsm.running.execution import Activity, Execution, preflight
-from quiesce.fsm.running.locks import Leftovers
-from quiesce.fsm.running.locks import HoldLock, OperationLock
+from quiesce.fsm.running.execution import Activity, BackgroundHold, Execution, preflight
+from quiesce.fsm.running.locks import HoldLock, Leftovers, OperationLock
 from quiesce.fsm.running.operation import SLOW_STORE, Operation, together
 from quiesce.fsm.running.operation_steps import AnchorSource, Barrier, EngineContext
 from quiesce.fsm.running.pause_steps import ActivePause, PauseSteps, check_why
@@ -65,6 +68,7 @@ from quiesce.fsm.running.restore_steps import (
 )
 from quiesce.fsm.running.save_steps import SaveSteps, ask_first
 from quiesce.fsm.running.store_handle import StoreHandle
+from quiesce.fsm.running.timing import MADE_WAY, Budget, now_s
 from quiesce.fsm.running.trace import Trace
 from quiesce.fsm.tables.hold import INVALID_PHASE
 from quiesce.fsm.tables.pause import HOLDING, PAUSE

@@ -8,30 +8,20 @@ never runs concurrently with the work that it undoes.
 
 from __future__ import annotations
 
-
-
-
 import asyncio
+import logging
 from collections.abc import Mapping
 
 from attrs import evolve, frozen
 
+from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import AbortReason, Cause, SnapshotRejected
 from quiesce.fsm.ports.participant import hook_of
 from quiesce.fsm.running.machine import Machine
 from quiesce.fsm.running.operation import HookFailed, Operation, being_cancelled, judge
 from quiesce.fsm.running.operation_steps import OperationSteps
-from quiesce.fsm.tables.save import CANCELLED, LATE, OK
+from quiesce.fsm.tables.save import CANCELLED, HOLD_LOST, LATE, OK
 from quiesce.fsm.tables.table import NO_DEADLINE, RUN, Table
-
-
-
-import asyncio
-import logging
-
-from quiesce.fsm.ports.logs import logger
-
-from quiesce.fsm.tables.save import CANCELLED, HOLD_LOST
 
 log = logger("quiesce.engine")
 

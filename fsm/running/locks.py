@@ -2,19 +2,10 @@
 
 from __future__ import annotations
 
-
-
-
 import asyncio
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Iterator, Mapping
 from contextlib import asynccontextmanager, contextmanager
 from contextvars import ContextVar
-from typing import Any
-
-
-
-import asyncio
-from collections.abc import Mapping
 from typing import Any
 
 from quiesce.fsm.ports.logs import logger

@@ -2,25 +2,6 @@
 
 from __future__ import annotations
 
-
-
-
-import asyncio
-from collections.abc import Callable
-
-from quiesce.fsm.ports.outcome import AbortReason, Cause, Unavailable
-from quiesce.fsm.ports.participant import Attempt, Participant, Restore
-from quiesce.fsm.running.operation import (
-    HoldLost,
-    HookFailed,
-    Operation,
-    bounded,
-    to_their_ends,
-    together,
-)
-
-
-
 import asyncio
 import inspect
 from collections.abc import Callable, Coroutine, Iterable
@@ -30,21 +11,20 @@ from typing import Any
 from attrs import define, field
 
 from quiesce.fsm.ports.config import EngineConfig
-from quiesce.fsm.ports.outcome import Anchor, Cause
+from quiesce.fsm.ports.outcome import AbortReason, Anchor, Cause, NotReleased, Refused, Unavailable
 from quiesce.fsm.ports.participant import Attempt, Participant, Restore
 from quiesce.fsm.ports.store import Store
-from quiesce.fsm.running.operation import Call, Operation
-
+from quiesce.fsm.running.operation import (
+    Call,
+    HoldLost,
+    HookFailed,
+    Operation,
+    bounded,
+    to_their_ends,
+    together,
+)
 from quiesce.fsm.tables.save import HOLD_LOST
 from quiesce.fsm.tables.table import NO_DEADLINE, Table, TableError
-
-
-
-import asyncio
-
-from quiesce.fsm.ports.outcome import NotReleased, Refused
-from quiesce.fsm.ports.participant import Participant
-from quiesce.fsm.running.operation import HookFailed, Operation, bounded
 
 # --------------------------------------------------------------------------------------------------
 # Renews the leases during an operation, and reports lost holds (S4, H3).

@@ -16,8 +16,7 @@ from quiesce.fsm.ports.participant import IfDiverged, Participant, Restore
 from quiesce.fsm.ports.store import NEWEST, SavedSnapshot, Wanted
 from quiesce.fsm.ports.token import RestoreToken
 from quiesce.fsm.running.operation import Operation
-from quiesce.fsm.running.operation_steps import EngineContext, OperationSteps
-from quiesce.fsm.running.operation_steps import Release
+from quiesce.fsm.running.operation_steps import EngineContext, OperationSteps, Release
 from quiesce.fsm.tables.restore import RESTORES
 
 IfNone = Literal["start", "raise"]

@@ -23,8 +23,7 @@ from quiesce.fsm.running.operation import (
     bounded,
     judge,
 )
-from quiesce.fsm.running.operation_steps import EngineContext, OperationSteps
-from quiesce.fsm.running.operation_steps import Release
+from quiesce.fsm.running.operation_steps import EngineContext, OperationSteps, Release
 from quiesce.fsm.tables.save import SAVES
 
 log = logger("quiesce.engine")

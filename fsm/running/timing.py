@@ -2,21 +2,14 @@
 
 from __future__ import annotations
 
-
-
-
 import asyncio
+from collections import deque
 
 from attrs import field, frozen
 
-from quiesce.fsm.tables.save import RULES
-
-
-
-from collections import deque
-
 from quiesce.fsm.ports.config import EngineConfig
 from quiesce.fsm.ports.outcome import Saved, SaveOutcome, Skipped
+from quiesce.fsm.tables.save import RULES
 
 # --------------------------------------------------------------------------------------------------
 # Divides the time of a save with a deadline among its steps (S14).

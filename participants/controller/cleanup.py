@@ -2,41 +2,19 @@
 
 from __future__ import annotations
 
-
-
-
-from contextlib import AbstractAsyncContextManager
-from typing import Protocol
-
-from quiesce.participants.controller.dispatch import DispatchGate
-from quiesce.participants.controller.forks import ForkedGroups
-from quiesce.participants.controller.dispatch import GymCalls
-from quiesce.participants.controller.ledger import Ledger, Slot
-from quiesce.participants.controller.loader import Loader
-from quiesce.participants.data_plane.plane import DataPlane
-
-
-
-import asyncio
-
-from quiesce.fsm.ports.logs import logger
-from quiesce.fsm.ports.outcome import Refused
-
-from quiesce.participants.controller.dispatch import answer_of
-from quiesce.participants.error_log import ThrottledLog
-
-
-
 import asyncio
 import re
-from typing import cast
+from contextlib import AbstractAsyncContextManager
+from typing import Protocol, cast
 
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import Refused
-
-from quiesce.participants.controller.dispatch import Reconciles, answer_of
+from quiesce.participants.controller.dispatch import DispatchGate, GymCalls, Reconciles, answer_of
+from quiesce.participants.controller.forks import ForkedGroups
+from quiesce.participants.controller.ledger import Ledger, Slot
+from quiesce.participants.controller.loader import Loader
 from quiesce.participants.controller.training_rows import owner_of
-from quiesce.participants.data_plane.plane import CAPTURE
+from quiesce.participants.data_plane.plane import CAPTURE, DataPlane
 from quiesce.participants.error_log import ThrottledLog
 
 _log = logger("quiesce.controller")

@@ -37,27 +37,35 @@ from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import Anchor, InvariantError, Refused, Unavailable
 from quiesce.participants.cancellation import CallCanceller
 from quiesce.participants.controller import restoring
-from quiesce.participants.controller.cleanup import AckOutbox
-from quiesce.participants.controller.training_queue import AnchorCheck
 from quiesce.participants.controller.arrays import with_arrays
-from quiesce.participants.controller.costs import UNUSED, Costs
-from quiesce.participants.controller.dispatch import ChangeNotifier, DispatchGate
+from quiesce.participants.controller.cleanup import AckOutbox, Reconciler
+from quiesce.participants.controller.costs import UNUSED, Costs, live_turns, tokens_in
+from quiesce.participants.controller.dispatch import (
+    ChangeNotifier,
+    DispatchGate,
+    GymCalls,
+    Recovers,
+    Route,
+    answer_of,
+    candidates,
+)
 from quiesce.participants.controller.forks import ForkedGroups
-from quiesce.participants.controller.dispatch import GymCalls, Recovers, answer_of
-from quiesce.participants.controller.restoring import NOT_IN_GYM, mismatch
-from quiesce.participants.controller.ledger import Ledger, Slot
+from quiesce.participants.controller.ledger import MASKED, Ledger, LedgerEntry, Slot
 from quiesce.participants.controller.loader import Loader, starts_anew
 from quiesce.participants.controller.losses import RestoreLosses, discarded_work
-from quiesce.participants.controller.cleanup import Reconciler
 from quiesce.participants.controller.recoveries import Recoveries, Waiting
-from quiesce.participants.controller.restoring import GAVE_UP, RESTORED, ControllerState, balance
+from quiesce.participants.controller.restoring import (
+    GAVE_UP,
+    NOT_IN_GYM,
+    RESTORED,
+    ControllerState,
+    balance,
+    mismatch,
+)
 from quiesce.participants.controller.results import Assemble, put_row
-from quiesce.participants.controller.ledger import MASKED, LedgerEntry
-from quiesce.participants.controller.dispatch import Route, candidates
 from quiesce.participants.controller.state import Found, Loaded, Records, RlCut
-from quiesce.participants.controller.training_queue import TrainingQueue
+from quiesce.participants.controller.training_queue import AnchorCheck, TrainingQueue
 from quiesce.participants.controller.training_rows import Rollbacks, assemble, marked, owned
-from quiesce.participants.controller.costs import live_turns, tokens_in
 from quiesce.participants.data_plane.packed import (
     PackedRow,
     get_packed,
@@ -70,7 +78,6 @@ from quiesce.participants.error_log import ThrottledLog
 from quiesce.participants.gym.protocol.branching import NOT_FORKABLE
 from quiesce.participants.gym.protocol.merge import some
 from quiesce.participants.gym.protocol.placement import home, service_of
-from quiesce.participants.gym.protocol.values import as_json
 from quiesce.participants.gym.protocol.wire import (
     RunId,
     RunReply,
@@ -78,7 +85,6 @@ from quiesce.participants.gym.protocol.wire import (
     capture_key,
     explained,
 )
-from quiesce.participants.gym.servers.policy.formats.reply_format import Action
 from quiesce.participants.histories.archive import RolloutArchive
 from quiesce.participants.histories.forking import ForkPoint, actions_for
 from quiesce.participants.histories.history import History
@@ -89,6 +95,8 @@ from quiesce.participants.histories.live import (
     rows_at_hand,
     with_plain_rows,
 )
+from quiesce.participants.rollouts.json_values import as_json
+from quiesce.participants.rollouts.model_apis.api import Action
 
 _log = logger("quiesce.controller")
 

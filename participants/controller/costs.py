@@ -6,19 +6,11 @@ later `Note`, are merged by taking the larger value of each counter (W52).
 
 from __future__ import annotations
 
-
-
-
-from collections import defaultdict
-from collections.abc import Mapping
+from collections import Counter, defaultdict
+from collections.abc import Collection, Iterable, Mapping, Sized
 from typing import Literal
 
 from attrs import field, frozen
-
-
-
-from collections import Counter
-from collections.abc import Collection, Iterable, Sized
 
 from quiesce.participants.controller.ledger import LedgerEntry
 from quiesce.participants.data_plane.packed import get_packed

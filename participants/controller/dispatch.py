@@ -2,32 +2,17 @@
 
 from __future__ import annotations
 
-
-
-
 import asyncio
-from collections.abc import Coroutine
-from typing import Any
+from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
+from typing import Any, Protocol, TypeVar
 
-
-
-from collections.abc import Awaitable, Mapping, Sequence
-from typing import Protocol, TypeVar
-
-from quiesce.fsm.ports.outcome import Refused
-from quiesce.participants.gym.protocol.recovery import Outlook
-from quiesce.participants.gym.protocol.wire import Finished, RunReply, RunRequest
-
-
-
-from collections.abc import Callable, Mapping, Sequence
-from typing import Any
-
-from quiesce.fsm.ports.outcome import BadValue
-from quiesce.participants.controller.loader import Loader
+from quiesce.fsm.ports.outcome import BadValue, Refused
 from quiesce.participants.controller.ledger import LedgerEntry
+from quiesce.participants.controller.loader import Loader
 from quiesce.participants.gym.protocol.ends import SANDBOX
 from quiesce.participants.gym.protocol.placement import home, service_of
+from quiesce.participants.gym.protocol.recovery import Outlook
+from quiesce.participants.gym.protocol.wire import Finished, RunReply, RunRequest
 
 T = TypeVar("T")
 

@@ -8,8 +8,7 @@ from typing import Any
 from attrs import asdict, define, field, frozen
 
 from quiesce.fsm.ports import strict
-from quiesce.participants.controller.ledger import Ledger
-from quiesce.participants.controller.ledger import LedgerEntry
+from quiesce.participants.controller.ledger import Ledger, LedgerEntry
 from quiesce.participants.histories.forking import ForkPoint
 
 

@@ -7,28 +7,18 @@ acknowledge or clear for it, and remains counted in the totals.
 
 from __future__ import annotations
 
-
-
-
-from typing import Literal
-
-from attrs import evolve, frozen
-
-
-
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from itertools import chain
-from typing import Any
+from typing import Any, Literal
 
 from attrs import evolve, field, frozen
 
 from quiesce.fsm.ports import strict
 from quiesce.fsm.ports.outcome import InvariantError
-
 from quiesce.participants.data_plane.participant import TRAINING_ROW
-from quiesce.participants.gym.protocol.values import to_builtins
 from quiesce.participants.gym.protocol.wire import Finished
+from quiesce.participants.rollouts.json_values import to_builtins
 
 # --------------------------------------------------------------------------------------------------
 # A rollout's entry in the ledger.

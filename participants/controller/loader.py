@@ -2,20 +2,8 @@
 
 from __future__ import annotations
 
-
-
-
 import json
 from collections import defaultdict
-from collections.abc import Mapping, Sequence
-from typing import Any
-
-from quiesce.fsm.ports.logs import logger
-from quiesce.participants.controller.training_rows import digest
-from quiesce.participants.gym.protocol.values import to_builtins
-
-
-
 from collections.abc import Mapping, Sequence
 from typing import Any, Literal, Protocol, get_args
 
@@ -23,8 +11,9 @@ from attrs import evolve, field, fields_dict, frozen
 
 from quiesce.fsm.ports import strict
 from quiesce.fsm.ports.logs import logger
-
+from quiesce.participants.controller.training_rows import digest
 from quiesce.participants.gym.protocol.merge import some
+from quiesce.participants.rollouts.json_values import to_builtins
 
 _log = logger("quiesce.controller")
 

@@ -13,12 +13,15 @@ from quiesce.fsm.ports.outcome import BadValue, InvariantError, Refused, Unavail
 from quiesce.fsm.tables.recover import AWAY, RECOVER
 from quiesce.fsm.tables.save import OK
 from quiesce.participants.controller.controller import RlController
-from quiesce.participants.controller.dispatch import answer_of
-from quiesce.participants.controller.recovery_steps import Outages
-from quiesce.participants.controller.recovery_steps import SURELY_LOST, RecoverySteps, event_of
+from quiesce.participants.controller.dispatch import NO_ANSWER, answer_of
+from quiesce.participants.controller.recovery_steps import (
+    SURELY_LOST,
+    Outages,
+    RecoverySteps,
+    event_of,
+)
 from quiesce.participants.controller.restoring import GAVE_UP
 from quiesce.participants.controller.results import ROWS_MISSING
-from quiesce.participants.controller.dispatch import NO_ANSWER
 from quiesce.participants.error_log import ServerErrorLog, ThrottledLog
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.protocol.branching import NOT_FORKABLE

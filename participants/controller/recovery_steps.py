@@ -5,11 +5,10 @@ specs/recover.md describes the table.
 
 from __future__ import annotations
 
-
-
-
 import contextlib
 from collections import Counter
+from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import cast
 
 from attrs import evolve
@@ -19,21 +18,11 @@ from quiesce.fsm.ports.outcome import BadValue, Refused
 from quiesce.fsm.tables.recover import AWAY, LOST, SILENT
 from quiesce.fsm.tables.save import FAILED, OK
 from quiesce.participants.controller.controller import RlController
-from quiesce.participants.controller.dispatch import Recovers, answer_of
+from quiesce.participants.controller.dispatch import NO_ANSWER, Recovers, answer_of
 from quiesce.participants.controller.ledger import LedgerEntry
-from quiesce.participants.controller.dispatch import NO_ANSWER
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.protocol.placement import home, service_of
 from quiesce.participants.gym.protocol.recovery import Outlook
-
-
-
-from collections import Counter
-from collections.abc import Awaitable, Callable
-from functools import partial
-
-from quiesce.fsm.ports.logs import logger
-from quiesce.participants.controller.controller import RlController
 from quiesce.participants.gym.protocol.wire import RunReply, RunRequest
 
 _log = logger("quiesce.pump")

@@ -2,20 +2,6 @@
 
 from __future__ import annotations
 
-
-
-
-from collections.abc import Collection, Mapping, Sequence
-from typing import Any
-
-from attrs import evolve, field, frozen
-
-from quiesce.participants.controller.forks import ForkedGroups
-from quiesce.participants.controller.ledger import LedgerEntry
-from quiesce.participants.gym.protocol.placement import service_of
-
-
-
 from collections import defaultdict
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any
@@ -26,9 +12,7 @@ from quiesce.fsm.ports import strict
 from quiesce.fsm.ports.outcome import InvariantError, Refused
 from quiesce.participants.controller.costs import Note
 from quiesce.participants.controller.forks import ForkedGroups
-
-from quiesce.participants.controller.ledger import Ledger, Totals
-from quiesce.participants.controller.ledger import LedgerEntry, State
+from quiesce.participants.controller.ledger import Ledger, LedgerEntry, State, Totals
 from quiesce.participants.controller.state import Found, Loaded, Records
 from quiesce.participants.controller.training_queue import TrainingQueue
 from quiesce.participants.gym.protocol.merge import some
@@ -48,8 +32,8 @@ from quiesce.participants.gym.protocol.wire import capture_key
 #     unfinished  anything else, nothing  starts over as run n+1
 #     unknown     anything                discarded on every server
 #
-#     * It must be from the same run, and from the same server or one of its replicas, and all of its
-#     capture rows must be in the data plane (R10).
+#     * It must be from the same run, and from the same server or one of its replicas, and all of
+#     its capture rows must be in the data plane (R10).
 
 
 # The reason of a rollout that had not started at the cut. Saved ledgers hold this text.

@@ -26,8 +26,8 @@ from quiesce.participants.data_plane.packed import (
 )
 from quiesce.participants.data_plane.plane import CAPTURE, TRAIN, DataPlane, Row
 from quiesce.participants.data_plane.tokens import TokenSpans
-from quiesce.participants.gym.protocol.values import to_builtins
 from quiesce.participants.gym.protocol.wire import RunReply
+from quiesce.participants.rollouts.json_values import to_builtins
 
 ROWS_MISSING = "rows_missing"
 

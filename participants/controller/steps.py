@@ -16,13 +16,12 @@ from quiesce.fsm.ports.outcome import Refused
 from quiesce.fsm.ports.pause_block import enclosing_pause
 from quiesce.participants.controller.controller import RlController
 from quiesce.participants.controller.dispatch import GymCalls
-from quiesce.participants.controller.restoring import OTHER_PROMPTS
 from quiesce.participants.controller.pumps import RolloutPump
-from quiesce.participants.controller.restoring import GAVE_UP, RESTORED
+from quiesce.participants.controller.restoring import GAVE_UP, OTHER_PROMPTS, RESTORED
 from quiesce.participants.controller.training_rows import digest_by_value
 from quiesce.participants.data_plane.plane import Barrier, DataPlane
 from quiesce.participants.gym.protocol.branching import NOT_FORKABLE
-from quiesce.participants.gym.protocol.values import as_json
+from quiesce.participants.rollouts.json_values import as_json
 
 _log = logger("quiesce.controller")
 Task = Mapping[str, Any]

@@ -5,19 +5,12 @@ It holds only names. The rows are in the data plane, and the rollouts' states ar
 
 from __future__ import annotations
 
-
-
-
 from collections.abc import Collection
 
 from attrs import define, field
 
-from quiesce.fsm.ports.outcome import InvariantError
-
-
-
 from quiesce.fsm.ports.logs import logger
-from quiesce.fsm.ports.outcome import Anchor
+from quiesce.fsm.ports.outcome import Anchor, InvariantError
 from quiesce.participants.controller.ledger import Totals
 
 _log = logger("quiesce.controller")

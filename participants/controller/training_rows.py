@@ -13,10 +13,9 @@ from typing import Any, TypeVar
 from quiesce.fsm.ports.outcome import BadValue
 from quiesce.participants.data_plane.packed import PACKED_TYPES, concatenate
 from quiesce.participants.data_plane.plane import Row
-from quiesce.participants.gym.protocol.loose_json import finite
-from quiesce.participants.gym.protocol.values import as_json
 from quiesce.participants.gym.protocol.weights import UNKNOWN_VERSION
 from quiesce.participants.gym.protocol.wire import RESUMPTIONS, RunReply
+from quiesce.participants.rollouts.json_values import as_json, finite
 
 # A capture row's key is `<wire.capture_key>/<model call>`, as in `p7_g2/call-0` or
 # `p7_g2-a1/call-4`.

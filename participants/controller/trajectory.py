@@ -2,36 +2,22 @@
 
 from __future__ import annotations
 
-
-
-
 import contextlib
-import json
-from array import array
-from collections.abc import Iterator, Sequence
-from itertools import accumulate, islice, pairwise
-from typing import Any, TypeVar
-
-from attrs import frozen
-
-from quiesce.participants.data_plane.packed import PROMPT
-from quiesce.participants.data_plane.plane import Row
-from quiesce.participants.data_plane.tokens import TokenSpans
-
-
-
 import functools
 import json
 import math
-from collections.abc import Mapping, Sequence
-from itertools import pairwise
-from typing import Any
+from array import array
+from collections.abc import Iterator, Mapping, Sequence
+from itertools import accumulate, islice, pairwise
+from typing import Any, TypeVar
 
 from attrs import field, frozen
 
 from quiesce.fsm.ports.logs import logger
-
 from quiesce.participants.controller.ledger import MASKED
+from quiesce.participants.data_plane.packed import PROMPT
+from quiesce.participants.data_plane.plane import Row
+from quiesce.participants.data_plane.tokens import TokenSpans
 from quiesce.participants.gym.protocol.wire import NONFINITE_LOGPROB
 
 T = TypeVar("T")

@@ -37,13 +37,13 @@ from quiesce.participants.data_plane.plane import (
 from quiesce.participants.data_plane.records import (
     TOKENS,
     Aside,
+    ChunkReferences,
     Record,
     SavedRows,
     TypedRecord,
     content_of,
     data_of,
 )
-from quiesce.participants.data_plane.records import ChunkReferences
 from quiesce.participants.data_plane.tokens import Chunk, PrefixTree
 
 # Pickles from earlier releases look these names up in this module.

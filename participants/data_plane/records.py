@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-
-
-
 import json
 import tempfile
-from collections.abc import Iterator, Mapping
+from collections import Counter, defaultdict
+from collections.abc import Iterator, Mapping, Sequence
 from functools import cached_property
+from itertools import filterfalse
 from typing import Any, TypeVar
 
 from attrs import field, fields, frozen
@@ -21,14 +20,6 @@ from quiesce.participants.data_plane.packed import PackedRow
 from quiesce.participants.data_plane.plane import Tag
 from quiesce.participants.data_plane.tokens import Chunk
 from quiesce.storage.format.jsontext import loads
-
-
-
-from collections import Counter, defaultdict
-from collections.abc import Mapping, Sequence
-from itertools import filterfalse
-
-from quiesce.participants.data_plane.tokens import Chunk
 
 T = TypeVar("T")
 

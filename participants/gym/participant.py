@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-
-
-
 import asyncio
 import contextlib
 import math
@@ -17,6 +14,7 @@ from collections.abc import (
     Mapping,
     Sequence,
 )
+from functools import partial
 from typing import Any, TypeVar
 
 from attrs import asdict, evolve
@@ -32,31 +30,20 @@ from quiesce.fsm.ports.outcome import (
 from quiesce.fsm.ports.participant import Attempt, Facts, Participant, Pause, Restore
 from quiesce.fsm.ports.store import Fence, FileEntry, SavedPart
 from quiesce.fsm.tables import hold
+from quiesce.participants.data_plane.participant import CAPTURE_ROW, INSPECTED
 from quiesce.participants.gym.client import topology
 from quiesce.participants.gym.client.actor import NemoGymActor
-from quiesce.participants.gym.client.client import past_failures, to_their_ends, together
+from quiesce.participants.gym.client.client import Timing, past_failures, to_their_ends, together
 from quiesce.participants.gym.client.ray_handle import in_reach
-from quiesce.participants.gym.client.client import Timing
 from quiesce.participants.gym.protocol import merge, placement, weights, wire
 from quiesce.participants.gym.protocol.offload import offload_if_long
 from quiesce.participants.gym.protocol.recovery import Recall
-from quiesce.participants.gym.versions import VersionHistory, WeightsLog
-
-
-
-from collections.abc import Callable, Mapping
-from functools import partial
-from typing import Any
-
-from quiesce.fsm.ports.outcome import SnapshotRejected
-from quiesce.fsm.ports.store import SavedPart
-from quiesce.participants.data_plane.participant import CAPTURE_ROW, INSPECTED
-from quiesce.participants.gym.protocol import merge, placement, wire
 from quiesce.participants.gym.servers.hold.part import Read
 from quiesce.participants.gym.servers.policy import ledger
 from quiesce.participants.gym.servers.program import saved as programs
 from quiesce.participants.gym.servers.resource import sessions
 from quiesce.participants.gym.servers.runs.saved import checked as checked_agent
+from quiesce.participants.gym.versions import VersionHistory, WeightsLog
 from quiesce.storage.format import names
 
 log = logger("quiesce.gym")
@@ -511,8 +498,6 @@ class Gym(Participant):
         Raises:
             SnapshotRejected: A server would refuse its part.
         """
-        
-
         return part(saved)
 
     # -- the actors ----------------------------------------------------------------------------

@@ -22,9 +22,9 @@ from quiesce.participants.data_plane.tokens import Chunk, PrefixTree
 from quiesce.participants.histories.conversation import tokens
 from quiesce.participants.histories.found import Head, StoredHistory, generated
 from quiesce.participants.histories.history import NO_JOURNAL, History
-from quiesce.participants.replay.journal import Record
-from quiesce.participants.replay.records import journal_of, record_of
-from quiesce.participants.replay.deltas import Patch, Patcher
+from quiesce.participants.rollouts.deltas import Patch, Patcher
+from quiesce.participants.rollouts.journal import Record
+from quiesce.participants.rollouts.records import journal_of, record_of
 from quiesce.storage.format import jsontext
 
 VERSION = 2

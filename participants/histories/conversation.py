@@ -2,40 +2,30 @@
 
 from __future__ import annotations
 
-
-
-
+import contextlib
 import re
 from bisect import bisect_left
-from typing import Literal, TypedDict
-
-from quiesce.participants.gym.protocol.loose_json import mappings
-from quiesce.participants.gym.protocol.reply import Reply
-from quiesce.participants.gym.servers.http import sse
-from quiesce.participants.gym.servers.program.program_journal import SHELL
-from quiesce.participants.histories.messages import Message, without_base64
-from quiesce.participants.histories.replies import body_text
-from quiesce.participants.replay.journal import REPLY, STEP, Entry, Failure, Record
-
-
-
-import contextlib
 from collections.abc import Iterator, Sequence
 from datetime import UTC, datetime
-from typing import Any, TypedDict
-
-from quiesce.participants.gym.protocol.loose_json import mapping
-from quiesce.participants.gym.protocol.reply import Reply
-from quiesce.participants.gym.servers.policy.formats import format_of
-from quiesce.participants.gym.servers.program.program_journal import ProgramJournal
-from quiesce.participants.gym.servers.program.requests import Request
-from quiesce.participants.histories import replies
+from typing import Any, Literal, TypedDict
 
 from quiesce.participants.histories.history import History, requests_of, turns_of
-from quiesce.participants.histories.messages import Message, Repeat, message, text_of, value_of
 from quiesce.participants.histories.prompt_diff import Conversations, Prompt, PromptDiff
-from quiesce.participants.histories.replies import Tokens
-from quiesce.participants.replay.journal import Entry, Record
+from quiesce.participants.rollouts.journal import REPLY, STEP, Entry, Failure, Record
+from quiesce.participants.rollouts.json_values import mapping, mappings
+from quiesce.participants.rollouts.model_apis import api_of, replies, sse
+from quiesce.participants.rollouts.model_apis.content import (
+    Message,
+    Repeat,
+    message,
+    text_of,
+    value_of,
+    without_base64,
+)
+from quiesce.participants.rollouts.model_apis.replies import Tokens, body_text
+from quiesce.participants.rollouts.model_apis.requests import Request
+from quiesce.participants.rollouts.program_journal import SHELL, ProgramJournal
+from quiesce.participants.rollouts.reply import Reply
 
 # --------------------------------------------------------------------------------------------------
 # Converts journal entries to readable calls, with their requests, results and timing.
@@ -355,7 +345,7 @@ def _asked(journal: Record) -> Iterator[dict[str, Any] | None]:
         if entry.call is None:
             yield None
             continue
-        name, items = format_of(_route_without_query(entry)).prompt, talk.items(entry.number)
+        name, items = api_of(_route_without_query(entry)).prompt, talk.items(entry.number)
         asked = items if name in ("messages", "input") else text_of(items)
         tools = [{"name": tool} for tool in talk.tools(entry.number)]
         yield {**talk.head(entry.number), name: asked, "tools": tools}

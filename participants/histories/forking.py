@@ -13,11 +13,8 @@ from attrs import evolve, field, frozen
 from quiesce.fsm.ports.outcome import Refused
 from quiesce.participants.data_plane.plane import Row
 from quiesce.participants.gym.protocol.branching import NOT_FORKABLE
-from quiesce.participants.gym.protocol.loose_json import json_of, mapping
-from quiesce.participants.gym.protocol.reply import Reply, call_number
-from quiesce.participants.gym.servers.policy.formats.reply_format import Action, ToolCall
 from quiesce.participants.histories.history import History, requests_of, turns_of
-from quiesce.participants.replay.journal import (
+from quiesce.participants.rollouts.journal import (
     GIVEN,
     REPLY,
     SEED_BYTES,
@@ -25,9 +22,12 @@ from quiesce.participants.replay.journal import (
     Entry,
     Fork,
     Record,
+    cut,
 )
-from quiesce.participants.replay.records import journal_of, record_of
-from quiesce.participants.replay.journal import cut
+from quiesce.participants.rollouts.json_values import json_of, mapping
+from quiesce.participants.rollouts.model_apis.api import Action, ToolCall
+from quiesce.participants.rollouts.records import journal_of, record_of
+from quiesce.participants.rollouts.reply import Reply, call_number
 
 
 @frozen(kw_only=True)
@@ -184,7 +184,7 @@ def _replies(
     if journal is None:
         raise ValueError(f"{name} has not asked for turn {turn + 1}: no action can answer it")
     # This is imported here because it needs httpx, which `import quiesce` does not load.
-    from quiesce.participants.gym.servers.policy.formats.scripted import response_to
+    from quiesce.participants.rollouts.model_apis.scripted import response_to
 
     *_, (entry, body) = requests_of(journal)
     request, path = mapping(json_of((body or "").encode())), entry.route.partition("?")[0]

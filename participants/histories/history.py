@@ -11,10 +11,9 @@ from attrs import field, frozen
 from quiesce.participants.data_plane.plane import Row
 from quiesce.participants.gym.protocol.ends import End, end_of
 from quiesce.participants.gym.protocol.wire import RunReply
-from quiesce.participants.replay.deltas import without_excerpts
-from quiesce.participants.replay.journal import Beginning, Entry, Record
-from quiesce.participants.replay.records import journal_of
-from quiesce.participants.replay.deltas import Patcher
+from quiesce.participants.rollouts.deltas import Patcher, without_excerpts
+from quiesce.participants.rollouts.journal import Beginning, Entry, Record
+from quiesce.participants.rollouts.records import journal_of
 
 NO_JOURNAL = Record(Beginning("", 0, 0))
 

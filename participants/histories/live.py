@@ -13,7 +13,7 @@ from quiesce.participants.data_plane.plane import CAPTURE, DataPlane, Row, batch
 from quiesce.participants.gym.protocol.branching import Copy
 from quiesce.participants.gym.protocol.wire import RunRequest
 from quiesce.participants.histories.history import History, turns_of
-from quiesce.participants.replay.records import journal_of
+from quiesce.participants.rollouts.records import journal_of
 
 TIMEOUT_S = 60.0
 

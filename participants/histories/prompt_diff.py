@@ -11,8 +11,8 @@ from typing import Any
 
 from attrs import field, frozen
 
-from quiesce.participants.gym.servers.policy.formats import format_of
-from quiesce.participants.histories.messages import (
+from quiesce.participants.rollouts.model_apis import api_of
+from quiesce.participants.rollouts.model_apis.content import (
     Message,
     message,
     messages_of,
@@ -20,7 +20,7 @@ from quiesce.participants.histories.messages import (
     value_of,
     without_base64,
 )
-from quiesce.participants.histories.replies import ASSISTANT, ids_text
+from quiesce.participants.rollouts.model_apis.replies import ASSISTANT, ids_text
 
 CONVERSATIONS = 64  # the most that are tracked; an evicted one is shown again from its start
 MOST_COMPARED = 1_000_000  # pairs of messages, which takes about a tenth of a second
@@ -41,7 +41,7 @@ class Prompt:
     @classmethod
     def of(cls, path: str, body: Mapping[str, Any]) -> Prompt | None:
         """Extract the prompt from a request body, or return None if it has none."""
-        names = (format_of(path, body).prompt, "messages", "prompt", "input_ids")
+        names = (api_of(path, body).prompt, "messages", "prompt", "input_ids")
         name = next((name for name in names if body.get(name) is not None), None)
         if name is None:
             return None

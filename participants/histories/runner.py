@@ -17,12 +17,12 @@ from quiesce.participants.gym.client.ray_handle import in_reach
 from quiesce.participants.gym.protocol.placement import home, service_of
 from quiesce.participants.gym.protocol.weights import pause_id
 from quiesce.participants.gym.protocol.wire import RunReply, RunRequest
-from quiesce.participants.gym.servers.policy.formats.reply_format import Action
 from quiesce.participants.histories.archive import RolloutArchive
 from quiesce.participants.histories.forking import ForkPoint, actions_for
 from quiesce.participants.histories.history import History
 from quiesce.participants.histories.live import TIMEOUT_S, history_of, rows_at_hand, with_plain_rows
-from quiesce.participants.replay.journal import SHARED
+from quiesce.participants.rollouts.journal import SHARED
+from quiesce.participants.rollouts.model_apis.api import Action
 
 _OF_A_FORK = re.compile(r"\.f[0-9a-f]{10}$")
 

@@ -20,10 +20,9 @@ from quiesce.participants.local.history import (
     History,
     Label,
 )
-from quiesce.participants.local.write_ahead import Entry
 from quiesce.participants.local.run import warn_once
 from quiesce.participants.local.versions import PolicyVersions, Provenance, with_rollback
-from quiesce.participants.local.write_ahead import Unlogged, WriteAhead
+from quiesce.participants.local.write_ahead import Entry, Unlogged, WriteAhead
 
 log = logger("quiesce.local")
 

@@ -2,35 +2,23 @@
 
 from __future__ import annotations
 
-
-
-
 import ast
 import inspect
+import os
+import random
 import textwrap
+import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from functools import cached_property, lru_cache
+from itertools import islice
+from pathlib import Path
 from types import CellType, CodeType, FunctionType
 from typing import Any, Literal
 
 from attrs import field, frozen
 
 from quiesce.participants.local import libraries
-
-
-
-import os
-import random
-import time
-from collections.abc import Iterable, Iterator
-from contextlib import suppress
-from itertools import islice
-from pathlib import Path
-from typing import Any
-
-from quiesce.participants.local import libraries
-
 from quiesce.participants.local.fingerprints import Fingerprint
 
 # --------------------------------------------------------------------------------------------------

@@ -17,15 +17,12 @@ from quiesce.fsm.ports.daemons import to_daemon
 from quiesce.fsm.ports.outcome import Refused, SnapshotRejected
 from quiesce.fsm.ports.participant import Attempt, Facts, Participant, Pause, Restore
 from quiesce.fsm.ports.store import Fence, LogAccess, SavedPart
-from quiesce.participants.local import records
-from quiesce.participants.local import write_ahead
-from quiesce.participants.local import write_ahead
+from quiesce.participants.local import records, write_ahead
 from quiesce.participants.local.catch_up import Schedule
 from quiesce.participants.local.history import History
 from quiesce.participants.local.history_store import HistoryStore, log
-from quiesce.participants.local.write_ahead import Cut
 from quiesce.participants.local.run import warn_once
-from quiesce.participants.local.write_ahead import WriteAhead
+from quiesce.participants.local.write_ahead import Cut, WriteAhead
 
 LOG_POSITION = "log_position"  # a key in a snapshot's facts
 

@@ -12,9 +12,9 @@ from typing import Any, TypeVar
 
 import msgspec
 
-from quiesce.participants.gym.protocol.values import as_json
 from quiesce.participants.local.history import Counted, History
 from quiesce.participants.local.run import LiveSession, Outcome, Run, StartOver, log, warn_once
+from quiesce.participants.rollouts.json_values import as_json
 
 T = TypeVar("T")
 MAX_REPEATS, REPEAT_DELAY_S = 60, 1.0  # for a call whose reply `repeat_if` rejects

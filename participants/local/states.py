@@ -2,18 +2,149 @@
 
 from __future__ import annotations
 
+import gc
+import inspect
 import os
-from collections.abc import Collection
+import sys
+from collections import Counter
+from collections.abc import Collection, Iterable
 from contextlib import suppress
 from typing import Any
 
 from attrs import evolve, frozen
 
-from quiesce.participants.local import libraries
-from quiesce.participants.local import fingerprints
-from quiesce.participants.local.fingerprints import SCALARS, Fingerprint
+from quiesce.participants.local import libraries, pickles
+from quiesce.participants.local.fingerprints import SCALARS, Fingerprint, attributes
 from quiesce.participants.local.outside_state import OutsideState
 from quiesce.participants.local.pickles import Holder
+
+# --------------------------------------------------------------------------------------------------
+# Finds objects that a session shares with other code, which a pickle would separate (E12).
+
+
+_REPLY_DEPTH = 3  # as in `(observation, reward, {"board": board})`
+
+
+def shares_a_part(holder: Holder, reply: Any) -> bool:
+    """Return whether the reply contains a mutable attribute of the session itself."""
+    within = _ids_within(reply)
+    return any(
+        id(part) in within and not libraries.is_constant(part) for part in holder.parts().values()
+    )
+
+
+def pickle_shared_parts(holder: Holder) -> dict[str, bytes]:
+    """Return the pickles of the mutable attributes that have another reference, by name."""
+    parts, pickled = holder.parts(), {}
+    for name in parts.keys() - set(holder.leave_out):
+        is_shared = sys.getrefcount(parts[name]) > _UNSHARED_REFERENCES + 1
+        if is_shared and not libraries.is_constant(parts[name]):
+            with suppress(Exception):  # the export reports what cannot be pickled
+                pickled[name] = pickles.dumps(parts[name], holder.outside())
+    return pickled
+
+
+def reconnect(
+    holder: Holder, before: dict[str, Any], reply: Any, untouched: Collection[str]
+) -> str:
+    """After a restore, put back the unchanged attributes that other code also refers to.
+
+    Args:
+        before: The attributes that the restore has replaced with copies.
+        reply: The call's reply. Attributes in it are skipped, since it gives the loop the copies.
+        untouched: Attributes that only the loop changes, such as its timings. They may differ.
+
+    Returns:
+        The name of an attribute whose other owner now has an outdated object, or "".
+    """
+    after, in_reply = holder.parts(), _ids_within(reply)
+    for name in _shared_names(before, after, holder.thing):
+        if name not in after or id(after[name]) in in_reply:
+            continue
+        if not pickles.are_equal(before[name], after[name], holder.outside()):
+            if name not in untouched:
+                return name
+        elif sys.getrefcount(after[name]) <= _UNSHARED_REFERENCES + 1:  # 1 for the holder
+            holder.set_parts(after := after | {name: before[name]})
+    return ""
+
+
+def has_views(instances: list[Any]) -> bool:
+    """Return whether two numpy arrays among these instances share memory."""
+    if (numpy := sys.modules.get("numpy")) is None:
+        return False
+    by_base: dict[int, list[Any]] = {}
+    for array in instances:
+        if isinstance(array, numpy.ndarray) and array.flags.writeable:
+            by_base.setdefault(id(array if array.base is None else array.base), []).append(array)
+    return any(
+        numpy.may_share_memory(first, other) for first, *rest in by_base.values() for other in rest
+    )
+
+
+def _ids_within(reply: Any) -> set[int]:
+    """Return the `id` of the reply and of the objects nested in it, to a limited depth."""
+    found, level = set(), [reply]
+    for _ in range(_REPLY_DEPTH + 1):
+        found |= set(map(id, level))
+        level = [part for one in level for part in _fields(one) if type(part) not in SCALARS]
+    return found
+
+
+def _fields(thing: Any) -> Iterable[Any]:
+    """Return a container's values or an instance's attribute values, for searching a reply."""
+    if isinstance(thing, dict):
+        return thing.values()
+    if isinstance(thing, tuple | list):
+        return () if SCALARS.issuperset(map(type, thing)) else thing
+    return () if libraries.is_library(type(thing)) else attributes(thing).values()
+
+
+def _shared_names(before: dict[str, Any], after: dict[str, Any], holder: object) -> list[str]:
+    """Return the replaced attributes to which something outside of the old state still refers."""
+    replaced = [
+        name
+        for name in before
+        if before[name] is not after.get(name) and not libraries.is_constant(before[name])
+    ]
+    others = {name: sys.getrefcount(before[name]) - _UNSHARED_REFERENCES for name in replaced}
+    if not any(others.values()):
+        return []
+    inside = _count_references([before[name] for name in replaced], holder)
+    aliases = Counter(id(before[name]) for name in replaced)
+    return [
+        name
+        for name in replaced
+        if others[name] > inside[id(before[name])] + aliases[id(before[name])] - 1
+    ]
+
+
+def _count_references(roots: list[Any], holder: object) -> Counter[int]:
+    """Count the references to each object, by id, among the objects reachable from `roots`."""
+    counts, pending = Counter[int](), list({id(root): root for root in roots}.values())
+    visited = {id(holder), *map(id, roots)}
+    while pending:
+        for part in gc.get_referents(pending.pop()):
+            is_code = isinstance(part, type) or inspect.ismodule(part) or inspect.isfunction(part)
+            if type(part) not in SCALARS and not is_code:
+                counts[id(part)] += 1
+                if id(part) not in visited and not libraries.is_stateless(type(part)):
+                    visited.add(id(part))
+                    pending.append(part)
+    return counts
+
+
+def _references_of_an_unshared_value() -> int:
+    """Return what `sys.getrefcount` reports for a value that only one dict refers to."""
+    parts: dict[str, object] = {"name": []}
+    return sys.getrefcount(parts["name"])
+
+
+_UNSHARED_REFERENCES = _references_of_an_unshared_value()
+
+
+# --------------------------------------------------------------------------------------------------
+# Exports a session's state, and verifies it when it is restored (E9, E10).
 
 
 class Untrusted(Exception):
@@ -67,7 +198,7 @@ class SessionState:
     def begin_calls(self) -> None:
         """Note the shared attributes, so that the next export can tell which the calls changed."""
         if self._tracks_shared_parts:
-            self._shared_parts = fingerprints.pickle_shared_parts(self.holder)
+            self._shared_parts = pickle_shared_parts(self.holder)
 
     def remember_first(self) -> None:
         """Store the initial state for `reset`. Call this before the session's first call."""
@@ -98,9 +229,9 @@ class SessionState:
             fingerprint = self._fingerprint(seen)
             if reason := self._outside.find_change(self._paths(seen)):
                 raise Untrusted(reason)
-        now = fingerprints.pickle_shared_parts(self.holder) if self._shared_parts else {}
+        now = pickle_shared_parts(self.holder) if self._shared_parts else {}
         untouched = tuple(name for name, _ in now.items() & self._shared_parts.items())
-        if has_reply := fingerprints.shares_a_part(self.holder, reply):
+        if has_reply := shares_a_part(self.holder, reply):
             data = self.holder.export_with(reply)
         return Export(data, fingerprint, has_reply, untouched)
 
@@ -122,9 +253,7 @@ class SessionState:
         try:
             if self._outside is not None:
                 self._verify(export, self._outside)
-                if not only_verify and (
-                    name := fingerprints.reconnect(holder, before, reply, export.untouched)
-                ):
+                if not only_verify and (name := reconnect(holder, before, reply, export.untouched)):
                     raise Untrusted(f"{name!r} changes, and other code refers to it too")
         except Untrusted:
             only_verify = True
@@ -187,7 +316,7 @@ class SessionState:
             raise Untrusted(str(error)) from error
         if custom := [part for part in seen if libraries.may_omit_state(type(part))]:
             suspects["its state, at some depth,"] = custom
-        if fingerprints.has_views(seen):
+        if has_views(seen):
             raise Untrusted("two of its arrays share memory, and a pickle would separate them")
         digests = []
         for name, part in suspects.items():

@@ -2,49 +2,26 @@
 
 from __future__ import annotations
 
-
-
-
+import asyncio
 import contextlib
 import hmac
 import re
+import secrets
 import weakref
-from collections.abc import Iterator
+from collections.abc import Callable, Iterable, Iterator
+from contextvars import Context
 from pathlib import Path
 
-from attrs import frozen
-
-from quiesce.fsm.ports.logs import logger
-from quiesce.fsm.ports.store import Fence, LogAccess
-from quiesce.storage.disk import durable
-
-
-
-from collections.abc import Iterable
-
 import msgspec
-from attrs import evolve, field, frozen
-
-from quiesce.fsm.ports.logs import logger
-from quiesce.fsm.ports.store import Fence, LogAccess
-
-from quiesce.participants.local.catch_up import Schedule, group_of
-from quiesce.participants.local.history import History
-
-
-
-import asyncio
-import secrets
-from collections.abc import Callable
-from contextvars import Context
-
-import msgspec
-from attrs import define, field
+from attrs import define, evolve, field, frozen
 
 from quiesce.fsm.ports.daemons import SerialDaemon, to_daemon
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.store import Fence, LogAccess
 from quiesce.participants.error_log import ThrottledLog
+from quiesce.participants.local.catch_up import Schedule, group_of
+from quiesce.participants.local.history import History
+from quiesce.storage.disk import durable
 
 log = logger("quiesce.local")
 

@@ -13,7 +13,7 @@ from random import Random
 from time import time_ns  # the real one: patches leave this package alone
 from typing import Any
 
-from quiesce.participants.replay.journal import Beginning, Reads
+from quiesce.participants.rollouts.journal import Beginning, Reads
 
 TICK_US = 10_000
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 from bisect import bisect_left
 
-from quiesce.participants.gym.protocol.reply import body_digest, may_name_the_run
+from quiesce.participants.rollouts.reply import body_digest, may_name_the_run
 
 BLOCK_BYTES = 8192
 OVERLAP_BYTES = 64  # longer than the name of any identity field

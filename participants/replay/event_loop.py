@@ -17,9 +17,9 @@ from typing import Any
 
 from quiesce.participants.replay.clock_and_random import wall_us
 from quiesce.participants.replay.context import CURRENT
-from quiesce.participants.replay.journal import Beginning
 from quiesce.participants.replay.run_clock import RunClock, Timer
 from quiesce.participants.replay.scheduler import PendingEvent, Scheduler
+from quiesce.participants.rollouts.journal import Beginning
 
 MAX_THREADS = 4096  # shared by all runs of a process, and started on demand
 AT_A_TIME_BYTES = 1 << 14  # chunk size of a streamed reply; an SDK parses one in about 20 ms

@@ -8,8 +8,8 @@ from collections.abc import Callable
 from contextvars import Context
 from typing import Any, Protocol
 
-from quiesce.participants.replay.journal import TIMER, Beginning, Event
 from quiesce.participants.replay.thread_jobs import run_now
+from quiesce.participants.rollouts.journal import TIMER, Beginning, Event
 
 
 class TimerScheduler(Protocol):

@@ -9,18 +9,6 @@ In the names below, to "hand over" an event is to deliver it, and to "hear" it i
 
 from __future__ import annotations
 
-
-
-
-from collections.abc import Callable
-from typing import Any
-
-from quiesce.fsm.ports.logs import logger
-from quiesce.fsm.running.machine import IllegalEvent
-from quiesce.fsm.tables.run import CANCELLED, REST, RUN, STIR
-
-
-
 import asyncio
 import itertools
 import weakref
@@ -30,12 +18,15 @@ from typing import Any, Protocol
 
 from attrs import define
 
-from quiesce.fsm.tables.run import AT_REST, AWAITING, CATCH_UP, STIR
-from quiesce.participants.gym.protocol.reply import Reply
+from quiesce.fsm.ports.logs import logger
+from quiesce.fsm.running.machine import IllegalEvent
+from quiesce.fsm.tables.run import AT_REST, AWAITING, CANCELLED, CATCH_UP, REST, RUN, STIR
 from quiesce.participants.replay.clock_and_random import ClockAndRandom
 from quiesce.participants.replay.collector import COLLECTOR
 from quiesce.participants.replay.context import CURRENT
-from quiesce.participants.replay.journal import (
+from quiesce.participants.replay.run_clock import RunClock
+from quiesce.participants.replay.thread_jobs import ThreadJobs, run_now
+from quiesce.participants.rollouts.journal import (
     JOB_EVENT,
     REPLY,
     TIMER,
@@ -45,9 +36,7 @@ from quiesce.participants.replay.journal import (
     Journal,
     Reads,
 )
-from quiesce.participants.replay.run_clock import RunClock
-
-from quiesce.participants.replay.thread_jobs import ThreadJobs, run_now
+from quiesce.participants.rollouts.reply import Reply
 
 log = logger("quiesce.gym.agent")
 

@@ -17,10 +17,10 @@ from collections.abc import Callable
 from contextvars import Context, copy_context
 from typing import Any, ParamSpec, TypeVar
 
-from quiesce.participants.gym.protocol.reply import Reply
-from quiesce.participants.gym.protocol.values import dumps
 from quiesce.participants.replay.context import CURRENT, current_run
-from quiesce.participants.replay.journal import Failure
+from quiesce.participants.rollouts.journal import Failure
+from quiesce.participants.rollouts.json_values import dumps
+from quiesce.participants.rollouts.reply import Reply
 
 P = ParamSpec("P")
 T = TypeVar("T")

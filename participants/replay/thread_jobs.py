@@ -20,7 +20,7 @@ from attrs import define, field
 
 from quiesce.participants.replay.clock_and_random import ClockAndRandom
 from quiesce.participants.replay.context import HERE, JOB
-from quiesce.participants.replay.journal import JOB_EVENT, Journal
+from quiesce.participants.rollouts.journal import JOB_EVENT, Journal
 
 JOB_OF, BEGAN = "job ", " > "  # a job's name is like "job parent 1 > child 2"
 

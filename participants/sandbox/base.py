@@ -23,10 +23,11 @@ from quiesce.participants.sandbox.port import (
     Launch,
     Program,
     SandboxError,
+    Send,
     State,
+    ask,
 )
 from quiesce.participants.sandbox.processes import ProcessWatch, runner_name
-from quiesce.participants.sandbox.port import Send, ask
 from quiesce.participants.sandbox.scratch import Claim, Scratch
 from quiesce.participants.sandbox.workspace import Layout, Workspace
 

@@ -26,8 +26,7 @@ from quiesce.participants.sandbox.base import (
 )
 from quiesce.participants.sandbox.inside import install
 from quiesce.participants.sandbox.inside.files import TEMPORARY
-from quiesce.participants.sandbox.port import Launch, SandboxError
-from quiesce.participants.sandbox.port import parsed
+from quiesce.participants.sandbox.port import Launch, SandboxError, parsed
 from quiesce.participants.sandbox.scratch import Scratch
 from quiesce.participants.sandbox.workspace import MAX_BYTES, Layout, Top
 

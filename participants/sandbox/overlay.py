@@ -2,44 +2,17 @@
 
 from __future__ import annotations
 
-
-
-
+import asyncio
 import contextlib
 import functools
 import os
 import re
-import subprocess
-import tempfile
-from pathlib import Path
-
-from quiesce.participants.sandbox import bubblewrap
-from quiesce.participants.sandbox.port import SandboxError
-
-
-
-import os
 import shutil
+import socket
 import stat
 import subprocess
+import tempfile
 import threading
-from pathlib import Path
-
-from quiesce.participants.sandbox.port import SandboxError
-
-
-
-import asyncio
-import contextlib
-import socket
-from collections.abc import Callable
-
-
-
-import asyncio
-import contextlib
-import os
-import socket
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Mapping
 from functools import partial
@@ -49,11 +22,8 @@ from urllib.parse import urlsplit
 
 from quiesce.fsm.ports.daemons import to_daemon
 from quiesce.participants.sandbox import bubblewrap
-
 from quiesce.participants.sandbox.base import INTERPRETER, OURS, Opened, ToolSandbox, inside_path
-
 from quiesce.participants.sandbox.port import Launch, SandboxError
-
 from quiesce.participants.sandbox.scratch import Scratch
 from quiesce.participants.sandbox.workspace import MAX_BYTES, Layout
 

@@ -2,27 +2,18 @@
 
 from __future__ import annotations
 
-
-
-
-from collections.abc import Mapping, Sequence
-from typing import Any, Protocol
-
-from attrs import field, frozen
-
-from quiesce.participants.sandbox.contents import Contents
-
-
-
 import json
-from collections.abc import Awaitable, Callable
-from typing import Any, TypeVar
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from typing import Any, Protocol, TypeVar
 
 import msgspec
+from attrs import field, frozen
 
 from quiesce.fsm.ports.daemons import to_daemon
+from quiesce.participants.sandbox.contents import Contents
 
 T = TypeVar("T")
+
 
 class SandboxError(Exception):
     """A sandbox operation failed. The message says why."""

@@ -23,8 +23,7 @@ from attrs import field, frozen
 from msgspec import Struct
 
 from quiesce.participants.sandbox.inside.processes import DOOR, OTHER
-from quiesce.participants.sandbox.port import IncompleteState, Launch, SandboxError
-from quiesce.participants.sandbox.port import Send, ask
+from quiesce.participants.sandbox.port import IncompleteState, Launch, SandboxError, Send, ask
 
 POLL_S = 0.05
 GRACE_S = 1.0  # for a short-lived process to end, before a save point is refused

@@ -6,24 +6,14 @@ take precedence, except over files that belong to the new processes.
 
 from __future__ import annotations
 
-
-
-
+import hashlib
 import os
-from collections.abc import Iterator, Mapping
+import re
+from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import Annotated, Literal
 
-from msgspec import Meta, Struct, structs
-
-from quiesce.participants.sandbox.port import SandboxError
-
-
-
-import hashlib
-import re
-from collections.abc import Callable, Collection, Mapping
-
 from attrs import frozen
+from msgspec import Meta, Struct, structs
 
 from quiesce.participants.sandbox.contents import Contents
 from quiesce.participants.sandbox.inside.files import VARYING, raw

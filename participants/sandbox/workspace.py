@@ -20,11 +20,20 @@ from msgspec import Struct, structs
 from quiesce.fsm.ports.daemons import to_daemon
 from quiesce.participants.sandbox.contents import Contents
 from quiesce.participants.sandbox.inside.files import CHUNK_BYTES
-from quiesce.participants.sandbox.port import IncompleteState, SandboxError, State
+from quiesce.participants.sandbox.port import IncompleteState, SandboxError, Send, State, ask
 from quiesce.participants.sandbox.processes import IDLE, Running
-from quiesce.participants.sandbox.port import Send, ask
-from quiesce.participants.sandbox.restore_plan import RestorePlan, fingerprint, is_private
-from quiesce.participants.sandbox.restore_plan import Count, Name, Node, Tree, changes, only_redated, shown
+from quiesce.participants.sandbox.restore_plan import (
+    Count,
+    Name,
+    Node,
+    RestorePlan,
+    Tree,
+    changes,
+    fingerprint,
+    is_private,
+    only_redated,
+    shown,
+)
 
 T = TypeVar("T")
 Chunk = tuple[str, int, int]  # path, number, length

@@ -2,23 +2,13 @@
 
 from __future__ import annotations
 
-
-
-
-import re
-from collections.abc import Collection, Mapping
-from itertools import zip_longest
-
-from quiesce.participants.gym.servers.program.requests import Request, settled, texts_in
-from quiesce.participants.testing.differences import difference
-
-
-
 import asyncio
 import inspect
+import re
 import tempfile
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
+from itertools import zip_longest
 from pathlib import Path
 from typing import Any
 
@@ -28,11 +18,11 @@ from quiesce.fsm.ports.outcome import Refused
 from quiesce.fsm.ports.store import Fence
 from quiesce.participants.data_plane.memory import MemoryDataPlane
 from quiesce.participants.gym.protocol import wire
-from quiesce.participants.gym.servers.policy.formats import FORMATS
 from quiesce.participants.gym.servers.policy.server import PolicyServer
 from quiesce.participants.gym.servers.program.command_line import Command, arguments_of
-from quiesce.participants.gym.servers.program.requests import Request
 from quiesce.participants.gym.servers.program.server import Finished, ProgramServer
+from quiesce.participants.rollouts.model_apis import APIS
+from quiesce.participants.rollouts.model_apis.requests import Request, settled, texts_in
 from quiesce.participants.sandbox.port import Sandbox
 from quiesce.participants.testing.differences import difference
 from quiesce.participants.testing.in_process import InProcess
@@ -215,7 +205,7 @@ class _Life(OneRollout):
         """Record a model request, take a snapshot if enabled, and return the scripted reply."""
         if not number:  # not a turn, but for example a model list or a token count
             return {"object": "list", "data": [], "input_tokens": 1}
-        path = next((known.path for known in FORMATS if known.prompt in request), "")
+        path = next((known.path for known in APIS if known.prompt in request), "")
         self.asked[number] = Request.of(path, request)
         if self._saving is not None:
             async with self._saving:

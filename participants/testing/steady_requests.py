@@ -15,7 +15,7 @@ from quiesce.participants.gym.servers.http.asgi import App
 from quiesce.participants.gym.servers.resource.server import ResourceServer
 from quiesce.participants.replay.clock_and_random import ClockAndRandom
 from quiesce.participants.replay.context import SESSION
-from quiesce.participants.replay.journal import Beginning, Reads
+from quiesce.participants.rollouts.journal import Beginning, Reads
 
 AT_US, WALL_US = 1_000_000, 1_700_000_000_000_000
 STEP_US = 1_000_000  # how far the wall clock advances per request

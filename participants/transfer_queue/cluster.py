@@ -6,9 +6,7 @@ counted first.
 
 from __future__ import annotations
 
-
-
-
+import asyncio
 import logging
 from importlib.metadata import version
 from typing import Any
@@ -18,16 +16,9 @@ import transfer_queue as tq
 from omegaconf import OmegaConf
 
 from quiesce.fsm.ports.outcome import Unavailable
-from quiesce.participants.transfer_queue.contents import Topology
-from quiesce.participants.transfer_queue.plane import TransferQueuePlane
-
-
-
-import asyncio
-
 from quiesce.participants.data_plane.packed import PackedRow, SharedPrefix
 from quiesce.participants.data_plane.plane import Row
-
+from quiesce.participants.transfer_queue.contents import Topology
 from quiesce.participants.transfer_queue.plane import TransferQueuePlane
 
 _ACTOR, _NAMESPACE = "TransferQueueController", "transfer_queue"

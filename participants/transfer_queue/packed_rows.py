@@ -9,45 +9,30 @@ its tokens.
 
 from __future__ import annotations
 
-
-
-
-from collections import OrderedDict
-from collections.abc import Iterable, Mapping
-from weakref import WeakKeyDictionary, WeakValueDictionary
-
-from attrs import Factory, define
-
-from quiesce.participants.data_plane.tokens import Chunk, PrefixTree
-from quiesce.participants.transfer_queue.cells import ChunkCell, chunk_key
-
-
-
-import time
-from collections.abc import Mapping
-
-import transfer_queue as tq
-
-from quiesce.participants.data_plane.plane import Tag, batches
-from quiesce.participants.transfer_queue import calls, cells
-from quiesce.participants.transfer_queue.cells import CHUNKS
-
-
-
 import asyncio
 import contextlib
+import time
+from collections import OrderedDict
 from collections.abc import Iterable, Mapping, Sequence
 from itertools import islice
+from weakref import WeakKeyDictionary, WeakValueDictionary
 
 import transfer_queue as tq
-from attrs import frozen
+from attrs import Factory, define, frozen
 
 from quiesce.participants.data_plane.packed import PackedRow, chunks_of, pack_row
 from quiesce.participants.data_plane.plane import BATCH_ROWS, CAPTURE, Tag, batches
-from quiesce.participants.data_plane.tokens import Chunk
+from quiesce.participants.data_plane.tokens import Chunk, PrefixTree
 from quiesce.participants.transfer_queue import calls, cells
 from quiesce.participants.transfer_queue.calls import Found
-from quiesce.participants.transfer_queue.cells import CHUNKS, MARK, PIN, ChunkCell, RowCell
+from quiesce.participants.transfer_queue.cells import (
+    CHUNKS,
+    MARK,
+    PIN,
+    ChunkCell,
+    RowCell,
+    chunk_key,
+)
 
 # --------------------------------------------------------------------------------------------------
 # One process's index of the token chunks in TransferQueue.

@@ -8,8 +8,7 @@ from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import Any
 
-from quiesce.batch.results_file import ResultsFile
-from quiesce.batch.results_file import Result
+from quiesce.batch.results_file import Result, ResultsFile
 from quiesce.batch.task_log import TaskLog
 from quiesce.fsm.ports.daemons import to_daemon
 from quiesce.jobs.controllers import JobController
@@ -19,13 +18,13 @@ from quiesce.jobs.runtime import Runtime
 from quiesce.participants.controller import training_rows
 from quiesce.participants.controller.pumps import RolloutPump
 from quiesce.participants.data_plane.plane import TRAIN, Row
-from quiesce.participants.gym.protocol.reply import Reply
 from quiesce.participants.gym.protocol.wire import UNREACHABLE, RunReply, RunRequest, explained
 from quiesce.participants.gym.servers.runs.calls import error_code_of
 from quiesce.participants.gym.servers.runs.outages import model_outage
 from quiesce.participants.histories import archive
 from quiesce.participants.histories.conversation import tokens
 from quiesce.participants.histories.history import History
+from quiesce.participants.rollouts.reply import Reply
 
 ALREADY_FINISHED, FALSE_START = "already_finished", "false_start"  # why restored work is discarded
 MAX_FALSE_STARTS = 8

@@ -2,27 +2,16 @@
 
 from __future__ import annotations
 
-
-
-
 import json
 import math
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from itertools import chain
 from pathlib import Path
 from typing import Any
 
 import msgspec
 
-
-
-from collections.abc import Collection, Iterator, Sequence
-from itertools import chain
-from pathlib import Path
-
-import msgspec
-
 from quiesce.batch.line_file import LineFile
-
 from quiesce.jobs.errors import JobError
 
 # --------------------------------------------------------------------------------------------------
@@ -207,7 +196,11 @@ class ResultsFile:
     """
 
     def __init__(self, folder: Path, summary: Summary, *, retry_failed: bool = False) -> None:
-        self._file, self.summary, self.finished = LineFile(folder / RESULTS_FILE), summary, IndexSet()
+        self._file, self.summary, self.finished = (
+            LineFile(folder / RESULTS_FILE),
+            summary,
+            IndexSet(),
+        )
         self._unscored_start_bytes = 0
         try:
             self._file.open()

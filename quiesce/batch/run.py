@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-
-
-
 import asyncio
 import contextlib
 import hashlib
@@ -18,28 +15,13 @@ from pathlib import Path
 from tqdm import tqdm
 from tqdm.contrib.logging import logging_redirect_tqdm
 
-from quiesce.batch.results_file import Summary
-from quiesce.batch.task_files import TaskFile
-from quiesce.batch.task_log import line_of
-from quiesce.fsm.ports.daemons import to_daemon
-from quiesce.fsm.ports.logs import logger
-
-
-
-import asyncio
-import contextlib
-from collections.abc import Iterator
-from pathlib import Path
-
+from quiesce._engine.engine import Engine
 from quiesce.batch import results_file
 from quiesce.batch.collector import Collector
-
-from quiesce.batch.results_file import ResultsFile
+from quiesce.batch.results_file import ResultsFile, Summary
 from quiesce.batch.settings import Settings
-from quiesce.batch.results_file import Summary
 from quiesce.batch.task_files import TaskFile
-from quiesce.batch.task_log import TaskLog
-from quiesce.engine import Engine
+from quiesce.batch.task_log import TaskLog, line_of
 from quiesce.fsm.ports.daemons import to_daemon
 from quiesce.fsm.ports.logs import logger
 from quiesce.jobs.errors import JobError

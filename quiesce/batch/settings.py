@@ -12,8 +12,7 @@ from attrs import asdict, evolve, field, frozen
 from quiesce.fsm.ports.secrets import redacted_url
 from quiesce.jobs.agents import Agent, CommandAgent
 from quiesce.jobs.errors import JobError
-from quiesce.jobs.servers import NO_KEY
-from quiesce.jobs.servers import ServerSpec, server_specs
+from quiesce.jobs.servers import NO_KEY, ServerSpec, server_specs
 from quiesce.jobs.tools import Tool
 
 FILE, FORMAT = "run.json", 1

@@ -5,16 +5,15 @@ from __future__ import annotations
 import os
 import sys
 
+from quiesce._query.locations import INTERRUPTED, OK, REFUSED, Failed, explained
 from quiesce.cli.adopt import ADOPT
-from quiesce.cli.command import INTERRUPTED, OK, REFUSED, Command, Failed, say
+from quiesce.cli.command import Command, parse, say
 from quiesce.cli.demo import DEMO
 from quiesce.cli.list_snapshots import LIST
-from quiesce.cli.locations import explained
-from quiesce.cli.command import parse
 from quiesce.cli.plan import PLAN
 from quiesce.cli.prune import PRUNE
-from quiesce.cli.rollout import ROLLOUT
 from quiesce.cli.replay import REPLAY
+from quiesce.cli.rollout import ROLLOUT
 from quiesce.cli.rollouts import ROLLOUTS
 from quiesce.cli.run import FORK, RUN
 from quiesce.cli.show import SHOW

@@ -2,52 +2,33 @@
 
 from __future__ import annotations
 
-
-
-
 import argparse
 import contextlib
 import json
 import math
+import os
 import re
 import sys
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from functools import partial
+from importlib import metadata
 from itertools import islice
-from typing import Any
+from pathlib import Path
+from typing import Any, NoReturn
 
 from attrs import frozen
 
+from quiesce._monitoring.history import taken_away
+from quiesce._query.locations import USAGE
 from quiesce.fsm.ports import parsing
 from quiesce.fsm.ports.logs import plain
-
-
-
-import argparse
-import os
-from functools import partial
-
-from quiesce.fsm.ports.secrets import KEY
-from quiesce.storage.folder.key import KEY_FILE, key_of
-
-
-
-import argparse
-import contextlib
-import re
-from collections.abc import Mapping, Sequence
-from importlib import metadata
-from typing import NoReturn
-
-
-
 from quiesce.fsm.ports.parsing import nearest
-from quiesce.fsm.ports.secrets import redacted
+from quiesce.fsm.ports.secrets import KEY, redacted
+from quiesce.storage.folder.key import KEY_FILE, key_of
 
 # --------------------------------------------------------------------------------------------------
 # What all subcommands share: the `Command` record, output functions and argument types.
 
-
-OK, REFUSED, USAGE, INTERRUPTED = 0, 1, 2, 130
 
 MAX_LETTERS, MAX_LINES = 10_000, 100_000  # limits on a line's length and on the lines per `tell`
 MIN_DURATION_S, MAX_DURATION_S = 1e-6, 100 * 365 * 86_400
@@ -75,18 +56,27 @@ class Command:
     destructive: bool = False
 
 
-class Failed(Exception):
-    """Ends a subcommand with an exit code and a line that says what is wrong and what to do."""
-
-    def __init__(self, message: str, code: int = REFUSED) -> None:
-        super().__init__(message)
-        self.code = code
-
-
 def say(command: str, problem: str) -> None:
     """Print a problem as one line on stderr."""
     with contextlib.suppress(BrokenPipeError):
         tell([f"quiesce {command}: {' '.join(problem.split())}"], wrong=True)
+
+
+def add_snapshot(parser: argparse.ArgumentParser) -> None:
+    """Add the optional positional argument that names one snapshot."""
+    parser.add_argument("snapshot", nargs="?", help="one snapshot of the root, such as 2-5")
+
+
+def say_if_taken_away(command: str, root: Path) -> bool:
+    """Warn if the last saved snapshot was deleted, and return whether it was."""
+    missing = taken_away(root)
+    if missing is not None:
+        say(
+            command,
+            f"{root}: {missing} was saved last, and somebody deleted it: restore() goes further "
+            f"back, unless you put a copy in its place",
+        )
+    return missing is not None
 
 
 def tell(lines: Iterable[object], *, wrong: bool = False) -> None:
@@ -162,11 +152,6 @@ def duration_s(text: str) -> float:
     if not MIN_DURATION_S <= found_s <= MAX_DURATION_S:
         raise argparse.ArgumentTypeError(f"{text!r} is not between a microsecond and 100 years")
     return found_s
-
-
-def files(count: int) -> str:
-    """Format a count of files, such as "1 file" or "3 files"."""
-    return "1 file" if count == 1 else f"{count} files"
 
 
 def size(size_bytes: float) -> str:

@@ -13,11 +13,12 @@ from typing import Any
 
 from attrs import fields
 
-from quiesce.cli.command import INTERRUPTED, OK, REFUSED, USAGE, Command, Failed, tell
+from quiesce._query.locations import INTERRUPTED, OK, REFUSED, USAGE, Failed
+from quiesce.cli.command import Command, tell
 from quiesce.demo import sabotage
 from quiesce.demo.options import ALL, ENVS, LOSSES, MODEL_SERVERS, NEMO_GYM, PROGRAMS, Options
-from quiesce.fsm.ports.logs import plain
 from quiesce.fsm.ports.importing import install_command, pip_install
+from quiesce.fsm.ports.logs import plain
 
 # The modules that each extra provides. "llm" is not an extra, because its weights must be installed
 # with --no-deps.
@@ -160,12 +161,11 @@ def _show(options: Options, given: Path | None) -> int:
     from rich.text import Text
 
     from quiesce.demo.envs import DemoFailed
-    from quiesce.demo.supervisor import LosingSupervisor, LossStory
-    from quiesce.demo.processes import end_once
     from quiesce.demo.events import Progress
+    from quiesce.demo.processes import end_once
     from quiesce.demo.report import Display, tables
     from quiesce.demo.spec import env_of
-    from quiesce.demo.supervisor import Supervisor
+    from quiesce.demo.supervisor import LosingSupervisor, LossStory, Supervisor
 
     folder = given or Path(tempfile.mkdtemp(prefix="quiesce-demo-"))
     end_once()

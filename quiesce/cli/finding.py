@@ -7,13 +7,14 @@ from collections.abc import Iterator
 from functools import partial
 from typing import TYPE_CHECKING
 
-from quiesce.cli.command import Failed, say
+from quiesce._query.locations import Failed
+from quiesce.cli.command import say
 from quiesce.fsm.ports.parsing import suggestion
 from quiesce.fsm.ports.secrets import redacted_url
 from quiesce.participants.histories.found import StoredHistory
 
 if TYPE_CHECKING:
-    from quiesce.finding.search import Search
+    from quiesce._query.search import Search
 
 __all__ = ["StoredHistory", "add_source", "found", "one", "search"]
 
@@ -39,7 +40,7 @@ def search(given: argparse.Namespace) -> Search:
     Its `saved` has the rollouts as they were in the snapshot, even if they have ended since.
     """
     # Imported here because it loads every participant, which other commands do not need.
-    from quiesce.finding.search import Search
+    from quiesce._query.search import Search
 
     return Search(given.root, given.snapshot, given.key, partial(say, given.command.name))
 

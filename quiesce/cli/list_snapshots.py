@@ -8,19 +8,18 @@ from typing import Any
 
 from attrs import asdict
 
-from quiesce.cli.locations import looked_into
-from quiesce.cli.command import OK, Command, answer, files, size
-from quiesce.cli.locations import explained, say_if_taken_away, surveyed
+from quiesce._monitoring.history import Told, told_of_snapshots
+from quiesce._query.locations import OK, explained, looked_into, surveyed
+from quiesce.cli.command import Command, answer, say_if_taken_away, size
+from quiesce.fsm.ports.logs import counted
 from quiesce.fsm.ports.outcome import DAMAGED, SnapshotRejected
-from quiesce.history import Told, told_of_snapshots
 from quiesce.storage.disk import durable
 from quiesce.storage.disk.paths import is_root
 from quiesce.storage.folder.access import sign_command
 from quiesce.storage.folder.maintenance import Catalog, CatalogEntry, utc
 from quiesce.storage.folder.reader import check_files, read_manifest
 from quiesce.storage.folder.root import read_identity
-from quiesce.storage.format.manifest import check_root
-from quiesce.storage.format.manifest import SIGN_COMMAND
+from quiesce.storage.format.manifest import SIGN_COMMAND, check_root
 from quiesce.storage.format.names import MANIFEST
 
 TAKEN = "<- restore() takes this one"
@@ -128,7 +127,7 @@ def _format_fields(facts: dict[str, Any], mark: str) -> Iterator[str]:
     else:
         yield f"step {facts['anchor']['step']}" if facts["anchor"] else "no anchor"
         yield facts["created_at"]
-        yield f"{size(facts['size_bytes'])} in {files(facts['files'])}"
+        yield f"{size(facts['size_bytes'])} in {counted(facts['files'], 'file')}"
         yield from (f"{name} {count}" for name, count in facts["counts"].items() if count)
     if facts["durable"]:
         yield "durable"

@@ -8,11 +8,12 @@ from typing import get_args
 
 from attrs import asdict, evolve
 
-from quiesce import planning
-from quiesce.cli.command import OK, USAGE, Command, Failed, answer, at_least, duration_s
+from quiesce._engine import planning
+from quiesce._engine.planning import WRITE_S, Cost, Job
+from quiesce._query.locations import OK, USAGE, Failed
+from quiesce.cli.command import Command, answer, at_least, duration_s
 from quiesce.fsm.ports.config import Drain, EngineConfig
 from quiesce.fsm.ports.parsing import number
-from quiesce.planning import WRITE_S, Cost, Job
 
 DEFAULTS = EngineConfig()
 DRAIN_TIMEOUT_S = DEFAULTS.prepare_timeout_s

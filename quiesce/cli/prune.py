@@ -8,20 +8,8 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from quiesce.cli.command import (
-    INTERRUPTED,
-    OK,
-    REFUSED,
-    USAGE,
-    Command,
-    Failed,
-    age_s,
-    answer,
-    at_least,
-    say,
-    size,
-)
-from quiesce.cli.locations import root_of, surveyed
+from quiesce._query.locations import INTERRUPTED, OK, REFUSED, USAGE, Failed, root_of, surveyed
+from quiesce.cli.command import Command, age_s, answer, at_least, say, size
 from quiesce.fsm.ports.outcome import SnapshotRejected
 from quiesce.storage.folder.maintenance import Pruned, Rule, prune, would_prune
 

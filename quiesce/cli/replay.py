@@ -2,54 +2,33 @@
 
 from __future__ import annotations
 
-
-
-
 import argparse
 import asyncio
 import contextlib
 import inspect
+import json
 import os
 import shutil
 import sys
-from collections.abc import Iterator
-from fnmatch import fnmatchcase
-from typing import TYPE_CHECKING, Any
-
-from quiesce.cli.command import OK, REFUSED, USAGE, Command, Failed, answer, duration_s, say
-from quiesce.cli.finding import add_source, search
-from quiesce.fsm.ports.importing import missing_extra
-from quiesce.fsm.ports.importing import imported
-from quiesce.fsm.ports.logs import logger
-
-
-
-
-import contextlib
-import json
-import unicodedata
-from collections.abc import Iterator
-from difflib import SequenceMatcher
-from itertools import zip_longest
-
-from quiesce.fsm.ports.logs import plain
-from quiesce.participants.testing.differences import first_difference
-from quiesce.participants.testing.replay_check.verdict import Act
-
-
-
 import textwrap
+import unicodedata
 from collections import Counter
 from collections.abc import Iterator
-from typing import Any
+from difflib import SequenceMatcher
+from fnmatch import fnmatchcase
+from itertools import zip_longest
+from typing import TYPE_CHECKING, Any
 
 from attrs import asdict, define, field
 
-
-from quiesce.fsm.ports.logs import plain
+from quiesce._query.locations import OK, REFUSED, USAGE, Failed
+from quiesce.cli.command import Command, answer, duration_s, say
+from quiesce.cli.finding import add_source, search
+from quiesce.fsm.ports.importing import imported, missing_extra
+from quiesce.fsm.ports.logs import logger, plain
+from quiesce.participants.testing.differences import first_difference
 from quiesce.participants.testing.replay_check import verdict as outcomes
-from quiesce.participants.testing.replay_check.verdict import SKIPPED, Verdict
-
+from quiesce.participants.testing.replay_check.verdict import SKIPPED, Act, Verdict
 
 if TYPE_CHECKING:
     from quiesce.participants.histories.found import StoredHistory
@@ -123,7 +102,6 @@ def _loop_of(name: str) -> Any:
 
 async def _replayed(given: argparse.Namespace, loop: Any) -> Report:
     """Replay each selected rollout through the agent loop, and return the report."""
-    
     from quiesce.participants.testing.replay_check.check import replay, skipped
 
     report = Report()
@@ -276,7 +254,9 @@ def _rows(mark: str, pair: Pair, side: int, most: int) -> Iterator[str]:
     same, _, _ = first_difference(*pair) or (0, None, None)
     skipped = same - side // 2 if same > side else 0
     texts = [MORE * bool(skipped) + plain(text[skipped:][: side * most + 1]) for text in pair]
-    for left, right in zip_longest(*(_wrapped_column(text, side, most) for text in texts), fillvalue=""):
+    for left, right in zip_longest(
+        *(_wrapped_column(text, side, most) for text in texts), fillvalue=""
+    ):
         yield f"{mark} {left}{' ' * (side - _width(left))} | {right}".rstrip()
 
 

@@ -6,9 +6,9 @@ import argparse
 import re
 from itertools import islice
 
-from quiesce.cli.command import MAX_LINES, OK, USAGE, Command, Failed, tell, tell_data
+from quiesce._query.locations import OK, USAGE, Failed, path_of
+from quiesce.cli.command import MAX_LINES, Command, tell, tell_data
 from quiesce.cli.finding import add_source, one
-from quiesce.cli.locations import path_of
 
 END_TURNS = 5  # shown at each end of a long rollout
 NO_END = 10**9
@@ -45,9 +45,8 @@ def _run(given: argparse.Namespace) -> int:
     """Run `quiesce rollout`, and return its exit code."""
     # Imported here because they load httpx and the model server formats, which other commands do
     # not need.
-    from quiesce.cli.transcript import counted, missing_calls_note, sections, summary
-    from quiesce.cli.transcript import page
-    from quiesce.cli.transcript import Screen
+    from quiesce.cli.transcript import Screen, missing_calls_note, page, sections, summary
+    from quiesce.fsm.ports.logs import counted
     from quiesce.participants.histories.conversation import conversation
 
     file = None if given.html is None else path_of(given.html)

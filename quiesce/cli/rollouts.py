@@ -2,33 +2,24 @@
 
 from __future__ import annotations
 
-
-
-
 import argparse
+import json
 import math
 import re
-from collections.abc import Callable
-from typing import get_args
-
-from quiesce.cli.command import OK, USAGE, Command, Failed, at_least, tell, tell_data
-from quiesce.cli.finding import add_source, search
-from quiesce.fsm.ports import parsing
-from quiesce.participants.gym.protocol.ends import OUTAGES
-from quiesce.participants.histories.found import State
-
-
-
-import json
 import shutil
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import chain, islice
-from typing import Any
+from typing import Any, get_args
 
-from quiesce.finding.search import Run
+from quiesce._query.locations import OK, USAGE, Failed
+from quiesce._query.search import Run
+from quiesce.cli.command import Command, at_least, tell, tell_data
+from quiesce.cli.finding import add_source, search
+from quiesce.fsm.ports import parsing
 from quiesce.fsm.ports.logs import plain
-from quiesce.participants.histories.found import Head, names_of
+from quiesce.participants.gym.protocol.ends import OUTAGES
+from quiesce.participants.histories.found import Head, State, names_of
 
 STATES = get_args(State)
 ENDS = ("result", "agent_error", *OUTAGES, "unfinished")
@@ -96,8 +87,8 @@ def _run(given: argparse.Namespace) -> int:
     if given.json and given.jsonl:
         raise Failed("choose --json or --jsonl", USAGE)
     # Imported here because they load all model server formats, which would slow other subcommands.
-    
-    from quiesce.finding.search import Selection, facts_of
+
+    from quiesce._query.search import Selection, facts_of
     from quiesce.participants.histories.conversation import conversation
 
     ranges = {name: getattr(given, name) for name in NUMBERS if getattr(given, name)}

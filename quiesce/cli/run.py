@@ -15,21 +15,10 @@ from typing import TYPE_CHECKING, Any
 
 from attrs import evolve, fields_dict
 
+from quiesce._query.locations import INTERRUPTED, OK, USAGE, Failed, path_of
 from quiesce.batch import task_files
 from quiesce.batch.task_files import TaskFileError
-from quiesce.cli.command import (
-    INTERRUPTED,
-    OK,
-    USAGE,
-    Command,
-    Failed,
-    answer,
-    at_least,
-    duration_s,
-    say,
-    tell,
-)
-from quiesce.cli.locations import path_of
+from quiesce.cli.command import Command, answer, at_least, duration_s, say, tell
 from quiesce.fsm.ports.importing import missing_extra
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import QuiesceError, SnapshotRejected

@@ -2,97 +2,27 @@
 
 from __future__ import annotations
 
-
-
-
-from collections import Counter
-from collections.abc import Iterator, Mapping
-from typing import Any
-
-from quiesce.cli.command import files
-from quiesce.participants.gym.protocol import wire
-from quiesce.storage.folder.reader import described
-
-
-
 import argparse
 import os
 from collections.abc import Callable
 from pathlib import Path
 
-from quiesce.cli.locations import looked_into
-from quiesce.cli.command import OK, USAGE, Command, Failed, answer
-from quiesce.cli.list_snapshots import entry
-from quiesce.cli.locations import (
+from quiesce._monitoring.history import told_of_snapshots
+from quiesce._query.locations import (
+    OK,
+    USAGE,
+    Failed,
     RootLocation,
-    add_snapshot,
+    looked_into,
     path_of,
     place,
-    say_if_taken_away,
     surveyed,
 )
-
+from quiesce.cli.command import Command, add_snapshot, answer, say_if_taken_away
+from quiesce.cli.list_snapshots import entry
 from quiesce.fsm.ports.outcome import SnapshotRejected
-from quiesce.history import told_of_snapshots
 from quiesce.storage.folder.maintenance import Catalog, CatalogEntry
 from quiesce.storage.folder.reader import verify_aside
-
-# --------------------------------------------------------------------------------------------------
-# Formats the description of a snapshot as the lines that `quiesce show` prints.
-
-
-MOST_NAMED = 10
-
-
-def lines(shown: Mapping[str, Any], *, whole: bool = False) -> Iterator[str]:
-    """Format the result of `inspection.show`. With `whole`, name every rollout that starts over."""
-    fence, anchor = shown["fence"], shown["anchor"]
-    yield f"{shown['id']}  written {shown['created_at']}"
-    yield f"  by incarnation {fence['incarnation']} of root {fence['root']}"
-    yield f"  went on from {shown['parent'] or 'nothing'}"
-    yield f"  trainer checkpoint: {'none' if anchor is None else 'step ' + str(anchor['step'])}"
-    yield f"  {files(shown['files'])}, {shown['size_bytes']} bytes"
-    if shown.get("strays"):
-        yield f"  {described(shown['strays'])}"
-    for name, part in shown["parts"].items():
-        yield f"{name} (format {shown['formats'].get(name)})"
-        for key, value in part.items():
-            yield from _indented(key, value)
-    if shown["refused"]:
-        yield f"a restore refuses it: {shown['refused']}"
-    if not_started := shown.get("not_started"):
-        yield f"not started yet: {len(not_started)}"
-    if shown["starts_over"]:
-        yield from _starting_over(shown["starts_over"], whole=whole)
-
-
-def _starting_over(reasons: Mapping[str, str], *, whole: bool) -> Iterator[str]:
-    """Yield the lines about rollouts that start over. `reasons` is keyed by rollout id."""
-    yield f"start over after a restore: {len(reasons)}"
-    if whole or len(reasons) <= MOST_NAMED:
-        yield from (f"  {rollout}: {wire.explained(reason)}" for rollout, reason in reasons.items())
-        return
-    for reason, count in Counter(reasons.values()).most_common():
-        yield f"  {count}: {wire.explained(reason)}"
-    yield "  (--all names each of them)"
-
-
-def _indented(key: str, value: Any) -> Iterator[str]:
-    """Yield an indented `key: value` line or, for a mapping, its size and a line per entry."""
-    if not isinstance(value, Mapping):
-        yield f"  {key}: {value}"
-        return
-    yield f"  {key}: {len(value)}"
-    for name, fact in value.items():
-        said = fact
-        if isinstance(fact, Mapping):
-            said = ", ".join(f"{k} {v}" for k, v in fact.items() if v is not None)
-        yield f"    {name}: {said}"
-
-
-# --------------------------------------------------------------------------------------------------
-# `quiesce show`: describe a snapshot, or explain why `restore()` would not choose it.
-
 
 Verify = Callable[[Path, bytes | None], object]
 
@@ -120,7 +50,7 @@ def _run(given: argparse.Namespace) -> int:
     if given.path is None and not given.why_not:
         raise Failed("name a snapshot, or a root (see quiesce show --help)", USAGE)
     # Imported here because it loads every participant, which would slow other subcommands.
-    from quiesce import inspection
+    from quiesce._query import inspection
 
     if given.why_not is not None:
         return _why_not(given, inspection.verify)
@@ -129,7 +59,7 @@ def _run(given: argparse.Namespace) -> int:
             say_if_taken_away("show", where.root)
         snapshot = where.snapshot or _newest(where, given.key)
         shown = inspection.show(where.root / snapshot, given.key)
-        answer(given, shown, lines(shown, whole=given.all))
+        answer(given, shown, inspection.lines(shown, whole=given.all))
     return OK
 
 

@@ -7,10 +7,8 @@ from functools import partial
 
 from attrs import asdict
 
-from quiesce.cli.locations import opened_root
-from quiesce.cli.command import OK, REFUSED, USAGE, Command, Failed, answer, say, tell
-from quiesce.cli.command import key_argument
-from quiesce.cli.locations import add_snapshot
+from quiesce._query.locations import OK, REFUSED, USAGE, Failed, opened_root
+from quiesce.cli.command import Command, add_snapshot, answer, key_argument, say, tell
 from quiesce.storage.folder.key import KEY_FILE, MAKE_ONE
 from quiesce.storage.folder.maintenance import Signed, sign
 

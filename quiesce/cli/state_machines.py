@@ -7,17 +7,8 @@ from typing import Any
 
 from attrs import asdict
 
-from quiesce.cli.command import (
-    OK,
-    REFUSED,
-    USAGE,
-    Command,
-    Failed,
-    answer,
-    at_least,
-    tell,
-    tell_data,
-)
+from quiesce._query.locations import OK, REFUSED, USAGE, Failed
+from quiesce.cli.command import Command, answer, at_least, tell, tell_data
 from quiesce.fsm.checking.diagram import markdown, mermaid
 from quiesce.fsm.checking.explore import EVERY_TABLE, SIZES, Check
 from quiesce.fsm.tables.table import Table

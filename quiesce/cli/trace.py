@@ -9,12 +9,12 @@ from itertools import islice
 from pathlib import Path
 from typing import Any
 
-from quiesce import timeline
-from quiesce.cli.command import OK, Command, Failed, answer
-from quiesce.cli.locations import add_snapshot, path_of, place
+from quiesce._monitoring import timeline
+from quiesce._monitoring.history import HISTORY, saving_of, savings
+from quiesce._monitoring.page import page
+from quiesce._query.locations import OK, Failed, path_of, place
+from quiesce.cli.command import Command, add_snapshot, answer
 from quiesce.fsm.ports.strict import BadInput
-from quiesce.history import HISTORY, saving_of, savings
-from quiesce.page import page
 
 MOST_COMPARED = 1000  # a week of saves, ten minutes apart
 

@@ -5,39 +5,24 @@ All of this text is untrusted, so the code that displays it must escape it.
 
 from __future__ import annotations
 
-
-
-
+import base64
+import hashlib
 import json
 import re
-from collections.abc import Collection, Iterable, Iterator
+import shutil
+import sys
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from html import escape
 from typing import Any, Literal
 
 from attrs import frozen
 
-from quiesce.participants.histories.conversation import Call
-from quiesce.participants.histories.conversation import SHORTEST_REPEAT, Conversation, Turn
-from quiesce.participants.histories.found import StoredHistory
-from quiesce.participants.histories.messages import Message, value_of, without_base64
-from quiesce.participants.histories.replies import Tokens
-
-
-
-import base64
-import hashlib
-from collections.abc import Sequence
-from html import escape
-
-
-from quiesce.fsm.ports.logs import plain
-
-
-
-import shutil
-import sys
-from collections.abc import Iterator, Sequence
-
 from quiesce.cli.command import MAX_LETTERS
+from quiesce.fsm.ports.logs import counted, plain
+from quiesce.participants.histories.conversation import SHORTEST_REPEAT, Call, Conversation, Turn
+from quiesce.participants.histories.found import StoredHistory
+from quiesce.participants.rollouts.model_apis.content import Message, value_of, without_base64
+from quiesce.participants.rollouts.model_apis.replies import Tokens
 
 # --------------------------------------------------------------------------------------------------
 # Turns a conversation into sections of labelled text, for the terminal and the HTML page.
@@ -297,11 +282,6 @@ def _without(value: Any, arguments: Collection[Any]) -> Any:
 
 
 # -- formatting numbers --------------------------------------------------------------------------
-
-
-def counted(count: int, noun: str) -> str:
-    """Format a count with its noun, such as "1 turn" or "3 turns"."""
-    return f"{count:,} {noun}{'' if count == 1 else 's'}"
 
 
 def _listed(*facts: str | None) -> str:

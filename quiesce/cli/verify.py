@@ -7,9 +7,16 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from quiesce.cli.locations import looked_into
-from quiesce.cli.command import OK, REFUSED, Command, Failed, files, say, tell, tell_data
-from quiesce.cli.locations import RootLocation, add_snapshot, say_if_taken_away
+from quiesce._query.locations import OK, REFUSED, Failed, RootLocation, looked_into
+from quiesce.cli.command import (
+    Command,
+    add_snapshot,
+    say,
+    say_if_taken_away,
+    tell,
+    tell_data,
+)
+from quiesce.fsm.ports.logs import counted
 from quiesce.fsm.ports.outcome import SnapshotRejected
 from quiesce.storage.disk import durable
 from quiesce.storage.folder.access import access_of, open_to_others
@@ -67,7 +74,7 @@ def _verdicts(where: RootLocation, key: bytes | None) -> Iterator[dict[str, Any]
 def _verdict(folder: Path, key: bytes | None) -> dict[str, Any]:
     """Verify one snapshot, and return the result, whose `problem` is None if it is intact."""
     # Imported here because it loads every participant, which would slow other subcommands.
-    from quiesce import inspection
+    from quiesce._query import inspection
 
     try:
         return inspection.verify(folder, key) | {"problem": None}
@@ -77,7 +84,8 @@ def _verdict(folder: Path, key: bytes | None) -> dict[str, Any]:
 
 def _lines(verdict: dict[str, Any]) -> Iterator[str]:
     """Yield the lines of output for a snapshot that passed verification."""
-    yield f"{verdict['id']}: intact; {files(verdict['files'])}, {verdict['size_bytes']} bytes"
+    files = counted(verdict["files"], "file")
+    yield f"{verdict['id']}: intact; {files}, {verdict['size_bytes']} bytes"
     if verdict.get("strays"):
         yield f"  {described(verdict['strays'])}"
     for name, count in verdict["references"].items():

@@ -9,8 +9,7 @@ from typing import Any, ClassVar, Protocol
 from attrs import field, frozen
 
 from quiesce.demo.audit import Audit, Evidence, audit
-from quiesce.demo.options import Options
-from quiesce.demo.options import Places
+from quiesce.demo.options import Options, Places
 from quiesce.demo.report import Story
 from quiesce.participants.gym.protocol.wire import Kind
 

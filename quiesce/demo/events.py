@@ -19,34 +19,18 @@ The kinds of event and their fields are:
 
 from __future__ import annotations
 
-
-
-
 import json
 import os
-from pathlib import Path
-from typing import Any
-
-
-
 import secrets
+from collections import Counter
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, Literal
 
-from attrs import frozen
-
+from attrs import define, field, frozen
 
 from quiesce.fsm.ports import strict
 from quiesce.participants.gym.protocol import wire
-
-
-
-from collections import Counter
-from collections.abc import Mapping
-from typing import Any
-
-from attrs import define, field, frozen
 
 # --------------------------------------------------------------------------------------------------
 # The demo's event stream, one JSON object per line, which the display follows.

@@ -2,20 +2,14 @@
 
 from __future__ import annotations
 
-
-
-
+import hashlib
 import math
 import re
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any, Literal
 
 from attrs import Attribute, Factory, field, frozen
-
-
-
-import hashlib
-from pathlib import Path
 
 # --------------------------------------------------------------------------------------------------
 # The options of `quiesce demo`.

@@ -2,23 +2,10 @@
 
 from __future__ import annotations
 
-
-
-
-import statistics
-import time
-from collections.abc import Callable, Mapping
-from typing import Any
-
-from quiesce.demo.audit import Audit
-from quiesce.demo.options import NEMO_GYM, Options
-from quiesce.demo.events import Progress
-
-
-
 import re
 import statistics
-from collections.abc import Iterable, Mapping
+import time
+from collections.abc import Callable, Iterable, Mapping
 from typing import Any, Self
 
 from rich.console import Console, Group, RenderableType
@@ -28,9 +15,9 @@ from rich.spinner import Spinner
 from rich.table import Table
 from rich.text import Text
 
-from quiesce.demo.audit import Figures
+from quiesce.demo.audit import Audit, Figures
 from quiesce.demo.events import Progress, Rollout
-
+from quiesce.demo.options import NEMO_GYM, Options
 from quiesce.fsm.ports.logs import plain
 
 # --------------------------------------------------------------------------------------------------

@@ -22,8 +22,8 @@ from starlette.requests import Request
 from starlette.responses import JSONResponse
 from starlette.routing import Route
 
-from quiesce.participants.gym.servers.policy.formats import chat, responses
-from quiesce.participants.gym.servers.policy.formats.reply_format import Generation, ToolCall
+from quiesce.participants.rollouts.model_apis import chat, responses
+from quiesce.participants.rollouts.model_apis.api import Generation, ToolCall
 
 Body = Mapping[str, Any]
 

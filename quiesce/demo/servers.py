@@ -7,15 +7,13 @@ SPEC is the file that a demo's processes share (quiesce.demo.spec), and NAME is 
 
 from __future__ import annotations
 
-
-
-
 import importlib
+import json
 import sys
 import time
 from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import httpx
 from starlette.types import ASGIApp
@@ -25,15 +23,6 @@ from quiesce.demo.options import PROGRAMS
 from quiesce.participants.data_plane.plane import CaptureSink
 from quiesce.participants.gym.client.connections import Connections
 from quiesce.participants.gym.servers.serve import serve
-
-
-
-
-import json
-from typing import Any
-
-import httpx
-
 
 if TYPE_CHECKING:
     from quiesce.demo.spec import Spec
@@ -47,7 +36,7 @@ def agent(spec: Spec, name: str) -> ASGIApp:
         from quiesce.demo.programs import server
 
         return server.agent(spec, name)
-    
+
     from quiesce.participants.gym.servers.agent.server import AgentServer
 
     calls = {other: spec.url(other) for other, kind in spec.servers.items() if kind != "agent"}

@@ -13,8 +13,7 @@ from attrs import field, frozen
 from quiesce.demo.envs import Env
 from quiesce.demo.frozenlake_env import FrozenLake
 from quiesce.demo.nemo.env import NemoGym
-from quiesce.demo.options import GENERATIONS, NEMO_GYM, PROGRAMS, Options
-from quiesce.demo.options import Places
+from quiesce.demo.options import GENERATIONS, NEMO_GYM, PROGRAMS, Options, Places
 from quiesce.demo.programs.env import Programs
 from quiesce.fsm.ports.strict import read, write
 from quiesce.participants.gym.protocol.wire import Kind

@@ -6,9 +6,6 @@ index of one start of the job, and is 0 before the first kill.
 
 from __future__ import annotations
 
-
-
-
 import json
 import random
 import re
@@ -17,43 +14,25 @@ import shutil
 import subprocess
 import tempfile
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 from attrs import evolve, frozen
 
+from quiesce._monitoring.history import HISTORY
+from quiesce._monitoring.watch import STATUS
 from quiesce.demo import local_ray, sabotage
 from quiesce.demo.audit import Audit, Evidence, Finish
-from quiesce.demo.events import read_effects
 from quiesce.demo.envs import DemoFailed
-from quiesce.demo.events import Follow
-from quiesce.demo.options import REWIND_BY, REWIND_LIFE, Options
-from quiesce.demo.options import Places
+from quiesce.demo.events import Effect, Follow, Rollout, read_effects
+from quiesce.demo.options import LOST_AFTER_S, REWIND_BY, REWIND_LIFE, Options, Places
 from quiesce.demo.processes import Group, free_ports, undisturbed
-from quiesce.demo.report import Display
+from quiesce.demo.report import Display, Story, count
 from quiesce.demo.spec import Spec, env_of
-from quiesce.history import HISTORY
 from quiesce.storage.folder.maintenance import AbandonReason, read_catalog
 from quiesce.storage.folder.reader import read_manifest
-from quiesce.watch import STATUS
-
-
-
-import time
-from collections.abc import Iterable, Mapping
-from functools import partial
-from typing import Any
-
-from attrs import evolve
-
-from quiesce.demo.audit import Audit
-from quiesce.demo.events import Effect, read_effects
-from quiesce.demo.envs import DemoFailed
-from quiesce.demo.events import Follow
-from quiesce.demo.options import LOST_AFTER_S
-from quiesce.demo.events import Rollout
-from quiesce.demo.report import Story, count
 
 LOOK_EVERY_S = 0.1
 RAY_ATTEMPTS = 3

@@ -9,52 +9,17 @@ exits.
 
 from __future__ import annotations
 
-
-
-
+import asyncio
 import hashlib
 import itertools
 import json
-from collections.abc import Iterator, Mapping
-from pathlib import Path
-from typing import Any
-
-from quiesce.fsm.ports.outcome import Anchor
-from quiesce.storage.disk import durable
-
-
-
-import json
-from collections.abc import Iterable, Mapping
-from itertools import islice
-from typing import Any
-
-from quiesce.participants.controller.ledger import Ledger
-from quiesce.participants.controller.training_rows import owned
-
-
-
-import asyncio
-import json
-import statistics
-from collections.abc import Mapping, Sequence
-from typing import Any
-
-
-
-from quiesce.fsm.ports.outcome import Anchor
-from quiesce.participants.controller.controller import RlController
-from quiesce.participants.controller.training_rows import digest
-
-
-
-import asyncio
-import json
 import logging
+import statistics
 import sys
 import time
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterable, Iterator, Mapping, Sequence
 from contextlib import asynccontextmanager
+from itertools import islice
 from pathlib import Path
 from typing import Any
 
@@ -62,9 +27,7 @@ from attrs import frozen
 
 from quiesce import Config, Engine, FolderStore, Participant, Restored
 from quiesce.demo import local_ray, sabotage
-
-from quiesce.demo.events import read_effects
-from quiesce.demo.events import EventLog
+from quiesce.demo.events import EventLog, read_effects
 from quiesce.demo.options import (
     GENERATIONS,
     LOST_AFTER_S,
@@ -73,13 +36,15 @@ from quiesce.demo.options import (
     REWIND_LIFE,
     Options,
 )
-
 from quiesce.demo.spec import Spec, write_whole
+from quiesce.fsm.ports.outcome import Anchor
 from quiesce.gym import receiving
 from quiesce.participants.controller.controller import RlController
+from quiesce.participants.controller.ledger import Ledger
 from quiesce.participants.controller.loader import ListLoader
 from quiesce.participants.controller.participant import Controller
 from quiesce.participants.controller.pumps import RolloutPump
+from quiesce.participants.controller.training_rows import digest, owned
 from quiesce.participants.data_plane.barrier import AsyncBarrier
 from quiesce.participants.data_plane.plane import CAPTURE, TRAIN, DataPlane
 from quiesce.participants.gym.client.actor import NemoGymActor, start_actor
@@ -87,6 +52,7 @@ from quiesce.participants.gym.client.client import GymServer
 from quiesce.participants.gym.client.ray_handle import in_reach
 from quiesce.participants.gym.participant import Gym
 from quiesce.participants.histories.archive import FOLDER as KEPT_ROLLOUTS
+from quiesce.storage.disk import durable
 from quiesce.storage.folder.maintenance import read_catalog
 
 # --------------------------------------------------------------------------------------------------

@@ -18,9 +18,9 @@ from attrs import field, frozen
 
 from quiesce.fsm.ports.importing import imported
 from quiesce.fsm.ports.logs import logger
-from quiesce.participants.gym.protocol.values import to_builtins
 from quiesce.participants.gym.servers.agent.server import Loop
 from quiesce.participants.gym.servers.program.command_line import Command, arguments_of, filled
+from quiesce.participants.rollouts.json_values import to_builtins
 from quiesce.participants.sandbox import bubblewrap
 from quiesce.participants.sandbox.overlay import OverlaySandbox
 

@@ -10,8 +10,9 @@ from concurrent.futures import Future, wait
 from types import TracebackType
 from typing import Any, Self, TypeVar
 
-from quiesce.blocking import SIGNALS_EVERY_S
-from quiesce.engine import Engine
+from quiesce._engine.blocking import SIGNALS_EVERY_S
+from quiesce._engine.engine import Engine
+from quiesce._engine.preemption import Notice, Signal
 from quiesce.fsm.ports.config import Duration
 from quiesce.fsm.ports.outcome import SaveOutcome
 from quiesce.fsm.ports.participant import Generations
@@ -21,8 +22,7 @@ from quiesce.jobs.job import Job
 from quiesce.jobs.results import Group, Rollout
 from quiesce.jobs.runtime import default_notices
 from quiesce.participants.controller.steps import Task
-from quiesce.participants.gym.servers.policy.formats.reply_format import Action
-from quiesce.preemption import Notice, Signal
+from quiesce.participants.rollouts.model_apis.api import Action
 
 T = TypeVar("T")
 

@@ -10,8 +10,8 @@ from attrs import evolve
 from quiesce.fsm.ports.logs import logger
 from quiesce.jobs.results import Group, assemble, groups_of
 from quiesce.participants.controller.controller import RlController
-from quiesce.participants.controller.restoring import OTHER_PROMPTS
 from quiesce.participants.controller.loader import OtherDataSet
+from quiesce.participants.controller.restoring import OTHER_PROMPTS
 from quiesce.participants.controller.state import Found, Loaded, Records
 from quiesce.participants.controller.steps import StepRollouts, Task
 

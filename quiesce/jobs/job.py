@@ -14,7 +14,8 @@ from typing import Any, Self
 
 from attrs import frozen
 
-from quiesce.engine import Engine
+from quiesce._engine.engine import Engine
+from quiesce._engine.preemption import Notice
 from quiesce.fsm.ports.config import Duration, EngineConfig
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import Anchor, Refused, SaveOutcome, SnapshotRejected
@@ -32,11 +33,10 @@ from quiesce.jobs.stream import Stream, StreamController, VersionedLoader
 from quiesce.jobs.tools import Tools
 from quiesce.participants.controller.loader import IfOther
 from quiesce.participants.controller.steps import Task
-from quiesce.participants.gym.protocol.values import to_builtins
-from quiesce.participants.gym.servers.policy.formats.reply_format import Action
 from quiesce.participants.histories.archive import FOLDER
 from quiesce.participants.histories.runner import Runner
-from quiesce.preemption import Notice
+from quiesce.participants.rollouts.json_values import to_builtins
+from quiesce.participants.rollouts.model_apis.api import Action
 from quiesce.storage.base.store import BaseStore
 from quiesce.storage.folder.store import FolderStore
 

@@ -8,7 +8,8 @@ from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Self
 
-from quiesce.engine import Engine
+from quiesce._engine.engine import Engine
+from quiesce._engine.preemption import Notice, Signal
 from quiesce.fsm.ports.config import EngineConfig
 from quiesce.fsm.ports.outcome import Anchor
 from quiesce.fsm.ports.participant import Participant
@@ -22,7 +23,6 @@ from quiesce.participants.data_plane.barrier import AsyncBarrier
 from quiesce.participants.data_plane.memory import MemoryDataPlane
 from quiesce.participants.data_plane.participant import DataPlanePart
 from quiesce.participants.gym.participant import Gym
-from quiesce.preemption import Notice, Signal
 
 DEFAULTS = {
     "snapshot_attempt_interval_s": "auto",

@@ -5,47 +5,35 @@ Nothing here knows where servers run. A launcher chooses that, and describes it 
 
 from __future__ import annotations
 
-
-
-
 import asyncio
 import random
 import time
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from datetime import UTC, datetime
 from email.utils import parsedate_to_datetime
-
-import httpx
-
-from quiesce.fsm.ports.logs import logger
-from quiesce.participants.gym.protocol.reply import headers_of
-from quiesce.participants.gym.servers.http.asgi import encoded
-
-
-
-from collections.abc import Awaitable, Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Protocol
 
 import httpx
 from attrs import field, frozen
 
-from quiesce.fsm.ports.secrets import redacted_url
+from quiesce.fsm.ports.logs import logger
+from quiesce.fsm.ports.secrets import bearer, redacted_url
 from quiesce.jobs.agents import Agent, CommandAgent, loop_of, program_options
-
 from quiesce.jobs.serializing import Serializer, loads
 from quiesce.jobs.tools import Tool, Tools, app_of, named_tools
 from quiesce.participants.gym.client.actor import NemoGymActor
 from quiesce.participants.gym.client.connections import Connections
 from quiesce.participants.gym.client.urls import base_url
 from quiesce.participants.gym.protocol import wire
-from quiesce.participants.gym.protocol.credentials import bearer
 from quiesce.participants.gym.protocol.placement import service_of
 from quiesce.participants.gym.servers.agent.server import AgentServer
-from quiesce.participants.gym.servers.http.asgi import App
+from quiesce.participants.gym.servers.http.asgi import App, encoded
 from quiesce.participants.gym.servers.policy.server import PolicyServer
 from quiesce.participants.gym.servers.policy.sink import HttpSink
 from quiesce.participants.gym.servers.program.server import ProgramServer
 from quiesce.participants.gym.servers.resource.server import ResourceServer
+from quiesce.participants.rollouts.reply import headers_of
 
 log = logger("quiesce.job")
 

@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable, Iterable, Sequence
 from functools import partial
 from pathlib import Path
 
-from quiesce.finding.search import read
+from quiesce._query.search import read
 from quiesce.fsm.ports.daemons import to_daemon
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import Refused
@@ -21,12 +21,12 @@ from quiesce.participants.data_plane.tokens import PrefixTree
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.protocol.branching import NOT_FORKABLE
 from quiesce.participants.gym.protocol.ends import OUTAGES
-from quiesce.participants.gym.protocol.values import as_json
-from quiesce.participants.gym.servers.policy.formats.reply_format import Action
 from quiesce.participants.histories.forking import actions_for
 from quiesce.participants.histories.history import History, turns_of
 from quiesce.participants.histories.runner import Runner
-from quiesce.participants.replay.journal import SHARED
+from quiesce.participants.rollouts.journal import SHARED
+from quiesce.participants.rollouts.json_values import as_json
+from quiesce.participants.rollouts.model_apis.api import Action
 
 log = logger("quiesce.job")
 

@@ -8,44 +8,43 @@ Each backend supplies a `BaseRoot` and a draft class that do the actual I/O.
 
 from __future__ import annotations
 
-
-
-
-import asyncio
-import datetime
-import errno
-from abc import ABC, abstractmethod
-from collections.abc import Mapping
-from typing import Any
-
-from attrs import asdict
-
-from quiesce.fsm.ports.store import Fence, FileEntry, PartWriter, Publication
-from quiesce.storage.format import names
-from quiesce.storage.format.manifest import fingerprint
-from quiesce.storage.format.manifest import SCHEMA_VERSION, Manifest, body_of, counts_of
-
-
-
 import asyncio
 import contextlib
+import datetime
+import errno
 import hashlib
-from abc import abstractmethod
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any, Generic, TypeVar
 
-from attrs import evolve
+from attrs import asdict, evolve
 
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import Anchor, SnapshotRejected
-from quiesce.fsm.ports.store import NEWEST, Draft, Fence, Publication, SavedSnapshot, Store, Wanted
-
+from quiesce.fsm.ports.store import (
+    NEWEST,
+    Draft,
+    Fence,
+    FileEntry,
+    PartWriter,
+    Publication,
+    SavedSnapshot,
+    Store,
+    Wanted,
+)
 from quiesce.storage.base.root import BaseRoot
 from quiesce.storage.format import names
-from quiesce.storage.format.manifest import check_fit
-from quiesce.storage.format.manifest import to_publish
 from quiesce.storage.format.lineage import Before, candidates, first_whole, left_surplus, surplus
+from quiesce.storage.format.manifest import (
+    SCHEMA_VERSION,
+    Manifest,
+    body_of,
+    check_fit,
+    counts_of,
+    fingerprint,
+    to_publish,
+)
 
 log = logger("quiesce.storage")
 T = TypeVar("T")

@@ -6,62 +6,48 @@ object. The caller has to check (F9.3).
 
 from __future__ import annotations
 
-
-
-
+import contextlib
+import errno
 import os
 import re
+import time
+from collections.abc import Iterable, Iterator
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from typing import TYPE_CHECKING, Any
 from urllib.parse import urlsplit
 
-from obstore.store import ObjectStore, S3Store, from_url
+import obstore
+from attrs import frozen
+from obstore.exceptions import (
+    AlreadyExistsError,
+    BaseError,
+    GenericError,
+    PermissionDeniedError,
+    PreconditionError,
+    UnauthenticatedError,
+)
+from obstore.store import (
+    AzureStore,
+    GCSStore,
+    LocalStore,
+    MemoryStore,
+    ObjectStore,
+    S3Store,
+    from_url,
+)
 
 from quiesce.fsm.ports.importing import install_command
 from quiesce.fsm.ports.logs import logger
-from quiesce.fsm.ports.secrets import redacted_url
+from quiesce.fsm.ports.secrets import redacted, redacted_url
 from quiesce.storage.disk.paths import unexpanded
-
-
-
-
-import errno
-import re
-
-from obstore.exceptions import PermissionDeniedError, UnauthenticatedError
-from obstore.store import AzureStore, GCSStore, ObjectStore, S3Store
-
-from quiesce.fsm.ports.secrets import redacted
-
-
-
-import contextlib
-import errno
-import os
-import time
-from collections.abc import Iterable, Iterator
-from functools import partial
-from typing import TYPE_CHECKING
-
-import obstore
-from attrs import frozen
-from obstore.exceptions import AlreadyExistsError, BaseError, GenericError, PreconditionError
-from obstore.store import LocalStore, MemoryStore, ObjectStore
-
-from quiesce.fsm.ports.secrets import redacted_url
-
-
 from quiesce.storage.disk.tree import MAX_THREADS, run_parallel
 from quiesce.storage.format.manifest import LIMIT_BYTES
 
-
-
-
 if TYPE_CHECKING:
     from botocore.session import Session
-    from obstore.store import S3Credential
     from obstore import UpdateVersion
+    from obstore.store import S3Credential
 
 log = logger("quiesce.storage")
 

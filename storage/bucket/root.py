@@ -25,8 +25,8 @@ from quiesce.fsm.ports.store import Fence, FileEntry
 from quiesce.storage.bucket.requests import Bucket
 from quiesce.storage.disk import durable, tree
 from quiesce.storage.disk.durable import CancellableLock
-from quiesce.storage.disk.tree import run_parallel
 from quiesce.storage.disk.paths import unexpanded
+from quiesce.storage.disk.tree import run_parallel
 from quiesce.storage.folder.access import Access
 from quiesce.storage.folder.draft import FolderDraft
 from quiesce.storage.folder.location import root_below
@@ -34,8 +34,7 @@ from quiesce.storage.folder.reader import manifest_bytes, manifest_in
 from quiesce.storage.folder.root import Root, incarnation_name, is_lineage
 from quiesce.storage.format import names
 from quiesce.storage.format.manifest import LIMIT_BYTES, Manifest
-from quiesce.storage.parts.part import NewFile
-from quiesce.storage.parts.part import checked
+from quiesce.storage.parts.part import NewFile, checked
 
 log = logger("quiesce.storage")
 _DATA = re.compile("([0-9]{6,12})/[0-9a-f]{64}")

@@ -22,8 +22,7 @@ from quiesce.storage.bucket.requests import Bucket
 from quiesce.storage.bucket.root import BucketRoot, commit_of
 from quiesce.storage.disk import durable
 from quiesce.storage.folder.access import Access
-from quiesce.storage.folder.draft import FolderDraft
-from quiesce.storage.folder.draft import Publisher
+from quiesce.storage.folder.draft import FolderDraft, Publisher
 from quiesce.storage.folder.store import FolderStore
 from quiesce.storage.format import names
 from quiesce.storage.format.manifest import LIMIT_BYTES

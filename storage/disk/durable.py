@@ -7,39 +7,21 @@ for data that was lost.
 
 from __future__ import annotations
 
-
-
-
-import ctypes
-import errno
-import os
-
-
-
 import contextlib
+import ctypes
 import errno
 import fcntl
 import os
 import secrets
 import signal
 import stat
+import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from functools import cache
 from pathlib import Path
 
 from quiesce.fsm.ports.logs import logger
-
-
-
-import contextlib
-import os
-
-
-
-import errno
-import threading
-from collections.abc import Callable
 
 log = logger("quiesce.storage")
 

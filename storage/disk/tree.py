@@ -2,28 +2,20 @@
 
 from __future__ import annotations
 
-
-
-
-import threading
-import time
-from collections.abc import Callable, Sequence
-from concurrent.futures import wait
-from typing import TypeVar
-
-from quiesce.fsm.ports.daemons import DAEMONS
-
-
-
 import contextlib
 import errno
 import os
 import shutil
 import stat
-from collections.abc import Callable, Iterator
+import threading
+import time
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import wait
 from functools import partial
 from pathlib import Path
+from typing import TypeVar
 
+from quiesce.fsm.ports.daemons import DAEMONS
 from quiesce.storage.disk import durable
 
 T = TypeVar("T")

@@ -2,41 +2,27 @@
 
 from __future__ import annotations
 
-
-
-
 import asyncio
 import errno
-from collections.abc import Callable, Mapping, MutableSet
+import hashlib
+from collections.abc import Awaitable, Callable, Mapping, MutableSet
 from pathlib import Path
 from typing import Any, Self
 
+from attrs import frozen
+
 from quiesce.fsm.ports.daemons import DAEMONS, to_daemon
-from quiesce.fsm.ports.store import Fence, FileEntry, RestoredRecords
+from quiesce.fsm.ports.logs import logger
+from quiesce.fsm.ports.store import Fence, FileEntry, Publication, RestoredRecords
 from quiesce.storage.base.store import BaseDraft
 from quiesce.storage.disk import durable, tree
 from quiesce.storage.disk.tree import run_all
+from quiesce.storage.folder.reader import manifest_bytes
+from quiesce.storage.folder.root import Root
 from quiesce.storage.format import names
 from quiesce.storage.format.jsontext import line
 from quiesce.storage.parts.log import Log, Writing
 from quiesce.storage.parts.part import PartFolder
-
-
-
-import asyncio
-import errno
-import hashlib
-from collections.abc import Awaitable, Callable
-from typing import Any
-
-from attrs import frozen
-
-from quiesce.fsm.ports.logs import logger
-from quiesce.fsm.ports.store import Publication
-from quiesce.storage.disk import durable
-
-from quiesce.storage.folder.reader import manifest_bytes
-from quiesce.storage.folder.root import Root
 
 log = logger("quiesce.storage")
 

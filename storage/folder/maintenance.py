@@ -2,62 +2,31 @@
 
 from __future__ import annotations
 
-
-
-
+import contextlib
 import enum
 import errno
+from collections.abc import Iterator
 from datetime import UTC, datetime
 from pathlib import Path
 
 from attrs import frozen
 
-from quiesce.storage.disk import durable
-from quiesce.storage.folder.reader import Summary, list_snapshots
-from quiesce.storage.folder.root import read_records
-from quiesce.storage.format import names
-from quiesce.storage.format.lineage import Record, eligible, left_behind
-
-
-
-from pathlib import Path
-
-from attrs import frozen
-
+from quiesce.fsm.ports.outcome import SnapshotRejected
 from quiesce.storage.disk import durable, tree
-
-from quiesce.storage.folder.reader import verify_snapshot
-from quiesce.storage.folder.root import Root
-from quiesce.storage.format import names
-from quiesce.storage.format.lineage import surplus
-
-
-
-import errno
-from pathlib import Path
-
-from attrs import frozen
-
-from quiesce.fsm.ports.outcome import SnapshotRejected
-from quiesce.storage.disk import durable
-from quiesce.storage.folder.reader import check_files, manifest_in, verify_snapshot
-from quiesce.storage.folder.root import Root, read_identity
-from quiesce.storage.format import names
-
-
-
-import contextlib
-from collections.abc import Iterator
-
-from attrs import frozen
-
-from quiesce.fsm.ports.outcome import SnapshotRejected
 from quiesce.storage.folder.access import sign_command
-from quiesce.storage.folder.reader import manifest_bytes, read_manifest
-from quiesce.storage.folder.root import Root, read_identity
+from quiesce.storage.folder.reader import (
+    Summary,
+    check_files,
+    list_snapshots,
+    manifest_bytes,
+    manifest_in,
+    read_manifest,
+    verify_snapshot,
+)
+from quiesce.storage.folder.root import Root, read_identity, read_records
 from quiesce.storage.format import names
-from quiesce.storage.format.manifest import check_root
-from quiesce.storage.format.manifest import Manifest, encode, is_signed
+from quiesce.storage.format.lineage import Record, eligible, left_behind, surplus
+from quiesce.storage.format.manifest import Manifest, check_root, encode, is_signed
 
 # --------------------------------------------------------------------------------------------------
 # Lists a root's snapshots for display, and says which are on the current line (F6.4).

@@ -5,35 +5,23 @@ Restores and commands both use this. A snapshot is fully verified before any of 
 
 from __future__ import annotations
 
-
-
-
-from collections.abc import Iterable, Mapping
+import secrets
+from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 
 from attrs import field, frozen
 
+from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import Anchor, SnapshotRejected
 from quiesce.fsm.ports.store import FileEntry, SavedSnapshot
 from quiesce.storage.disk import durable, tree
 from quiesce.storage.format import names
 from quiesce.storage.format.manifest import LIMIT_BYTES, BadManifest, Manifest, decode
+from quiesce.storage.format.names import MANIFEST
 from quiesce.storage.parts.part import SavedFolder, check_bytes, reject
 
-
-
-import secrets
-from collections.abc import Sequence
-from pathlib import Path
-
-from quiesce.fsm.ports.logs import logger
-from quiesce.fsm.ports.outcome import SnapshotRejected
-from quiesce.storage.disk import tree
-from quiesce.storage.format.manifest import Manifest
-from quiesce.storage.format.names import MANIFEST
-from quiesce.storage.parts.part import reject
-
 log = logger("quiesce.storage")
+
 
 @frozen
 class Summary:

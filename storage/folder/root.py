@@ -11,30 +11,16 @@ marks that the user explicitly chose the snapshot.
 
 from __future__ import annotations
 
-
-
-
-import errno
-import os
-import re
-import socket
-import time
-import weakref
-from collections.abc import Iterator, Mapping
-from pathlib import Path
-
-from quiesce.fsm.ports.logs import logger
-from quiesce.storage.disk import durable
-
-
-
 import contextlib
 import errno
 import json
 import os
 import re
+import socket
+import time
 import uuid
-from collections.abc import Callable, Iterator, Sequence
+import weakref
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 
 from attrs import frozen
@@ -55,9 +41,13 @@ from quiesce.storage.folder.access import (
     whose,
 )
 from quiesce.storage.folder.location import root_near
-
-from quiesce.storage.folder.reader import check_files, manifest_bytes, opened, read_manifest
-from quiesce.storage.folder.reader import clear_parts
+from quiesce.storage.folder.reader import (
+    check_files,
+    clear_parts,
+    manifest_bytes,
+    opened,
+    read_manifest,
+)
 from quiesce.storage.format import names
 from quiesce.storage.format.jsontext import strict_loads
 from quiesce.storage.format.lineage import Record

@@ -9,41 +9,29 @@ still finishes, and `close` waits for it before releasing the root.
 
 from __future__ import annotations
 
-
-
-
 import asyncio
-import threading
-import weakref
-from collections.abc import Callable, Iterable
-from typing import Any, TypeVar
-
-from quiesce.fsm.ports.daemons import to_daemon
-from quiesce.fsm.ports.logs import logger
-from quiesce.storage.parts.part import PartFolder
-
-
-
 import errno
 import hmac
-from collections.abc import Callable, Mapping
+import threading
+import weakref
+from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
 from typing import Any, TypeVar
 
+from quiesce.fsm.ports.daemons import to_daemon
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.store import Fence, LogAccess, Publication
 from quiesce.storage.base.store import BaseStore
 from quiesce.storage.disk import durable
 from quiesce.storage.folder.access import Access
-from quiesce.storage.folder.draft import FolderDraft
-
+from quiesce.storage.folder.draft import FolderDraft, Publisher
 from quiesce.storage.folder.key import key_of
 from quiesce.storage.folder.location import root_path
-from quiesce.storage.folder.draft import Publisher
 from quiesce.storage.folder.root import Root, read_records
 from quiesce.storage.format import names
 from quiesce.storage.format.manifest import normalized
 from quiesce.storage.parts.log import Log
+from quiesce.storage.parts.part import PartFolder
 
 log = logger("quiesce.storage")
 T = TypeVar("T")

@@ -8,27 +8,16 @@ which snapshot it continues from, and that chain is followed backwards from the 
 
 from __future__ import annotations
 
-
-
-
 from bisect import bisect_right
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from operator import attrgetter
+from typing import TypeVar
 
 from attrs import field, frozen
 
-from quiesce.fsm.ports.store import Fence
-from quiesce.storage.format.names import Order, order_of
-
-
-
-from collections.abc import Callable, Sequence
-from typing import TypeVar
-
-from attrs import frozen
-
 from quiesce.fsm.ports.outcome import Anchor, SnapshotRejected
-from quiesce.fsm.ports.store import Wanted
+from quiesce.fsm.ports.store import Fence, Wanted
+from quiesce.storage.format.names import Order, order_of
 
 T = TypeVar("T")
 

@@ -5,34 +5,19 @@ The manifest is written last, and is read and strictly validated before any othe
 
 from __future__ import annotations
 
-
-
-
-import hashlib
-from collections.abc import Iterator, Mapping
-from typing import Any
-
-from quiesce.storage.format.jsontext import as_read, canonical
-
-
-
 import codecs
-import re
-
-
-
 import hashlib
 import hmac
 import json
 import re
 from collections import Counter
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any
 
 import msgspec
 from attrs import frozen
 
-from quiesce.fsm.ports.outcome import DAMAGED, OTHER_RELEASE, Anchor, BadValue
+from quiesce.fsm.ports.outcome import DAMAGED, OTHER_RELEASE, Anchor, BadValue, SnapshotRejected
 from quiesce.fsm.ports.store import (
     MANIFEST_BYTES,
     TOO_LONG,
@@ -42,18 +27,9 @@ from quiesce.fsm.ports.store import (
     SavedSnapshot,
 )
 from quiesce.fsm.ports.strict import read, write
-
-from quiesce.storage.format.jsontext import as_read, canonical, strict_loads
-
-from quiesce.storage.format.names import MANIFEST
-
-
-
-from collections.abc import Iterable, Mapping
-from typing import Any
-
-from quiesce.fsm.ports.outcome import OTHER_RELEASE, SnapshotRejected
 from quiesce.storage.format import names
+from quiesce.storage.format.jsontext import as_read, canonical, strict_loads
+from quiesce.storage.format.names import MANIFEST
 
 # --------------------------------------------------------------------------------------------------
 # Hashes and compares topologies, which must be equal at save and at restore.

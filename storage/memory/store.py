@@ -6,48 +6,26 @@ and `MemoryStore(old.disk)` is the next incarnation on the same root.
 
 from __future__ import annotations
 
-
-
-
 import asyncio
-from typing import Literal, get_args
-
-from attrs import define, field
-
-
-
 import hashlib
 import io
-from collections.abc import Callable, Iterator, Mapping
-from errno import ENOENT
-from pathlib import Path
-from typing import Any, Self
-
-from quiesce.fsm.ports.store import Fence, FileEntry, RestoredRecords
-from quiesce.storage.base.store import BaseDraft
-from quiesce.storage.format import names
-from quiesce.storage.format.jsontext import appender, line
-from quiesce.storage.format.manifest import Manifest
-
-from quiesce.storage.parts.part import SavedFolder
-
-
-
-from collections.abc import Callable, Sequence
-from errno import EAGAIN
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from errno import EAGAIN, ENOENT
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any, Literal, Self, TypeVar, get_args
 
 from attrs import define, field
 
 from quiesce.fsm.ports.outcome import SnapshotRejected
-from quiesce.fsm.ports.store import Fence, Publication, SavedSnapshot
+from quiesce.fsm.ports.store import Fence, FileEntry, Publication, RestoredRecords, SavedSnapshot
 from quiesce.storage.base.root import BaseRoot
-from quiesce.storage.base.store import BaseStore
+from quiesce.storage.base.store import BaseDraft, BaseStore
 from quiesce.storage.format import names
+from quiesce.storage.format.jsontext import appender, line
 from quiesce.storage.format.lineage import Record
 from quiesce.storage.format.manifest import BadManifest, Manifest, decode
+from quiesce.storage.parts.part import SavedFolder
 
 T = TypeVar("T")
 

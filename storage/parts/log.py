@@ -23,8 +23,7 @@ from quiesce.fsm.ports.store import FileEntry, RestoredRecords
 from quiesce.storage.disk import durable
 from quiesce.storage.disk.durable import CancellableLock
 from quiesce.storage.format import names
-from quiesce.storage.parts.part import NewFile
-from quiesce.storage.parts.part import PartFolder, SavedFolder
+from quiesce.storage.parts.part import NewFile, PartFolder, SavedFolder
 
 SMALL_BYTES = 1 << 17  # A log up to this size is rewritten for each snapshot, as one plain file.
 MAX_SEGMENTS = 8

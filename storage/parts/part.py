@@ -7,18 +7,6 @@ name of a snapshot folder, and the part's fixed location in it.
 
 from __future__ import annotations
 
-
-
-
-import hashlib
-
-from quiesce.fsm.ports.store import FileEntry
-from quiesce.storage.disk import durable
-from quiesce.storage.disk.durable import CancellableLock
-from quiesce.storage.disk.durable import begin_writeback
-
-
-
 import errno
 import hashlib
 from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -32,7 +20,7 @@ from quiesce.fsm.ports.outcome import SnapshotRejected
 from quiesce.fsm.ports.store import FileEntry, Location
 from quiesce.fsm.ports.strict import BadInput, read
 from quiesce.storage.disk import durable, tree
-from quiesce.storage.disk.durable import CancellableLock
+from quiesce.storage.disk.durable import CancellableLock, begin_writeback
 from quiesce.storage.disk.tree import run_all, run_parallel
 from quiesce.storage.format import names
 from quiesce.storage.format.jsontext import appender, line, loads, strict_loads

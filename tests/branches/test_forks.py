@@ -11,7 +11,8 @@ import random
 import pytest
 from attrs import evolve
 
-from quiesce import Refused, inspection, rollouts
+from quiesce import Refused, rollouts
+from quiesce._query import inspection
 from quiesce.participants.data_plane.plane import CAPTURE
 from quiesce.participants.gym.protocol import wire
 from tests.branches.job import PARENT, Job, consistent

@@ -10,7 +10,8 @@ import uuid
 import pytest
 from starlette.responses import JSONResponse
 
-from quiesce import Refused, inspection
+from quiesce import Refused
+from quiesce._query import inspection
 from quiesce.controller import StepRollouts
 from quiesce.participants.gym.protocol import wire
 from tests.branches.job import PARENT, Job

@@ -7,7 +7,7 @@ import itertools
 
 import pytest
 
-from quiesce import inspection
+from quiesce._query import inspection
 from quiesce.gym import step
 from quiesce.participants.gym.protocol import wire
 from tests.branches.job import Job

@@ -10,12 +10,11 @@ from hypothesis import strategies as st
 
 from quiesce import rollouts
 from quiesce.participants.gym.protocol import wire
-from quiesce.participants.gym.protocol.credentials import recorded_body
-from quiesce.participants.gym.servers.http import sse
-from quiesce.participants.gym.servers.policy.formats import FORMATS
-from quiesce.participants.gym.servers.policy.formats.scripted import response_to
 from quiesce.participants.histories.history import requests_of
-from quiesce.participants.replay.deltas import Patcher
+from quiesce.participants.rollouts.credentials import recorded_body
+from quiesce.participants.rollouts.deltas import Patcher
+from quiesce.participants.rollouts.model_apis import APIS, sse
+from quiesce.participants.rollouts.model_apis.scripted import response_to
 from tests.branches.job import PARENT, Job
 from tests.recovery.job import simulated
 
@@ -122,7 +121,7 @@ def test_a_run_that_uses_none_of_this_has_no_key_that_an_older_server_would_refu
 
 
 @pytest.mark.parametrize("stream", [False, True])
-@pytest.mark.parametrize("api", FORMATS, ids=lambda api: api.name)
+@pytest.mark.parametrize("api", APIS, ids=lambda api: api.name)
 def test_a_given_action_has_its_text_and_no_made_up_tokens(api, stream):
     request = {api.prompt: "", "stream": stream}
     if "generate" in api.path and (api.streams(request) or "TGI" not in api.name):

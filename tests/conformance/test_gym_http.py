@@ -20,9 +20,8 @@ from quiesce.participants.gym.servers.agent.server import AgentServer
 from quiesce.participants.gym.servers.policy.server import PolicyServer
 from quiesce.participants.gym.servers.resource.server import ResourceServer
 from quiesce.participants.gym.servers.runs.rollout_states import RetainedResult
-from quiesce.participants.testing.conformance.participant import HandOverRules
+from quiesce.participants.testing.conformance.participant import HandOverRules, RestoreRules
 from quiesce.participants.testing.conformance.plugin import Plugin
-from quiesce.participants.testing.conformance.participant import RestoreRules
 from quiesce.testing import Conformance
 from tests.gym_world import TOKEN, Counter, Upstream, play, run_request
 from tests.integration.http_support import Ports, served

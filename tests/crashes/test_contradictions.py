@@ -13,7 +13,8 @@ from typing import Any
 
 import pytest
 
-from quiesce import Restored, inspection
+from quiesce import Restored
+from quiesce._query import inspection
 from quiesce.fsm.ports.outcome import SnapshotRejected
 from quiesce.storage.format.names import MANIFEST
 from tests.crashes.forging import places, put, rewrite

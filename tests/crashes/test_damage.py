@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from quiesce import inspection
+from quiesce._query import inspection
 from quiesce.fsm.ports.outcome import SnapshotRejected
 from quiesce.storage.format.names import MANIFEST
 from tests.crashes.whole import ThreeSpeeds, Whole, calls_of, told, with_whole

@@ -22,7 +22,7 @@ from types import SimpleNamespace
 
 from attrs import frozen
 
-from quiesce import watch
+from quiesce._monitoring import watch
 from quiesce.fsm.ports.outcome import (
     Aborted,
     Restored,
@@ -31,8 +31,7 @@ from quiesce.fsm.ports.outcome import (
     Skipped,
     SnapshotRejected,
 )
-from quiesce.storage.disk import durable
-from quiesce.storage.disk import tree
+from quiesce.storage.disk import durable, tree
 from tests.cluster import Cluster
 from tests.crashes.trainer import SERVERS
 from tests.faults.disk import NoThreads

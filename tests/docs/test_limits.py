@@ -4,19 +4,18 @@ from __future__ import annotations
 
 import pytest
 
-from quiesce import history
-from quiesce.cli import command
-from quiesce.cli import list_snapshots
+from quiesce._monitoring import history
+from quiesce.cli import command, list_snapshots
 from quiesce.fsm.ports import store, strict
 from quiesce.participants.controller import recovery_steps
 from quiesce.participants.data_plane import plane as data_plane
 from quiesce.participants.gym.client import retire_queue
-from quiesce.participants.gym.protocol import reply
 from quiesce.participants.gym.servers.hold import gate, writing
 from quiesce.participants.gym.servers.http import limits
 from quiesce.participants.gym.servers.program import attempt, commands, gateway, saver
 from quiesce.participants.gym.servers.resource import sessions
 from quiesce.participants.replay import event_loop
+from quiesce.participants.rollouts import reply
 from quiesce.participants.sandbox import workspace
 from quiesce.participants.sandbox.inside import shell
 from quiesce.storage.disk import tree

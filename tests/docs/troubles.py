@@ -18,10 +18,10 @@ from typing import Any
 import pytest
 from attrs import evolve, frozen
 
-from quiesce import Saved, Skipped, SkipReason, watch
+from quiesce import Saved, Skipped, SkipReason
+from quiesce._monitoring import watch
 from quiesce.cli import main as cli
 from quiesce.storage.disk import durable, tree
-from quiesce.storage.disk import tree
 from tests.docs.snippets import prints_as_said
 from tests.faults.disk import NoThreads
 from tests.folders import folders

@@ -13,9 +13,8 @@ from typing import Any
 import pytest
 from attrs import frozen
 
-from quiesce import watch
+from quiesce._monitoring import watch
 from quiesce.storage.disk import durable, tree
-from quiesce.storage.disk import tree
 
 # fmt: off
 COUNTED = frozenset({
@@ -78,7 +77,7 @@ class FaultyDisk:
         shim = _Os(self)
         for module in (durable, tree, watch, shutil):
             patch.setattr(module, "os", shim)
-        patch.setattr(durable, "_renameat2", self._renameat2(durable._renameat2))
+        patch.setattr(durable, "renameat2", self._renameat2(durable.renameat2))
         patch.setattr(durable, "fcntl", _Fcntl(self))
         patch.setattr(tree, "DAEMONS", NoThreads())
         patch.setattr(tree, "QUICK_S", float("inf"))

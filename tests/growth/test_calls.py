@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 
 from quiesce.fsm.ports.secrets import redacted, redacted_url
-from quiesce.participants.gym.protocol.credentials import is_credential, without_credentials
 from quiesce.participants.gym.servers.http.asgi import is_control, segments
+from quiesce.participants.rollouts.credentials import is_credential, without_credentials
 from tests.growth.cpu_time import assert_linear
 
 

@@ -15,12 +15,12 @@ import aiohttp
 import httpx
 import pytest
 
-from quiesce.participants.gym.protocol.reply import Reply
 from quiesce.participants.gym.servers.agent.calls import response_of
-from quiesce.participants.gym.servers.http import sse
 from quiesce.participants.gym.servers.policy import capture
 from quiesce.participants.replay.context import current_run
 from quiesce.participants.replay.event_loop import AT_A_TIME_BYTES
+from quiesce.participants.rollouts.model_apis import sse
+from quiesce.participants.rollouts.reply import Reply
 from tests.gym_world import World
 from tests.streaming import BODY, DONE, Model, chunk, stripped
 

@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from quiesce import history
+from quiesce._monitoring import history
 from quiesce.storage.folder.root import Root
 from quiesce.storage.folder.store import FolderStore
 from quiesce.storage.format.lineage import Record, left_behind

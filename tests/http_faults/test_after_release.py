@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from quiesce import Aborted, AbortReason, Attempt, Config, Refused, Saved
-from quiesce.inspection import verify
+from quiesce._query.inspection import verify
 from quiesce.participants.data_plane.participant import DataPlanePart
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.servers.hold import writing

@@ -11,9 +11,9 @@ from typing import Any
 import httpx
 import pytest
 
+from quiesce._query.inspection import show, verify
 from quiesce.fsm.ports.outcome import RestoreFailed, Saved
 from quiesce.fsm.tables import hold
-from quiesce.inspection import show, verify
 from quiesce.participants.data_plane.plane import CAPTURE
 from tests.http_faults import scenarios
 from tests.http_faults.__main__ import once

@@ -10,9 +10,9 @@ import pytest
 from starlette.requests import Request
 
 from quiesce import Aborted, Config, Saved, SaveOutcome
+from quiesce._monitoring.watch import described
 from quiesce.participants.gym.protocol import wire
 from quiesce.storage.folder.maintenance import read_catalog
-from quiesce.watch import described
 from tests.gym_world import Counter
 from tests.http_faults import scenarios
 from tests.http_faults.job import MODEL, MODEL_S, Job, Trainer

@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 
 from quiesce import Config, Saved
+from quiesce._query.inspection import verify
 from quiesce.fsm.running.timing import now_s
-from quiesce.inspection import verify
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.servers.hold import chunked_records
 from quiesce.participants.gym.servers.resource.server import ResourceServer

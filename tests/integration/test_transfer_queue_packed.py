@@ -25,8 +25,7 @@ pytestmark = [
 pytest.importorskip("ray")
 torch = pytest.importorskip("torch")
 
-from quiesce.participants.transfer_queue import calls, cells, packed_rows
-from quiesce.participants.transfer_queue import packed_rows  # noqa: E402
+from quiesce.participants.transfer_queue import calls, cells, packed_rows  # noqa: E402
 
 tq = pytest.importorskip("transfer_queue")
 

@@ -14,10 +14,10 @@ from typing import Any
 
 import httpx
 
-from quiesce.demo.trainer import Anchors
+from quiesce._monitoring.history import HISTORY
 from quiesce.demo.events import Follow
 from quiesce.demo.processes import Group, free_ports
-from quiesce.history import HISTORY
+from quiesce.demo.trainer import Anchors
 from quiesce.participants.gym.protocol import wire
 from quiesce.storage.folder.maintenance import read_catalog
 from quiesce.storage.folder.reader import verify_snapshot

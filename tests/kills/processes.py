@@ -16,10 +16,8 @@ from typing import Any
 from attrs import frozen
 
 from quiesce import Anchor, Config, Engine, FolderStore, Participant
-from quiesce.demo.trainer import BOOTSTRAP, Anchors
-from quiesce.demo.trainer import TrainPump
 from quiesce.demo.spec import write_whole
-from quiesce.demo.trainer import log_to_stderr
+from quiesce.demo.trainer import BOOTSTRAP, Anchors, TrainPump, log_to_stderr
 from quiesce.participants.controller.controller import RlController
 from quiesce.participants.controller.loader import ListLoader
 from quiesce.participants.controller.participant import Controller

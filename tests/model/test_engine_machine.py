@@ -40,8 +40,7 @@ from quiesce.fsm.tables.save import SAVE, SAVE_RELEASE_AT_CUT, SAVE_STAY_PAUSED
 from quiesce.participants.testing.memory import Fault
 from quiesce.participants.testing.virtual_time import VirtualTimeLoop
 from quiesce.storage.format.names import order_of, snapshot_name
-from quiesce.storage.memory.store import PublishFault
-from quiesce.storage.memory.store import MemoryStore
+from quiesce.storage.memory.store import MemoryStore, PublishFault
 from tests import sampling
 from tests.world import CONFIG, HOOKS, NAMES, RELEASES, Controller, World
 

@@ -12,8 +12,7 @@ from quiesce.fsm.checking.explore import EVERY_TABLE, NEVER_FIRED, TABLES, Check
 from quiesce.fsm.checking.model.hand_over import HandOver
 from quiesce.fsm.checking.model.protocol import ALL_GUARDS, Protocol
 from quiesce.fsm.checking.model.rollout import Rollout
-from quiesce.fsm.checking.model.world import Guard, Server
-from quiesce.fsm.checking.model.world import World
+from quiesce.fsm.checking.model.world import Guard, Server, World
 from quiesce.fsm.tables.restore import RESTORE
 from quiesce.fsm.tables.save import SAVE
 

@@ -18,8 +18,7 @@ from quiesce.fsm.checking.explore import EVERY_TABLE, TABLES, explore
 from quiesce.fsm.checking.model.hand_over import HandOver
 from quiesce.fsm.checking.model.protocol import ALL_GUARDS, Protocol
 from quiesce.fsm.checking.model.rollout import ALL_CARE, Care, Rollout
-from quiesce.fsm.checking.model.world import Guard
-from quiesce.fsm.checking.model.world import RESTORE_PROGRAMS, SAVE_PROGRAMS, Programs
+from quiesce.fsm.checking.model.world import RESTORE_PROGRAMS, SAVE_PROGRAMS, Guard, Programs
 from quiesce.fsm.tables.hold import HOLD
 from quiesce.fsm.tables.recover import RECOVER
 from quiesce.fsm.tables.restore import RESTORE, RESTORE_HANDING_OVER, RESTORE_TAKING_OVER

@@ -5,8 +5,7 @@ from __future__ import annotations
 import pytest
 
 from quiesce.fsm.checking.explore import explore
-from quiesce.fsm.checking.model.recovery import FAULTS, Recovery
-from quiesce.fsm.checking.model.recovery import ALL_GUARDS, Guard
+from quiesce.fsm.checking.model.recovery import ALL_GUARDS, FAULTS, Guard, Recovery
 from quiesce.fsm.tables.recover import RECOVER
 from quiesce.fsm.tables.table import Row
 from tests.model.test_mutants import row_mutants

@@ -13,17 +13,17 @@ RECORDED = "tests/branches/test_recording.py::test_"
 
 # fmt: off
 ROWS = (
-    Safeguard("participants/gym/protocol/credentials.py", "_MEMBER.sub(_without_secret, text)",
+    Safeguard("participants/rollouts/credentials.py", "_MEMBER.sub(_without_secret, text)",
               "text", "B1: a key in a request's body is in no journal",
               f"{RECORDED}a_recorded_body_has_no_credentials"),
     Safeguard(f"{SERVERS}/agent/transport.py",
               "self._bodies.text(number, without_excerpts(patch))", "pass",
               "B1: a restored run goes on patching the bodies that it replayed",
               f"{RECORDED}a_conversation_is_stored_once_and_read_whole_across_a_restore"),
-    Safeguard("participants/replay/journal.py", "ReplyPatcher(list(earlier))", "ReplyPatcher()",
+    Safeguard("participants/rollouts/journal.py", "ReplyPatcher(list(earlier))", "ReplyPatcher()",
               "B1: a restored run goes on patching its replies",
               f"{EXCERPTS}parallel_calls_and_calls_after_a_restore_store_only_new_ids"),
-    Safeguard("participants/replay/records.py",
+    Safeguard("participants/rollouts/records.py",
               " and entries[piece.number - 1].outcome is piece.reply", "",
               "B1: a journal that was cut refers to no reply that it has lost",
               f"{EXCERPTS}a_reply_outlasts_the_one_that_it_quotes"),
@@ -50,7 +50,7 @@ ROWS = (
               "if False:", "B5: a recovered fork does not go back behind its fork point",
               "tests/branches/test_branches_in_trouble.py::"
               "test_a_recovered_fork_does_not_go_back_behind_its_fork_point[marked]"),
-    Safeguard("participants/replay/journal.py", "turns and not turns[-1].shared", "turns",
+    Safeguard("participants/rollouts/journal.py", "turns and not turns[-1].shared", "turns",
               "B6: no policy server is asked for a shared turn",
               f"{FORKS}a_fork_can_be_given_its_next_action_and_has_no_tokens_for_it"),
     Safeguard("participants/controller/restoring.py", ", *books.forks.shared_rows(after, capture)",

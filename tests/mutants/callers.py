@@ -11,7 +11,7 @@ OF_RUN_TOKEN = "tests/security/test_run_token.py"
 OF_ADMISSION = "tests/security/test_admission.py"
 OF_REQUESTS = "tests/security/test_requests.py"
 TLS, OF_TLS = "participants/gym/client/tls.py", "tests/security/test_tls.py"
-PAGES, OF_PAGES = f"{SERVERS}/http/origin_check.py", "tests/security/test_web_pages.py"
+OF_PAGES = "tests/security/test_web_pages.py"
 
 # fmt: off
 ROWS = (
@@ -37,13 +37,13 @@ ROWS = (
     Safeguard(ROUTES, "self._guarded = SameOrigin(self._serve)", "self._guarded = self._serve",
               "W27: another page uses no model and no tool",
               f"{OF_PAGES}::test_another_page_reaches_nothing"),
-    Safeguard(PAGES, "elif site is not None and site not in _OWN:", "elif False:",
+    Safeguard("participants/gym/servers/http/admission.py", "elif site is not None and site not in _OWN:", "elif False:",
               "W27: nor do its links and images",
               f"{OF_PAGES}::test_another_page_reaches_nothing"),
-    Safeguard(PAGES, "own = site in _OWN", "own = True",
+    Safeguard("participants/gym/servers/http/admission.py", "own = site in _OWN", "own = True",
               "W27: the browser says what a page is to us",
               f"{OF_PAGES}::test_another_page_reaches_nothing"),
-    Safeguard(PAGES, "not _is_local(host)", "False",
+    Safeguard("participants/gym/servers/http/admission.py", "not _is_local(host)", "False",
               "W27: on loopback a name that others can own is refused",
               f"{OF_PAGES}::test_on_loopback_a_name_is_one_that_nobody_else_can_own"),
     Safeguard(f"{SERVERS}/http/listening.py", "app = SameOrigin(app)", "pass",

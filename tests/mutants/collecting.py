@@ -28,10 +28,10 @@ ROWS = (
               f"{OF_COLLECTOR}::test_a_collection_that_is_due_waits"),
     Safeguard("participants/gym/servers/agent/runs.py", "self.scheduler.release()", "pass",
               "H20: a finished run is freed without the collector", FREED),
-    Safeguard("participants/replay/patches/httpx_responses.py",
+    Safeguard("participants/replay/patches/httpx_clients.py",
               "stream._response = SimpleNamespace()", "pass",
               "H20: a response is freed without the collector", FREED),
-    Safeguard("participants/replay/journal.py", "untrack(entry, entry.outcome)", "pass",
+    Safeguard("participants/rollouts/journal.py", "untrack(entry, entry.outcome)", "pass",
               "H20: a turn adds no tracked object",
               f"{OF_COLLECTOR}::test_a_run_has_few_tracked_objects_and_a_turn_adds_none"),
 )

@@ -50,7 +50,7 @@ ROWS = (
     Safeguard(f"{SANDBOX}/overlay.py", ".copy if copy_image else None", ".copy if False else None",
               "P25: the image's folders can be renamed",
               f"{OF_FILE_SYSTEM}::test_it_is_ordinary_for_a_user_without_privileges"),
-    Safeguard(f"{SANDBOX}/host.py", "    _check_scratch(existing)\n", "",
+    Safeguard("participants/sandbox/overlay.py", "    _check_scratch(existing)\n", "",
               "P25: a scratch folder without user attributes is refused",
               f"{OF_FILE_SYSTEM}::test_a_host_where_it_cannot_work_is_refused_with_the_cause[ramfs]"),
 )

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from tests.mutants.safeguard import Safeguard
 
-BUDGET, ENGINE = "fsm/running/budget.py", "fsm/running/engine.py"
+ENGINE = "fsm/running/engine.py"
 OF_SAVE = "tests/unit/quiesce/test_save_before.py"
 OF_JOB = "tests/http_faults/test_save_before.py"
 IN_TIME = f"{OF_SAVE}::test_it_is_over_in_time_whatever_hangs"
@@ -18,7 +18,7 @@ ROWS = (
               "S14: nor does a preflight", IN_TIME),
     Safeguard("fsm/running/execution.py", "min(until_s, budget.target_s(step))", "until_s",
               "S14: stragglers are given up before the deadline", RESERVE),
-    Safeguard(BUDGET, "2 * self.write_s", "0",
+    Safeguard("fsm/running/timing.py", "2 * self.write_s", "0",
               "S14: the reserve follows what writing took", RESERVE),
     Safeguard(ENGINE, "outcome.reason in PASSING", "False",
               "S14: an optimizer step does not cost the last snapshot",
@@ -32,7 +32,7 @@ ROWS = (
     Safeguard(ENGINE, "self._hurrying.end_s > budget.end_s", "self._hurrying is not budget",
               "S15: a later deadline does not spoil an earlier one",
               f"{OF_SAVE}::test_a_later_deadline_waits_for_an_earlier_one"),
-    Safeguard("fsm/running/release.py", "wait.reschedule(begun_s + patience_s)", "pass",
+    Safeguard("fsm/running/operation_steps.py", "wait.reschedule(begun_s + patience_s)", "pass",
               "S15: a release goes past a silent participant to the others",
               f"{OF_SAVE}::test_a_release_that_makes_way_still_reaches_everybody"),
     Safeguard(ENGINE, "found = await self._leave_out_silent(budget)", "found = ()",

@@ -9,10 +9,10 @@ TESTS = "tests/unit/participants/gym/servers/policy/test_dialects.py"
 
 # fmt: off
 ROWS = (
-    Safeguard(f"{POLICY}/formats/chat.py", "reply.clear()", "pass",
+    Safeguard("participants/rollouts/model_apis/chat.py", "reply.clear()", "pass",
               "W12: an event that only we asked for reaches no loop",
               f"{TESTS}::test_a_reply_has_the_nulls_and_events_of_a_direct_one"),
-    Safeguard(f"{POLICY}/formats/reply_format.py", "if name not in barred", "if True",
+    Safeguard("participants/rollouts/model_apis/api.py", "if name not in barred", "if True",
               "W12: what we add changes no answer",
               f"{TESTS}::test_nothing_is_added_that_changes_what_a_request_means"),
     Safeguard(f"{POLICY}/capture.py", "if has_gaps:", "if False:",

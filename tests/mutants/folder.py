@@ -6,17 +6,12 @@ from tests.mutants.safeguard import Safeguard
 
 DURABLE = "storage/disk/durable.py"
 PART = "storage/parts/part.py"
-NEW_FILE = "storage/parts/new_file.py"
 STORE = "storage/base/store.py"
 NAMES = "storage/format/names.py"
-SELECTION = "storage/format/selection.py"
 ROOT = "storage/folder/root.py"
 READER = "storage/folder/reader.py"
-PRUNING = "storage/folder/pruning.py"
-RENAME_BACK = "storage/folder/rename_back.py"
 ACCESS = "storage/folder/access.py"
 OUTCOME = "fsm/ports/outcome.py"
-RECORDS = "participants/replay/records.py"
 OF_SYSTEMS = "tests/unit/storage/folder/test_file_systems.py"
 OF_STORES = "tests/unit/storage/test_every_store.py"
 OF_PART = "tests/unit/storage/parts/test_part.py"
@@ -41,32 +36,32 @@ ROWS = (
     Safeguard(PART, "if len(files) == MAX_OPEN:", "if False:",
               "F2.1: a part keeps few files open",
               f"{OF_STORES}::test_a_part_may_have_more_files_than_a_process_may_open"),
-    Safeguard(NEW_FILE, "self._hash.update(data)", "pass",
+    Safeguard("storage/parts/part.py", "self._hash.update(data)", "pass",
               "F2.2: files are hashed as they are written",
               f"{OF_PART}::test_entries_say_what_is_on_the_disk"),
     Safeguard(READER, "if path not in found:",
               "if found.setdefault(path, expected[path].size_bytes) is None:",
               "F3.3: a path in a manifest cannot lead out of the snapshot",
               f"{OF_RESTORING}::test_verification_does_not_follow_a_path_in_the_manifest"),
-    Safeguard(SELECTION, "raise rejected[0]", "return None, rejected",
+    Safeguard("storage/format/lineage.py", "raise rejected[0]", "return None, rejected",
               "F3.6: nothing is quarantined unless an older snapshot verifies",
               f"{OF_ROOT}::test_if_every_snapshot_is_damaged_none_is_put_aside"),
     Safeguard(OUTCOME, "{what}: {why}{then}", "{what}: {why}",
               "F3.8: a refusal explains what to do",
               f"{OF_RESTORING}::test_a_refusal_names_snapshot_file_reason_and_remedy"),
-    Safeguard(RECORDS, "(2, VERSION)", "(VERSION,)",
+    Safeguard("participants/rollouts/records.py", "(2, VERSION)", "(VERSION,)",
               "F3.9: snapshots of earlier releases still restore",
               f"{OF_RELEASED}::test_a_released_root_is_restored"),
     Safeguard(ROOT, "filter(names.is_draft,", 'filter(lambda name: name.startswith("tmp_"),',
               "F4.3: folders with unknown names are never deleted",
               f"{OF_ROOT}::test_unpublished_folders_are_swept_and_unknown_ones_never"),
-    Safeguard(PRUNING, "with root.locked_as_it_is():", "if True:",
+    Safeguard("storage/folder/maintenance.py", "(path)\n    with root.locked_as_it_is():", "(path)\n    if True:",
               "F4.5: `quiesce prune` takes the root's lock",
               f"{OF_PRUNING}::test_prune_is_refused_while_a_trainer_has_the_root"),
-    Safeguard(PRUNING, "max(since_s, entry.created_s or 0.0)", "(entry.created_s or 0.0)",
+    Safeguard("storage/folder/maintenance.py", "max(since_s, entry.created_s or 0.0)", "(entry.created_s or 0.0)",
               "F4.6: an abandoned snapshot ages from when it was abandoned",
               f"{OF_PRUNING}::test_what_a_rule_lets_go"),
-    Safeguard(PRUNING, "entry.created_s is not None and", "entry.created_s is None or",
+    Safeguard("storage/folder/maintenance.py", "entry.created_s is not None and", "entry.created_s is None or",
               "F4.7: a snapshot of unknown age is not pruned by age",
               f"{OF_PRUNING}::test_what_a_rule_lets_go"),
     Safeguard(NAMES, "if len(path.parts) > 1 and", "if False and",
@@ -82,7 +77,7 @@ ROWS = (
     Safeguard(STORE, "self._sequence = max(self._sequence, taken)", "pass",
               "F6.8: ids taken by other folders are skipped",
               f"{OF_STORES}::test_ids_that_others_have_cost_no_attempt_and_are_named_once"),
-    Safeguard(RENAME_BACK, "if manifest.fence.root != identity:", "if False:",
+    Safeguard("storage/folder/maintenance.py", "if manifest.fence.root != identity:", "if False:",
               "F6.9: a snapshot of another root is not adopted",
               f"{OF_RENAME_BACK}::test_only_a_whole_snapshot_of_this_root_is_adopted"),
     Safeguard(DURABLE, "os.fchmod(fd, wanted)", "pass",
@@ -110,7 +105,7 @@ ROWS = (
     Safeguard(ROOT, "self._undeleted.add(trash)", "pass",
               "F8.6: retention retries trash that was still open",
               f"{OF_TRASH}::test_retention_retries_trash_that_was_still_open"),
-    Safeguard(SELECTION, 'eligible if if_bad == "older" else eligible[:1]', "eligible",
+    Safeguard("storage/format/lineage.py", 'eligible if if_bad == "older" else eligible[:1]', "eligible",
               "R2: a restore falls back to an older snapshot only if asked to",
               f"{OF_SELECTION}::test_raise_does_not_look_at_older_ones"),
     Safeguard(STORE, "self._root.record(sequence, snapshot)", "self._root.record(sequence, None)",

@@ -7,7 +7,6 @@ from tests.mutants.safeguard import Safeguard
 RESTORE = "fsm/running/restore_steps.py"
 STORE = "storage/base/store.py"
 ROOT = "storage/base/root.py"
-CHOICE = "storage/format/selection.py"
 PLANE = "participants/data_plane/participant.py"
 CONTROLLER = "participants/controller/controller.py"
 AGENT = "participants/gym/servers/runs/server.py"
@@ -46,7 +45,7 @@ ROWS = (
     Safeguard(ROOT, "if newest > self.incarnation:", "if False:",
               "F6.7: a controller that was overtaken begins no restore",
               f"{TESTS}::test_a_controller_that_lost_its_root_begins_no_restore"),
-    Safeguard(CHOICE, "if entry.on_purpose][keep_latest:]", "if entry.on_purpose]",
+    Safeguard("storage/format/lineage.py", "if entry.on_purpose][keep_latest:]", "if entry.on_purpose]",
               "F4.4: the newest of what is left stay",
               f"{TESTS}::test_what_is_left_is_pruned_by_a_rule_of_its_own"),
     Safeguard(PLANE, "if present := len(held):", "if False:",

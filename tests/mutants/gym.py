@@ -11,11 +11,8 @@ AGENT = "participants/gym/servers/runs/server.py"
 ROLLOUTS = "participants/gym/servers/agent/server.py"
 TRANSPORT = "participants/gym/servers/agent/transport.py"
 CALLS = "participants/gym/servers/agent/calls.py"
-JOURNAL = "participants/replay/journal.py"
 POLICY = "participants/gym/servers/policy/server.py"
 RESOURCE = "participants/gym/servers/resource/server.py"
-STATES = "participants/gym/servers/resource/codec_adapter.py"
-PARTS = "participants/gym/servers/hold/part.py"
 WRITING = "participants/gym/servers/hold/writing.py"
 GROWING = "participants/gym/servers/hold/chunked_records.py"
 OF_GROWING = "tests/unit/participants/gym/servers/hold/test_chunked_records.py"
@@ -35,7 +32,6 @@ OF_GATE = "tests/unit/participants/gym/servers/hold/test_gate.py"
 OF_OVERTAKEN = "tests/unit/participants/gym/servers/hold/test_gate_overtaken.py"
 MODEL_CALLS = "participants/gym/servers/runs/calls.py"
 KNOWN = "participants/gym/servers/runs/rollout_states.py"
-RUNS = "participants/gym/servers/agent/runs.py"
 OF_SEEN = "tests/unit/participants/gym/servers/hold/test_export_cache.py"
 OF_RESTLESS = "tests/unit/participants/gym/servers/agent/test_restless.py"
 OF_AGENT = "tests/unit/participants/gym/servers/agent/test_server.py"
@@ -167,7 +163,7 @@ ROWS = (
               "H5: a drain for calls waits for all of them",
               f"{OF_RESTLESS}::test_who_stood_at_a_model_call_is_waited_for_by_the_next_hold"),
 
-    Safeguard(JOURNAL, "not entry.is_kind(*kind)", "False",
+    Safeguard("participants/rollouts/journal.py", "not entry.is_kind(*kind)", "False",
               "W9: a call that the saved run did not make here is a mismatch",
               f"{OF_AGENT}::test_another_way_through_the_loop_is_a_mismatch"),
 
@@ -311,7 +307,7 @@ ROWS = (
     Safeguard(REQUEST_LOG, "if name not in _OF_THE_CALL", "if True",
               "W23: the call for which a session is made again brings its own headers",
               f"{OF_REQUEST_LOG}::test_what_every_call_brings_is_not_remembered"),
-    Safeguard(STATES, 'if self.isolation != "per_session":\n                raise Refused(',
+    Safeguard("participants/gym/servers/resource/sessions.py", 'if self.isolation != "per_session":\n                raise Refused(',
               "if True:\n                raise Refused(",
               "W23: one session that its codec refuses costs one rollout",
               f"{OF_REQUEST_LOG}::test_one_session_that_its_codec_refuses_costs_one_rollout"),

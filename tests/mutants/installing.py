@@ -6,7 +6,7 @@ from tests.mutants.safeguard import Safeguard
 
 # fmt: off
 ROWS = (
-    Safeguard("fsm/ports/extras.py", "redacted_url(anonymous) == anonymous", "True",
+    Safeguard("fsm/ports/importing.py", "redacted_url(anonymous) == anonymous", "True",
               "W29: an install command shows no password",
               "tests/unit/fsm/ports/test_extras.py::test_an_unusable_source_gives_the_packages"),
 )

@@ -5,7 +5,7 @@ from __future__ import annotations
 from tests.mutants.safeguard import Safeguard
 
 SERVERS, PATCHES = "participants/gym/servers", "participants/replay/patches"
-ACTOR, RETIRING = "participants/gym/client/actor.py", "participants/gym/client/retire_queue.py"
+RETIRING = "participants/gym/client/retire_queue.py"
 OF_RETIRING = "tests/unit/participants/gym/client/test_retire_queue.py"
 OLDER_BOOKS = f"{OF_RETIRING}::test_a_message_of_older_books_ends_no_newer_run"
 WAY_OUT = "tests/security/test_way_out.py"
@@ -55,13 +55,13 @@ ROWS = (
     Safeguard(f"{SERVERS}/agent/control_messages.py", "_is_run_request(request.content)", "False",
               "W32: a loop starts no rollouts",
               f"{WAY_OUT}::test_no_loop_starts_rollouts"),
-    Safeguard(f"{SERVERS}/http/paths.py", 'if path and ".." in segments(route):', "if False:",
+    Safeguard("participants/gym/servers/http/asgi.py", 'if path and ".." in segments(route):', "if False:",
               "W28: nobody leaves the path of an upstream",
               f"{WAY_OUT}::test_a_policy_server_stays_below_its_upstream"),
-    Safeguard(f"{SERVERS}/http/paths.py", "range(MAX_DECODED)", "range(1)",
+    Safeguard("participants/gym/servers/http/asgi.py", "range(MAX_DECODED)", "range(1)",
               "W28: who decodes a path twice is thought of",
               f"{WAY_OUT}::test_a_policy_server_stays_below_its_upstream"),
-    Safeguard(f"{SERVERS}/http/paths.py", '_PASSED_OVER.sub("", segment)', "segment",
+    Safeguard("participants/gym/servers/http/asgi.py", '_PASSED_OVER.sub("", segment)', "segment",
               "W28: what some reader passes over does not hide a path",
               f"{WAY_OUT}::test_a_policy_server_stays_below_its_upstream"),
 )

@@ -14,7 +14,6 @@ OF_STATES = "tests/unit/participants/local/test_states.py"
 OF_VERSIONS = "tests/unit/participants/local/test_versions.py"
 PARTIAL = f"{OF_STATES}::test_a_partial_pickle_is_not_trusted"
 SHARED = f"{OF_STATES}::test_an_object_that_the_loop_shares_with_its_session_stays_shared"
-FILES = "participants/local/log_files.py"
 OF_LOG = "tests/unit/participants/local/test_write_ahead.py"
 
 # fmt: off
@@ -76,7 +75,7 @@ ROWS = (
     Safeguard(PLAYING, "Playing(rollouts, empty, not_reset)", "Playing(rollouts, empty)",
               "E11: a second run gets no state of the first",
               f"{OF_STATES}::test_an_environment_that_cannot_be_reset_is_refused_a_second_run"),
-    Safeguard("participants/local/aliases.py", "if name not in untouched:", "if False:",
+    Safeguard("participants/local/states.py", "if name not in untouched:", "if False:",
               "E12: the loop is not left with an outdated object", SHARED),
     Safeguard(KEEPER, "if version != self._policy.current:", "if False:",
               "E13: a call that overlaps an update has no version",
@@ -90,13 +89,13 @@ ROWS = (
     Safeguard(KEEPER, "before = self._without_certainty(", "before = (",
               "E16: a crash during a weight update leaves no wrong version",
               f"{OF_LOG}::test_a_call_that_overlaps_an_unfinished_pause_has_no_version"),
-    Safeguard(FILES, "if not hmac.compare_digest(", "if False and not hmac.compare_digest(",
+    Safeguard("participants/local/write_ahead.py", "if not hmac.compare_digest(", "if False and not hmac.compare_digest(",
               "E17: the log is no way around the signature",
               f"{OF_LOG}::test_a_signed_root_takes_only_a_log_with_its_key"),
-    Safeguard(FILES, "(access.first_incarnation, 0)", "(0, 0)",
+    Safeguard("participants/local/write_ahead.py", "(access.first_incarnation, 0)", "(0, 0)",
               "E17: going back abandons the log",
               f"{OF_LOG}::test_going_back_abandons_the_log_for_good"),
-    Safeguard("participants/local/log_entries.py", "cuts.append(state.cut(position))", "pass",
+    Safeguard("participants/local/write_ahead.py", "cuts.append(state.cut(position))", "pass",
               "E18: an older checkpoint keeps the rollouts that a newer one dropped",
               f"{OF_LOG}::test_a_checkpoint_without_its_snapshot_loses_nothing_to_either_choice"),
     Safeguard("participants/local/write_ahead.py", "self._is_lagging = True", "pass",

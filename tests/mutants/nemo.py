@@ -15,7 +15,7 @@ ROWS = (
     Safeguard(f"{NEMO}/sessions.py", "scope[_REPORT] = report", "pass",
               "W40: a session is seen behind middleware that copies the scope",
               f"{OF_SESSIONS}::test_a_set_of_session_ids_is_saved"),
-    Safeguard(f"{NEMO}/known.py", "and reads_sessions(stock)", "and False",
+    Safeguard("participants/gym/servers/nemo/inventory.py", "and reads_sessions(stock)", "and False",
               "W40: a name does not prove that a server keeps nothing",
               f"{OF_SESSIONS}::test_a_stateless_server_that_was_given_sessions_saves_them"),
     Safeguard(f"{NEMO}/inventory.py", "if not self._stale:", "if self._at_start is not None:",

@@ -6,9 +6,7 @@ from tests.mutants.safeguard import Safeguard
 
 STEPS = "fsm/running/pause_steps.py"
 ENGINE, GYM = "fsm/running/engine.py", "participants/gym/participant.py"
-FREEZING = "participants/gym/servers/policy/freezing.py"
 POLICY = "participants/gym/servers/policy/server.py"
-WAITING = "participants/gym/servers/agent/timeouts.py"
 OF_PAUSED = "tests/model/test_paused.py"
 OF_WEIGHTS = "tests/unit/participants/gym/test_weights.py"
 
@@ -50,17 +48,17 @@ ROWS = (
     Safeguard(GYM, '{"straggler": "abort"}', "{}",
               "U6: a generation is never given up",
               f"{OF_WEIGHTS}::test_a_generation_that_does_not_finish_in_time_gets_no_new_weights"),
-    Safeguard(FREEZING, "await self._then(partial(self._adjust, freeze))", "pass",
+    Safeguard("participants/gym/servers/policy/updates.py", "await self._then(partial(self._adjust, freeze))", "pass",
               "U6: the model server goes on when the lease ends",
               f"{OF_WEIGHTS}::test_the_model_server_goes_on_when_the_trainer_falls_silent"),
-    Safeguard(FREEZING, 'await within(message, self._freeze.resuming, self._late("continued"))',
+    Safeguard("participants/gym/servers/policy/updates.py", 'await within(message, self._freeze.resuming, self._late("continued"))',
               "pass",
               "U6: a release is confirmed only when the model server goes on",
               f"{OF_WEIGHTS}::test_a_model_server_that_does_not_go_on_is_named_and_asked_until_it_does"),
-    Safeguard(WAITING, "if clock.stop()]", "if False]",
+    Safeguard("participants/gym/servers/agent/calls.py", "if clock.stop()]", "if False]",
               "U7: the clock of a loop that waits for a frozen model stands still",
               f"{OF_WEIGHTS}::test_no_loop_times_out_while_the_model_is_frozen"),
-    Safeguard(WAITING, "if limit_s is None:", "if True:",
+    Safeguard("participants/gym/servers/agent/calls.py", "if limit_s is None:", "if True:",
               "U7: so does its HTTP time-out",
               f"{OF_WEIGHTS}::test_no_loop_times_out_while_the_model_is_frozen"),
     Safeguard(POLICY, "known.root != fence.root or known > fence", "False",

@@ -9,7 +9,7 @@ TESTS = "tests/unit/participants/controller"
 
 # fmt: off
 ROWS = (
-    Safeguard("participants/controller/gym_calls.py",
+    Safeguard("participants/controller/dispatch.py",
               'raise Refused("no_answer", repr(error)) from error', "raise",
               "W30: whatever goes wrong with one call to Gym is no bug of the job",
               f"{TESTS}/test_pumps.py::test_whatever_says_nothing_about_the_run_is_asked_again"),
@@ -18,10 +18,10 @@ ROWS = (
               "raise",
               "W30: a result that makes no training row costs its own group",
               f"{TESTS}/test_unsendable.py::test_an_assemble_that_fails_costs_its_own_group"),
-    Safeguard("participants/controller/routing.py", "if route is not None:", "if False:",
+    Safeguard("participants/controller/dispatch.py", "if route is not None:", "if False:",
               "W30: a routed task runs on its own agent, also when it starts over",
               f"{TESTS}/test_routing.py::test_a_task_stays_with_the_replicas_of_its_agent_when_it_starts_over"),
-    Safeguard("participants/controller/routing.py", " + (entry.reason == NO_ANSWER)", "",
+    Safeguard("participants/controller/dispatch.py", " + (entry.reason == NO_ANSWER)", "",
               "W30: one agent server that is away does not cost every group",
               "tests/http_faults/test_agent_away.py::test_one_that_never_comes_back_costs_no_group"),
     Safeguard(PUMPS, "if len(sent) > len(self._running):", "if False:",
@@ -43,7 +43,7 @@ ROWS = (
               "changed_columns(place.columns, columns)", "[]",
               "R11: a place in another data set is refused",
               f"{TESTS}/test_data_set.py::test_another_data_set_of_the_same_length_is_refused"),
-    Safeguard("participants/controller/data_set.py",
+    Safeguard("participants/controller/loader.py",
               "first.items() & second.items()", "first.items()",
               "R11: a column that is random refuses no restore",
               f"{TESTS}/test_data_set.py::test_a_lazy_data_set_is_known_by_what_is_stable_in_a_few_rows"),

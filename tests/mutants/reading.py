@@ -9,8 +9,7 @@ KEY = "storage/folder/key.py"
 MERGE = "participants/gym/protocol/merge.py"
 RESTORING = "participants/controller/restoring.py"
 DATA_PLANE = "participants/data_plane/participant.py"
-INSPECTION = "quiesce/inspection.py"
-ACTOR, FAILURES = "participants/gym/client/actor.py", "quiesce/failures.py"
+ACTOR = "participants/gym/client/actor.py"
 OF_ACTOR = "tests/unit/participants/gym/client/test_actor.py"
 OF_PICKLES = "tests/security/test_pickles.py"
 
@@ -22,7 +21,7 @@ ROWS = (
     Safeguard(KEY, "if mode & 0o077:", "if False:",
               "F3.2: a key that others may read is none",
               f"{OF_PICKLES}::test_a_key_is_a_file_of_its_owner_or_in_the_environment"),
-    Safeguard(INSPECTION, "if not (verified or inspect is transfer_queue_part):", "if False:",
+    Safeguard("quiesce/_query/inspection.py", "if not (verified or inspect is transfer_queue_part):", "if False:",
               "F3.2: nobody's inspect loads what was not verified",
               f"{OF_PICKLES}::test_a_plugin_looks_only_at_what_was_verified"),
 
@@ -45,7 +44,7 @@ ROWS = (
     Safeguard(ACTOR, "if refusal.code != wire.UNKNOWN_DELTA:", "if True:",
               "W20: a server that was started anew is told everything at once",
               "tests/http_faults/test_jobs.py::test_a_server_that_dies_before_it_is_held_costs_nobody_else_the_snapshot"),
-    Safeguard(FAILURES, "in OUR_REASONS and not refused", "in OUR_REASONS",
+    Safeguard("quiesce/_engine/failures.py", "in OUR_REASONS and not refused", "in OUR_REASONS",
               "S9: a server's disk never ends the trainer",
               "tests/unit/quiesce/test_engine.py::test_a_servers_full_disk_never_ends_the_trainer"),
 )

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from tests.mutants.safeguard import Safeguard
 
-SIGNING = "storage/folder/signing.py"
 OF_FOLDER = "tests/unit/storage/folder"
 OF_SIGNING = "tests/unit/quiesce/cli/test_signing.py"
 
@@ -26,10 +25,10 @@ ROWS = (
     Safeguard("storage/format/manifest.py", "normalized(key), key))", "normalized(key),))",
               "F10.2: a signature made with a key file's exact bytes stays valid",
               f"{OF_FOLDER}/test_key.py::test_a_signature_made_with_a_files_exact_bytes_stays_valid"),
-    Safeguard(SIGNING, "root.check(manifest)", "pass",
+    Safeguard("storage/folder/maintenance.py", "root.check(manifest)", "pass",
               "F10.3: only a verified snapshot is signed",
               f"{OF_SIGNING}::test_a_damaged_snapshot_is_not_signed"),
-    Safeguard(SIGNING, "raise _suspicious(root, snapshot)", "pass",
+    Safeguard("storage/folder/maintenance.py", "raise _suspicious(root, snapshot)", "pass",
               "F10.4: an unsigned snapshot after a signed one is signed only by name",
               f"{OF_SIGNING}::test_a_snapshot_that_lost_its_signature_is_signed_only_by_name"),
     Safeguard("storage/bucket/root.py", "self._refresh_manifest(snapshot)", "pass",

@@ -8,10 +8,7 @@ DRIVE = "fsm/running/execution.py"
 OPERATION = "fsm/running/operation.py"
 SAVE = "fsm/running/save_steps.py"
 RESTORE = "fsm/running/restore_steps.py"
-RENEWAL = "fsm/running/renewal.py"
-RELEASE = "fsm/running/release.py"
 ENGINE = "fsm/running/engine.py"
-LEFTOVERS = "fsm/running/leftovers.py"
 OPENING = "fsm/running/store_handle.py"
 OF_ENGINE = "tests/model/test_engine.py"
 OF_OUTSIDE = "tests/model/test_outside_control.py"
@@ -93,11 +90,11 @@ ROWS = (
               "F6.3: what is activated was recorded first",
               f"{OF_ORDER}::test_what_is_activated_was_recorded_first"),
 
-    Safeguard(RENEWAL, "loop.time() - kept_s >= self._operation.lease_s / 2", "False",
+    Safeguard("fsm/running/operation_steps.py", "loop.time() - kept_s >= self._operation.lease_s / 2", "False",
               "S4: a server that is silent for its lease is lost",
               f"{OF_ORDER}::test_a_silent_server_is_lost_with_its_lease"),
 
-    Safeguard(RELEASE, "self.operation.remaining_s(), left_behind", "1e9, left_behind",
+    Safeguard("fsm/running/operation_steps.py", "self.operation.remaining_s(), left_behind", "1e9, left_behind",
               "S6: who is silent uses up its own share only",
               f"{OF_ENGINE}::test_silent_ranks_do_not_keep_dispatch_closed"),
 
@@ -115,13 +112,13 @@ ROWS = (
               "S11: a save that raises ends no pause of another one",
               f"{OF_STAYING}::test_a_later_save_that_raises_does_not_end_the_pause"),
 
-    Safeguard(LEFTOVERS, "raise Skip(SkipReason.PUBLISH_UNRESOLVED)", "pass",
+    Safeguard("fsm/running/locks.py", "raise Skip(SkipReason.PUBLISH_UNRESOLVED)", "pass",
               "S2: no attempt beside a rename whose outcome is unknown",
               f"{OF_ENGINE}::test_publish_that_never_answers_releases_rollouts_and_later_resolves"),
-    Safeguard(LEFTOVERS, "if running:\n            raise", "if False:\n            raise",
+    Safeguard("fsm/running/locks.py", "if running:\n            raise", "if False:\n            raise",
               "S3: no attempt beside a cut that outlived its deadline",
               f"{OF_ENGINE}::test_a_cut_that_outlives_its_deadline_keeps_later_attempts_away"),
-    Safeguard(LEFTOVERS,
+    Safeguard("fsm/running/locks.py",
               "raise Skip(SkipReason.RELEASE_PENDING, pending.failure().detail)", "pass",
               "S6: no attempt before everyone has confirmed the last release",
               f"{OF_ENGINE}::test_a_release_that_reaches_nobody_is_pending_and_retried_first"),

@@ -7,16 +7,12 @@ from tests.mutants.safeguard import Safeguard
 DURABLE, TREE = "storage/disk/durable.py", "storage/disk/tree.py"
 STORE = "storage/base/store.py"
 BASE_ROOT = "storage/base/root.py"
-THREADS = "storage/folder/executor.py"
-PUBLISH = "storage/folder/publish.py"
 ROOT = "storage/folder/root.py"
 PART = "storage/parts/part.py"
 LOG = "storage/parts/log.py"
 DRAFT = "storage/folder/draft.py"
-FIT = "storage/format/compatibility.py"
 MANIFEST = "storage/format/manifest.py"
 LINEAGE = "storage/format/lineage.py"
-CHOICE = "storage/format/selection.py"
 ENCODING = "participants/data_plane/encoding.py"
 OF_ROWS = "tests/unit/participants/data_plane/test_sharing.py"
 OF_FOLDER = "tests/unit/storage/folder/test_root_and_retention.py"
@@ -62,7 +58,7 @@ ROWS = (
               "F6.10: a disk that hangs keeps no process from ending",
               "tests/unit/storage/folder/test_close.py::"
               "test_a_disk_that_hangs_keeps_no_process_from_ending"),
-    Safeguard("quiesce/watch.py", "self._last.join(HANGS_S)", "self._last.join()",
+    Safeguard("quiesce/_monitoring/watch.py", "self._last.join(HANGS_S)", "self._last.join()",
               "S6: the event loop never waits for a disk that hangs",
               "tests/unit/quiesce/test_watch.py::"
               "test_a_disk_that_hangs_stops_neither_saves_nor_the_event_loop"),
@@ -72,7 +68,7 @@ ROWS = (
     Safeguard(PART, "self.drop()  # whoever", "pass  # whoever",
               "F1.4: no part is finished after a failed fsync",
               f"{OF_PART}::test_a_part_is_not_finished_after_an_fsync_that_failed_meanwhile"),
-    Safeguard("quiesce/watch.py", 'b"\\n" + line if torn else line', "line",
+    Safeguard("quiesce/_monitoring/watch.py", 'b"\\n" + line if torn else line', "line",
               "S9: a torn line of the history costs no other",
               "tests/unit/quiesce/test_watch.py::test_a_line_that_a_power_cut_tore_costs_no_other"),
     Safeguard(LOG, "map(ne, known, map(versions.get, news, repeat(_GONE)))",
@@ -142,20 +138,20 @@ ROWS = (
     Safeguard(STORE, "self._root.check(manifest)", "pass",
               "F3.2: every file is verified before anything is used",
               f"{OF_FOLDER}::test_if_every_snapshot_is_damaged_none_is_put_aside"),
-    Safeguard(THREADS, "await asyncio.wait(running, timeout=within_s)", "set(), set()",
+    Safeguard("storage/folder/store.py", "await asyncio.wait(running, timeout=within_s)", "set(), set()",
               "F6.1: the root is let go when every thread has ended",
               f"{OF_ORDER}::test_closing_waits_for_the_thread_under_way"),
 
-    Safeguard(PUBLISH, "if newest > draft.fence.incarnation:", "if False:",
+    Safeguard("storage/folder/draft.py", "if newest > draft.fence.incarnation:", "if False:",
               "F6.2: a controller that was overtaken does not publish",
               f"{OF_FOLDER}::test_an_old_controller_does_not_publish_after_a_new_one_started"),
-    Safeguard(PUBLISH, "if self._claim(draft):", "if True:",
+    Safeguard("storage/folder/draft.py", "if self._claim(draft):", "if True:",
               "F1.6: not published is what was claimed",
               f"{OF_PUBLISH}::test_a_rename_that_lands_late_is_seen"),
-    Safeguard(PUBLISH, "== draft.digest", "!= None",
+    Safeguard("storage/folder/draft.py", "== draft.digest", "!= None",
               "F1.6: published is our manifest under the name",
               f"{OF_PUBLISH}::test_a_name_that_is_taken_is_left_alone"),
-    Safeguard(PUBLISH, "self.off_loop(self._make_durable, draft)",
+    Safeguard("storage/folder/draft.py", "self.off_loop(self._make_durable, draft)",
               "self.off_loop(lambda _: True, draft)",
               "F1.3: durable is the fsync of the root",
               f"{OF_FOLDER}::test_order_of_publish"),
@@ -178,10 +174,10 @@ ROWS = (
     Safeguard("participants/gym/servers/hold/writing.py", "if target.sealed:", "if False:",
               "F5.4: a server writes nothing into what is sealed",
               f"{OF_ROOTS}::test_a_server_writes_into_the_folder_of_the_save_under_way_alone"),
-    Safeguard("storage/base/draft.py", "if self._closed:", "if False:",
+    Safeguard("storage/base/store.py", "if self._closed:", "if False:",
               "F5.4: nothing goes into a snapshot after its seal",
               f"{OF_STORE}::test_nothing_goes_into_a_snapshot_after_its_seal"),
-    Safeguard("storage/base/draft.py", "if self._writing:", "if False:",
+    Safeguard("storage/base/store.py", "if self._writing:", "if False:",
               "F5.4: a part that is still being written stops the seal",
               f"{OF_STORE}::test_a_part_that_is_still_written_stops_the_seal"),
 
@@ -203,14 +199,14 @@ ROWS = (
     Safeguard(ROOT, "if not _UUID.fullmatch(said.root):", "if False:",
               "F3.2: what a root says of itself is an id, and no text for a terminal",
               f"{OF_ROOTS}::test_what_a_root_says_of_itself_is_no_text_for_a_terminal"),
-    Safeguard("quiesce/history.py", "first_byte = max(0, end - 2 * LIMIT_BYTES)", "first_byte = 0",
+    Safeguard("quiesce/_monitoring/history.py", "first_byte = max(0, end - 2 * LIMIT_BYTES)", "first_byte = 0",
               "S9: a history is read as far back as one is written",
               f"{OF_ROOTS}::test_a_history_is_read_as_far_back_as_one_is_written"),
     Safeguard("storage/bucket/requests.py", "if len(data) > limit_bytes:", "if False:",
               "F3.2: of an object no more is read than may be in it",
               f"{OF_ROOTS}::test_of_an_object_no_more_is_read_than_may_be_in_it"),
 
-    Safeguard(FIT, "if manifest.fence.root != root:", "if False:",
+    Safeguard("storage/format/manifest.py", "if manifest.fence.root != root:", "if False:",
               "F3.1: a snapshot of another root is refused",
               f"{OF_FOLDER}::test_a_snapshot_of_another_root_is_refused"),
 
@@ -237,7 +233,7 @@ ROWS = (
               "R8: a restore is taken over once",
               f"{OF_STORE}::test_only_one_process_goes_on"),
 
-    Safeguard(CHOICE, "if newest_durable not in eligible:\n        return []",
+    Safeguard("storage/format/lineage.py", "if newest_durable not in eligible:\n        return []",
               "if newest_durable not in eligible:\n        newest_durable = eligible[0]",
               "F4.1: nothing goes before a newer one is durable",
               f"{OF_CHOICE}::test_retention"),
@@ -251,7 +247,7 @@ ROWS = (
     Safeguard(ROOT, "durable.fsync_root(self.path)\n            for name", "for name",
               "F4.2: a start deletes what is durably in the trash",
               f"{OF_LOSSES}::test_a_start_deletes_what_is_in_the_trash_durably"),
-    Safeguard(PUBLISH, "self.root.newest_incarnation()  # raises", "pass  # raises",
+    Safeguard("storage/folder/draft.py", "self.root.newest_incarnation()  # raises", "pass  # raises",
               "S2: a root that is not there says nothing",
               f"{OF_LOSSES}::test_while_the_root_is_gone_nothing_is_known"),
     Safeguard(LINEAGE, "if record is None and limit in ids:", "if False:",

@@ -5,7 +5,6 @@ from __future__ import annotations
 from tests.mutants.safeguard import Safeguard
 
 SECRETS = "fsm/ports/secrets.py"
-CREDENTIALS = "participants/gym/protocol/credentials.py"
 REQUEST_LOG = "participants/gym/servers/resource/request_log.py"
 OF_SECRETS = "tests/security/test_secrets.py"
 OF_CREDENTIALS = "tests/security/test_credentials.py"
@@ -13,9 +12,9 @@ OF_TOKENS = f"{OF_SECRETS}::test_a_token_that_could_not_be_sent_is_refused_at_on
 
 # fmt: off
 ROWS = (
-    Safeguard(CREDENTIALS, "text != text.strip(_BLANK)", "False",
+    Safeguard("fsm/ports/secrets.py", "text != text.strip(_BLANK)", "False",
               "W29: a token with a line break is refused where it is given", OF_TOKENS),
-    Safeguard(CREDENTIALS, "_IN_NO_HEADER.search(text)", "None",
+    Safeguard("fsm/ports/secrets.py", "_IN_NO_HEADER.search(text)", "None",
               "W29: a token that no header can carry is refused where it is given", OF_TOKENS),
     Safeguard("participants/gym/client/actor.py", "bearer(given, name)",
               "pass",
@@ -34,7 +33,7 @@ ROWS = (
     Safeguard("storage/bucket/requests.py", "redacted_url(place) if", "place if",
               "W29: errors name a bucket without the secret of its URL",
               f"{OF_SECRETS}::test_the_url_of_a_bucket_is_told_without_its_secret"),
-    Safeguard("quiesce/cli/locations.py", "redacted_url(str(given))", "given",
+    Safeguard("quiesce/_query/locations.py", "redacted_url(str(given))", "given",
               "W29: a command quotes no secret of a URL",
               f"{OF_SECRETS}::test_the_url_of_a_bucket_is_told_without_its_secret"),
     Safeguard("quiesce/demo/spec.py", "opener=partial(os.open, mode=0o600)", "opener=None",
@@ -54,7 +53,7 @@ ROWS = (
     Safeguard(SECRETS, "threading.current_thread() is threading.main_thread()", "True",
               "W29: a server in a thread takes nothing from the process that it is in",
               f"{OF_SECRETS}::test_a_server_beside_other_work_leaves_the_environment_alone"),
-    Safeguard("participants/gym/servers/nemo/settings.py", "token: str = field(repr=False)\n",
+    Safeguard("participants/gym/servers/nemo/wrapping.py", "token: str = field(repr=False)\n",
               "token: str\n",
               "W29: who prints the settings prints no token",
               f"{OF_SECRETS}::test_nobody_who_prints_an_object_prints_its_secrets"),
@@ -65,10 +64,10 @@ ROWS = (
     Safeguard(REQUEST_LOG, "value or brought.get(name, value)", "value",
               "W23: a session is made again with the key of the present call",
               f"{OF_CREDENTIALS}::test_credentials_are_those_of_the_present_call_and_in_no_snapshot"),
-    Safeguard("participants/replay/journal.py", "route = without_credentials(route)", "pass",
+    Safeguard("participants/rollouts/journal.py", "route = without_credentials(route)", "pass",
               "W9: a journal has no key of a query",
               f"{OF_CREDENTIALS}::test_credentials_are_those_of_the_present_call_and_in_no_snapshot"),
-    Safeguard("participants/replay/records.py", "without_credentials(self.route)  #",
+    Safeguard("participants/rollouts/records.py", "without_credentials(self.route)  #",
               "self.route  #",
               "W9: journals that have such keys are replayed",
               f"{OF_CREDENTIALS}::test_snapshots_of_releases_that_kept_them_are_restored"),

@@ -8,11 +8,9 @@ ASGI = "participants/gym/servers/http/asgi.py"
 PART = "storage/parts/part.py"
 RUNS = "participants/gym/servers/agent/runs.py"
 KNOWN = "participants/gym/servers/runs/rollout_states.py"
-READING = "participants/gym/servers/policy/reading.py"
 UPSTREAM = "participants/gym/servers/policy/upstream.py"
 MCP = "participants/gym/servers/resource/mcp.py"
 STEPS = "participants/replay/steps.py"
-RECORDS = "participants/replay/records.py"
 OF_ROUTES = "tests/security/test_control_routes.py"
 OF_PART = "tests/unit/storage/parts/test_part.py"
 OF_AGENT = "tests/unit/participants/gym/servers/agent/test_server.py"
@@ -35,7 +33,7 @@ ROWS = (
     Safeguard(KNOWN, " if last is None else last.attempt_index", "",
               "W8: the capture key belongs to the run that made the last call",
               f"{OF_AGENT}::test_what_nobody_claimed_yet_is_in_the_next_snapshot"),
-    Safeguard(READING, "if not self.ended:", "if True:",
+    Safeguard("participants/gym/servers/policy/response_parser.py", "if not self.ended:", "if True:",
               "W14: the end of a stream waits for its row",
               f"{OF_STREAMS}::test_pieces_go_out_as_they_come_and_the_end_when_the_row_is_there"),
     Safeguard(RUNS, "if not self.repeatable:", "if False:",
@@ -45,7 +43,7 @@ ROWS = (
               "await _outcome(bound)",
               "W18: a replay does not run a step again",
               f"{OF_STEPS}::test_a_step_is_done_once_and_gives_the_same_again"),
-    Safeguard(RECORDS, 'if data.get("version") not in READABLE_VERSIONS:', "if False:",
+    Safeguard("participants/rollouts/records.py", 'if data.get("version") not in READABLE_VERSIONS:', "if False:",
               "W19: a journal of another version is refused",
               f"{OF_VERSIONS}::test_a_journal_of_another_version_is_refused"),
     Safeguard(MCP, "refusal)\n        return False", "refusal)\n        return True",

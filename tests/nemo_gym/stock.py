@@ -19,13 +19,11 @@ from omegaconf import OmegaConf
 from omegaconf.errors import OmegaConfBaseException
 
 from quiesce.participants.gym.servers.http.asgi import App
-from quiesce.participants.gym.servers.nemo.inventory import Inventory
-from quiesce.participants.gym.servers.nemo.inventory import reads_sessions
-from quiesce.participants.gym.servers.nemo.wrapping import Settings
-from quiesce.participants.gym.servers.nemo.wrapping import resource_server
-from quiesce.participants.gym.servers.policy.formats import chat, responses
-from quiesce.participants.gym.servers.policy.formats.reply_format import Generation
+from quiesce.participants.gym.servers.nemo.inventory import Inventory, reads_sessions
+from quiesce.participants.gym.servers.nemo.wrapping import Settings, resource_server
 from quiesce.participants.gym.servers.resource.server import ResourceServer
+from quiesce.participants.rollouts.model_apis import chat, responses
+from quiesce.participants.rollouts.model_apis.api import Generation
 
 # In the folder of the check: which server, and how its sessions are saved; what it raised last.
 CASE, RAISED = "case.json", "raised"

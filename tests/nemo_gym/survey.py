@@ -26,8 +26,8 @@ import httpx
 from attrs import asdict
 
 from quiesce.participants.gym.servers.nemo.inventory import DICTIONARIES, MADE_AGAIN
-from quiesce.participants.gym.servers.policy.formats import responses
-from quiesce.participants.gym.servers.policy.formats.reply_format import Generation
+from quiesce.participants.rollouts.model_apis import responses
+from quiesce.participants.rollouts.model_apis.api import Generation
 from quiesce.participants.testing.session_check import _Check
 from quiesce.participants.testing.session_check.life import Broke, ForkServer
 from quiesce.participants.testing.session_check.rollout import Rollout

@@ -11,8 +11,8 @@ from typing import Any
 
 from rich.console import Console
 
-from quiesce.demo.options import Options
 from quiesce.demo.events import Progress
+from quiesce.demo.options import Options
 from quiesce.demo.report import Display
 from quiesce.demo.supervisor import Ended, Supervisor
 

@@ -7,7 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from quiesce import Restored, inspection
+from quiesce import Restored
+from quiesce._query import inspection
 from tests.crashes.whole import simulated
 from tests.http_faults.scenarios import finish
 from tests.released import UNRELEASED, kept, named

@@ -9,9 +9,9 @@ from hypothesis import strategies as st
 from quiesce import Anchor
 from quiesce.controller import trajectories
 from quiesce.participants.gym.protocol.weights import WeightsState
-from quiesce.participants.gym.servers.policy.formats.reply_format import Output, VersionSpan
 from quiesce.participants.gym.servers.policy.capture import CallVersions, version_columns
 from quiesce.participants.gym.versions import FILE, VersionHistory
+from quiesce.participants.rollouts.model_apis.api import Output, VersionSpan
 from tests.recovery.job import simulated
 from tests.samples.job import TOKENS, TURN_S, Job
 

@@ -17,11 +17,11 @@ from quiesce.fsm.ports.outcome import Refused
 from quiesce.participants.data_plane.memory import MemoryDataPlane
 from quiesce.participants.data_plane.plane import CAPTURE, MAX_DIMENSIONS
 from quiesce.participants.gym.protocol import wire
-from quiesce.participants.gym.protocol.loose_json import json_of
 from quiesce.participants.gym.servers.http import asgi, limits
 from quiesce.participants.gym.servers.http.asgi import body_of
 from quiesce.participants.gym.servers.policy.capture import POLICY_VERSION
 from quiesce.participants.gym.servers.policy.sink import PATH, _Captured, receiver
+from quiesce.participants.rollouts.json_values import json_of
 from quiesce.participants.testing import virtual_time
 from tests.gym_world import TIMED, TOKEN, World, code, fence, run_request
 

@@ -11,13 +11,13 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from quiesce.participants.gym.protocol import wire
-from quiesce.participants.gym.protocol.credentials import (
+from quiesce.participants.gym.servers.resource import request_log
+from quiesce.participants.rollouts import journal
+from quiesce.participants.rollouts.credentials import (
     is_credential,
     with_credentials,
     without_credentials,
 )
-from quiesce.participants.gym.servers.resource import request_log
-from quiesce.participants.replay import journal
 from tests.gym_world import World, code, fence
 from tests.unit.participants.gym.servers.agent.test_server import (
     CONTINUE,

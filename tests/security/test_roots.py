@@ -14,7 +14,8 @@ import pytest
 from attrs import evolve
 from obstore.store import LocalStore
 
-from quiesce import Restored, history
+from quiesce import Restored
+from quiesce._monitoring import history
 from quiesce.fsm.ports.outcome import SnapshotRejected
 from quiesce.participants.gym.protocol import wire
 from quiesce.storage.bucket import requests

@@ -23,10 +23,10 @@ import httpx
 import pytest
 from attrs import evolve
 
-from quiesce import Config, Engine, FolderStore, cli, inspection
+from quiesce import Config, Engine, FolderStore, cli
+from quiesce._query import inspection
 from quiesce.fsm.ports import outcome
-from quiesce.fsm.ports.logs import plain
-from quiesce.fsm.ports.logs import logger
+from quiesce.fsm.ports.logs import logger, plain
 from quiesce.participants.gym.servers.http.listening import allowed_host, tell_without_token
 from quiesce.participants.testing.conformance.rules import Broken
 from quiesce.participants.testing.loop_check.report import WRONG, Cut, LoopReport
@@ -44,7 +44,7 @@ HARMFUL = {
     "the same in one letter": "\x9b2J",
     "writes over its line": "all is lost\rall is well",
     "takes letters back": "no\b\b\x7f",
-    "ends its line": "x\n2026-01-01 ERROR quiesce.engine: all is lost",
+    "ends its line": "x\n2026-01-01 ERROR quiesce._engine.engine: all is lost",
     "does so as well": "x\u2028y\u2029z\x85a\x0bb\x0cc",
     "turns the direction": "\u202egnp.exe\u2066x",
     "has no form in UTF-8": "\udcff",

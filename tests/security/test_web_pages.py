@@ -24,8 +24,8 @@ from quiesce.gym import checkpointed, receiving
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.servers import serve as serving
 from quiesce.participants.gym.servers.agent.server import AgentServer
-from quiesce.participants.gym.servers.http.listening import listening
 from quiesce.participants.gym.servers.http.admission import SameOrigin
+from quiesce.participants.gym.servers.http.listening import listening
 from quiesce.participants.gym.servers.policy.server import PolicyServer
 from quiesce.participants.gym.servers.resource.server import ResourceServer
 from tests.gym_world import TOKEN, Rows, code

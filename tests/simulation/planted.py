@@ -5,10 +5,9 @@ from __future__ import annotations
 import inspect
 import textwrap
 
-from quiesce.participants.controller import training_rows
-from quiesce.participants.controller import restoring
-from quiesce.participants.controller.controller import RlController
+from quiesce.participants.controller import restoring, training_rows
 from quiesce.participants.controller.cleanup import Reconciler
+from quiesce.participants.controller.controller import RlController
 from quiesce.participants.controller.recovery_steps import RecoverySteps
 from quiesce.participants.gym.client.actor import NemoGymActor
 from quiesce.participants.gym.client.health import Health

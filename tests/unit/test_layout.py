@@ -1,4 +1,4 @@
-"""Who may import whom: the layout as a table."""
+"""Rules for the source beyond its layers, which import-linter checks (pyproject.toml)."""
 
 from __future__ import annotations
 
@@ -12,104 +12,16 @@ import pytest
 from tests.fresh import REPOSITORY
 
 SERVERS = "participants/gym/servers"
-# A row names only folders of rows above it, so that nothing imports upwards or in a circle.
-MAY_IMPORT = {
-    "fsm/tables": (),
-    "fsm/ports": (),
-    "fsm/running": ("fsm/tables", "fsm/ports"),
-    "fsm/checking": ("fsm/tables",),
-    "storage/disk": ("fsm/ports",),
-    "storage/format": ("fsm/ports",),
-    "storage/base": ("fsm/ports", "storage/format"),
-    "storage/parts": ("fsm/ports", "storage/disk", "storage/format"),
-    "storage/memory": ("fsm/ports", "storage/format", "storage/base", "storage/parts"),
-    "storage/folder": (
-        *("fsm/ports", "storage/disk", "storage/format"),
-        *("storage/base", "storage/parts"),
-    ),
-    "storage/bucket": ("fsm/ports", "storage"),
-    "participants": (),
-    "participants/data_plane": ("fsm/ports", "storage/format"),
-    "participants/transfer_queue": ("fsm/ports", "storage/parts", "participants/data_plane"),
-    "participants/gym/protocol": ("fsm/ports", "fsm/tables", "storage/format"),
-    "participants/gym/client": (
-        *("fsm/ports", "fsm/tables/hold", "storage/format", "participants/gym/protocol"),
-        "participants/cancellation",
-    ),
-    "participants/local": (
-        *(
-            "fsm/ports",
-            "storage/disk",
-            "participants/error_log",
-            "participants/gym/protocol/values",
-        ),
-    ),
-    "participants/replay": (
-        *("fsm/ports/logs", "fsm/tables/run", "fsm/running/machine", "fsm/running/gc_control"),
-        *("participants/gym/protocol/reply", "participants/gym/protocol/growing"),
-        *("participants/gym/protocol/credentials", "participants/gym/protocol/values"),
-    ),
-    "participants/sandbox/inside": (),
-    "participants/sandbox": ("fsm/ports", "storage/disk"),
-    f"{SERVERS}/http": ("fsm/ports", "storage/format", "participants/gym/protocol"),
-    f"{SERVERS}/hold": (
-        *("fsm", "storage/disk", "storage/folder", "storage/format", "storage/parts"),
-        *("participants/gym/protocol", f"{SERVERS}/http"),
-    ),
-    f"{SERVERS}/runs": (
-        *("fsm/ports", "storage/format", "participants/replay", "participants/error_log"),
-        *("participants/cancellation", "participants/gym/client", "participants/gym/protocol"),
-        *(f"{SERVERS}/http", f"{SERVERS}/hold"),
-    ),
-    f"{SERVERS}/agent": (
-        *("fsm/ports", "fsm/tables/run", "participants/replay", "participants/gym/protocol"),
-        *(f"{SERVERS}/http", f"{SERVERS}/hold", f"{SERVERS}/runs"),
-    ),
-    f"{SERVERS}/policy": (
-        *("fsm/ports", "participants/error_log", "participants/data_plane"),
-        *("participants/gym/client", "participants/gym/protocol", "storage/disk"),
-        *(f"{SERVERS}/http", f"{SERVERS}/hold"),
-    ),
-    f"{SERVERS}/program": (
-        *("fsm/ports", "storage/folder", "storage/format", "participants/sandbox"),
-        *("participants/replay/journal", "participants/gym/protocol"),
-        *(f"{SERVERS}/http", f"{SERVERS}/hold", f"{SERVERS}/runs", f"{SERVERS}/policy/formats"),
-    ),
-    f"{SERVERS}/resource": (
-        *("fsm/ports", "participants/replay", "participants/gym/protocol"),
-        *(f"{SERVERS}/http", f"{SERVERS}/hold"),
-    ),
-    "participants/histories": (
-        *("fsm/ports", "storage/disk", "storage/format", "participants/error_log"),
-        *("participants/data_plane", "participants/replay", "participants/gym/protocol"),
-        *(f"{SERVERS}/http", f"{SERVERS}/policy/formats", f"{SERVERS}/program"),
-        "participants/gym/client/ray_handle",
-    ),
-    "participants/controller": (
-        *("fsm/ports", "fsm/tables", "participants/error_log", "participants/histories"),
-        *("participants/data_plane", "participants/gym/protocol", f"{SERVERS}/policy/formats"),
-        "participants/cancellation",
-    ),
-    f"{SERVERS}/nemo": (
-        *("fsm/ports", "participants/data_plane", "participants/replay", "participants/gym"),
-    ),
-    SERVERS: ("fsm/ports", "participants/replay", "participants/gym/client/tls"),
-    "participants/gym": (
-        *("fsm/ports", "fsm/tables", "storage/disk", "storage/format", "participants/data_plane"),
-    ),
-    "participants/testing": ("fsm", "storage", "participants"),
-    "quiesce": ("fsm", "storage", "participants"),
-}
 # Of packages outside: where each may be imported. Optional extras, and what has one place.
 PLACES = {
-    "botocore": ("storage/bucket/clients",),
+    "botocore": ("storage/bucket/requests",),
     "cloudpickle": ("participants/transfer_queue", "quiesce/jobs/serializing"),
     "obstore": ("storage/bucket",),
     "ray": (
         "participants/transfer_queue",
         "participants/gym/client",
         "quiesce/demo",
-        "quiesce/preemption",
+        "quiesce/_engine/preemption",
     ),
     "starlette": (SERVERS, "participants/testing", "quiesce/demo", "quiesce/jobs"),
     "tensordict": ("participants/transfer_queue",),
@@ -160,17 +72,6 @@ def below(path: str, folders: tuple[str, ...]) -> bool:
     return any(path == folder or path.startswith(f"{folder}/") for folder in folders)
 
 
-@pytest.mark.parametrize("folder", MAY_IMPORT)
-def test_a_folder_imports_only_what_its_row_names(folder: str) -> None:
-    others = tuple(other for other in MAY_IMPORT if below(other, (folder,)) and other != folder)
-    allowed = (folder, *MAY_IMPORT[folder])
-    for path, tree in sources(folder):
-        if not below(path, others):
-            assert [n for n in imported(tree) if below(n, TOPS) and not below(n, allowed)] == [], (
-                path
-            )
-
-
 def test_no_modules_import_each_other_in_a_cycle() -> None:
     """Imports inside functions and imports for annotations count too."""
     trees = {path.removesuffix("/__init__"): tree for top in TOPS for path, tree in sources(top)}
@@ -180,26 +81,6 @@ def test_no_modules_import_each_other_in_a_cycle() -> None:
         for path, tree in trees.items()
     }
     TopologicalSorter(graph).prepare()  # Its CycleError lists the modules.
-
-
-def test_rows_name_only_rows_above_them() -> None:
-    rows = list(MAY_IMPORT)
-    for number, (folder, allowed) in enumerate(MAY_IMPORT.items()):
-        for name in allowed:
-            above = rows[:number]
-            assert below(name, tuple(above)) or any(below(row, (name,)) for row in above), folder
-
-
-def test_every_folder_has_a_row_and_is_installed() -> None:
-    """Auto-discovery refuses this layout, so a forgotten package would be missing in the wheel."""
-    packages = (REPOSITORY / "pyproject.toml").read_text()
-    for top in TOPS:
-        for path, _ in sources(top):
-            folder = path.rpartition("/")[0]
-            assert folder in TOPS or below(folder, tuple(MAY_IMPORT)), path
-            dotted = folder.replace("/", ".")
-            name = dotted if top == "quiesce" else f"quiesce.{dotted}"
-            assert f'"{name}",' in packages, f"{name} is not in [tool.setuptools] packages"
 
 
 @pytest.mark.parametrize("package", PLACES)

@@ -11,11 +11,8 @@ from collections.abc import Iterator
 from typing import Any
 
 from quiesce.fsm.checking.model import rules
-from quiesce.fsm.checking.model.protocol import Move, left
-from quiesce.fsm.checking.model.protocol import Protocol
-from quiesce.fsm.checking.model.world import OURS
-from quiesce.fsm.checking.model.world import RELEASING
-from quiesce.fsm.checking.model.world import OFF, ON, OVER, World, hit, over
+from quiesce.fsm.checking.model.protocol import Move, Protocol, left
+from quiesce.fsm.checking.model.world import OFF, ON, OURS, OVER, RELEASING, World, hit, over
 from quiesce.fsm.tables.restore import HANDED_OVER, RESTORE_HANDING_OVER, RESTORE_TAKING_OVER
 from quiesce.fsm.tables.save import CANCELLED, FAILED, HOLD_LOST, LATE, OK
 from quiesce.fsm.tables.table import Row, Table

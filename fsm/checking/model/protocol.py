@@ -2,67 +2,42 @@
 
 from __future__ import annotations
 
-
-
+from collections.abc import Iterator
 
 from quiesce.fsm.checking.model import rules
-from quiesce.fsm.checking.model.world import Firing
-from quiesce.fsm.checking.model.world import ASKED, Guard, Server
 from quiesce.fsm.checking.model.world import (
+    ASKED,
     AT_ONCE,
+    DOWN,
+    LOST,
+    NO,
+    NO_FOLDER,
+    NOTICED,
+    OFF,
+    ON,
+    ON_DISK,
+    OURS,
+    OVER,
+    PUBLISHED,
     RANKS,
     RELEASES,
     RELEASING,
     REPEATED,
     RESTORE_PROGRAMS,
     SAVE_PROGRAMS,
-    Programs,
-)
-from quiesce.fsm.checking.model.world import (
-    OFF,
-    ON,
-    OVER,
-    PUBLISHED,
     SEALED,
-    TRASH,
-    UNPUBLISHED,
-    World,
-    over,
-)
-from quiesce.fsm.tables.save import CLAIMED, FAILED, LATE, OK
-from quiesce.fsm.tables.table import Row, Table
-
-
-
-from collections.abc import Iterator
-
-from quiesce.fsm.checking.model import rules
-
-from quiesce.fsm.checking.model.world import (
-    ASKED,
-    DOWN,
-    LOST,
-    NO,
-    OURS,
     TAKE,
+    TRASH,
     UNKNOWN,
+    UNPUBLISHED,
     WRITING,
     YES,
     Broken,
+    Firing,
     Gate,
     Guard,
+    Programs,
     Server,
-)
-from quiesce.fsm.checking.model.world import ON_DISK, Programs
-from quiesce.fsm.checking.model.world import (
-    NO_FOLDER,
-    NOTICED,
-    OFF,
-    ON,
-    OVER,
-    SEALED,
-    TRASH,
-    UNPUBLISHED,
     World,
     hit,
     over,
@@ -71,7 +46,7 @@ from quiesce.fsm.checking.model.world import (
 from quiesce.fsm.tables import hold
 from quiesce.fsm.tables.hold import HOLD
 from quiesce.fsm.tables.save import CANCELLED, CLAIMED, FAILED, HOLD_LOST, LATE, OK
-from quiesce.fsm.tables.table import Table
+from quiesce.fsm.tables.table import Row, Table
 
 # --------------------------------------------------------------------------------------------------
 # A model of the engine, in which events fire rows of the real table and steps run programs.

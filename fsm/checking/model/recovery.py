@@ -11,25 +11,13 @@ session either way. Restores are modelled in `rollout.py`.
 
 from __future__ import annotations
 
-
-
-
+from collections.abc import Iterator
 from enum import Enum
 from typing import NamedTuple
 
-
-
-from collections.abc import Iterator
-
 from attrs import frozen
 
-
-
-from collections.abc import Iterator
-
 from quiesce.fsm.checking.model.world import Firing
-
-
 from quiesce.fsm.tables.recover import AWAY, LOST, RECOVER, SILENT
 from quiesce.fsm.tables.save import FAILED, OK
 from quiesce.fsm.tables.table import Table

@@ -8,24 +8,25 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from quiesce.fsm.checking.model.world import NEWER, OURS, TAKE, Server
 from quiesce.fsm.checking.model.world import (
     AFTER_CUT,
     BEFORE_ACTIVATION,
     BEFORE_BLOCK,
     BEFORE_PUBLISH,
-    RELEASES,
-    RELEASING,
-    UNDOING,
-)
-from quiesce.fsm.checking.model.world import (
+    NEWER,
     NO_FOLDER,
     OFF,
     ON,
+    OURS,
     OVER,
     PUBLISHED,
+    RELEASES,
+    RELEASING,
     SEALED,
+    TAKE,
     TRASH,
+    UNDOING,
+    Server,
     World,
 )
 from quiesce.fsm.tables import hold

@@ -2,35 +2,16 @@
 
 from __future__ import annotations
 
-
-
-
+import enum
 from collections import Counter
-
-from quiesce.fsm.tables.table import Row, Table
-
-
-
 from collections.abc import Iterable, Mapping
+from typing import NamedTuple
 
+from quiesce.fsm.tables import hold
 from quiesce.fsm.tables.pause import PAUSE
 from quiesce.fsm.tables.restore import RESTORES
 from quiesce.fsm.tables.save import SAVES
-from quiesce.fsm.tables.table import Table, TableError
-
-
-
-import enum
-from typing import NamedTuple
-
-
-
-from quiesce.fsm.tables import hold
-from quiesce.fsm.tables.table import Row, Table
-
-
-
-from typing import NamedTuple
+from quiesce.fsm.tables.table import Row, Table, TableError
 
 # --------------------------------------------------------------------------------------------------
 # Records which rows of a table a model has fired.

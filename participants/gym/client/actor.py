@@ -7,15 +7,6 @@ and return plain attrs data. The order between kinds of server comes only from `
 
 from __future__ import annotations
 
-
-
-
-from collections.abc import Iterable
-
-from quiesce.fsm.ports.store import Fence
-
-
-
 import asyncio
 import contextlib
 from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
@@ -27,27 +18,29 @@ from attrs import evolve
 
 from quiesce.fsm.ports.outcome import NotReleased, Refused, Unavailable
 from quiesce.fsm.ports.participant import IfDiverged
+from quiesce.fsm.ports.secrets import bearer
 from quiesce.fsm.ports.store import Fence
 from quiesce.participants.gym.client import client, topology
 from quiesce.participants.gym.client.client import (
     GymClient,
     GymServer,
+    Timing,
     cancel_all,
     past_failures,
     to_their_ends,
     together,
 )
 from quiesce.participants.gym.client.failover import Failover
-from quiesce.participants.gym.client.health import Health
-
-from quiesce.participants.gym.client.health import Presence
+from quiesce.participants.gym.client.health import Health, Presence
 from quiesce.participants.gym.client.retire_queue import RetireQueue
-from quiesce.participants.gym.client.client import Timing
 from quiesce.participants.gym.protocol import branching, merge, placement, recovery, weights, wire
-from quiesce.participants.gym.protocol.credentials import bearer
-from quiesce.participants.gym.protocol.deltas import DeltaReceiver, DeltaSender, completed
+from quiesce.participants.gym.protocol.deltas import (
+    DeltaReceiver,
+    DeltaSender,
+    TrackedDict,
+    completed,
+)
 from quiesce.participants.gym.protocol.recovery import Outlook, Recall
-from quiesce.participants.gym.protocol.deltas import TrackedDict
 
 T = TypeVar("T")
 

@@ -6,39 +6,26 @@ declined, or `Unavailable` if the outcome is unknown. Both name the server and s
 
 from __future__ import annotations
 
-
-
-
 import asyncio
 import heapq
-from collections.abc import Iterator
-from contextlib import contextmanager
-
-from attrs import define, frozen
-
-from quiesce.fsm.ports.store import Fence
-
-
-
-import asyncio
 import json
 import os
-from collections.abc import Callable, Coroutine, Iterable, Mapping
+from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping
+from contextlib import contextmanager
 from typing import Any, TypeVar
 
 import httpx
-from attrs import field, frozen
+from attrs import define, field, frozen
 
 from quiesce.fsm.ports import strict
 from quiesce.fsm.ports.outcome import Refused, Unavailable
 from quiesce.fsm.ports.parsing import check_choice
-from quiesce.fsm.ports.secrets import redacted_url
+from quiesce.fsm.ports.secrets import bearer, redacted_url
+from quiesce.fsm.ports.store import Fence
 from quiesce.participants.gym.client import tls
 from quiesce.participants.gym.client.connections import Caller, Connections
-
 from quiesce.participants.gym.client.urls import base_url
 from quiesce.participants.gym.protocol import placement, recovery, wire
-from quiesce.participants.gym.protocol.credentials import bearer
 from quiesce.participants.gym.protocol.offload import offload_if_long
 from quiesce.storage.format.jsontext import loads
 

@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
-
-
-
 import asyncio
+import functools
+import logging
+import math
 import select
 import ssl
-from collections import deque
-from collections.abc import AsyncIterator, Callable, Mapping
+import time
+from collections import defaultdict, deque
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from functools import partial
+from http.cookiejar import CookieJar, DefaultCookiePolicy
 from socket import (
     IPPROTO_TCP,
     SO_KEEPALIVE,
@@ -23,26 +26,11 @@ from typing import Any
 
 import h11
 import httpx
-
-
-
-import functools
-import logging
-import math
-import time
-from collections import defaultdict, deque
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
-from functools import partial
-from http.cookiejar import CookieJar, DefaultCookiePolicy
-from typing import Any
-
-import httpx
 from attrs import define
 
 from quiesce.fsm.ports.secrets import redacted
 from quiesce.participants.gym.client import tls
-
-from quiesce.participants.gym.protocol.reply import UNCOMPRESSED
+from quiesce.participants.rollouts.reply import UNCOMPRESSED
 
 # --------------------------------------------------------------------------------------------------
 # One HTTP/1.1 connection, directly on asyncio.

@@ -14,8 +14,7 @@ from quiesce.fsm.ports.outcome import Refused, Unavailable
 from quiesce.fsm.ports.store import FileEntry
 from quiesce.fsm.tables import hold
 from quiesce.participants.gym.client.client import GymClient, GymServer, cancel_all, now_s, together
-from quiesce.participants.gym.client.health import Health
-from quiesce.participants.gym.client.health import Presence
+from quiesce.participants.gym.client.health import Health, Presence
 from quiesce.participants.gym.protocol import placement, recovery, wire
 
 log = logger("quiesce.gym")

@@ -2,31 +2,18 @@
 
 from __future__ import annotations
 
-
-
-
 import asyncio
+import contextlib
 import math
-from collections.abc import Iterable, Sequence
+from collections import Counter
+from collections.abc import Collection, Iterable, Sequence
 
 from quiesce.fsm.ports.logs import logger
-from quiesce.fsm.ports.outcome import Refused, Unavailable
+from quiesce.fsm.ports.outcome import Refused, Unavailable, Unresponsive
 from quiesce.fsm.ports.store import Fence
 from quiesce.participants.cancellation import CallCanceller
-from quiesce.participants.gym.client.client import GymClient, GymServer, cancel_all, now_s
-from quiesce.participants.gym.protocol import placement, wire
-
-
-
-import contextlib
-from collections import Counter
-from collections.abc import Collection
-
-from quiesce.fsm.ports.logs import logger
-from quiesce.fsm.ports.outcome import Refused, Unresponsive
-from quiesce.participants.gym.client.client import GymClient, now_s, together
-
-from quiesce.participants.gym.protocol import recovery, wire
+from quiesce.participants.gym.client.client import GymClient, GymServer, cancel_all, now_s, together
+from quiesce.participants.gym.protocol import placement, recovery, wire
 from quiesce.participants.gym.protocol.merge import some
 
 log = logger("quiesce.gym")

@@ -6,19 +6,11 @@ If the two differ, the complete lists are sent. So a restart on either side cost
 
 from __future__ import annotations
 
-
-
-
+from collections import defaultdict
 from collections.abc import Mapping
 from itertools import compress
 from operator import is_not
 from typing import Any, Generic, TypeVar
-
-
-
-from collections import defaultdict
-from collections.abc import Mapping
-from typing import Any
 from uuid import uuid4
 
 from attrs import evolve

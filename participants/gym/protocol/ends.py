@@ -6,18 +6,12 @@ does not know about outages can still parse the reply, and sees that it has no r
 
 from __future__ import annotations
 
-
-
-
+import re
 from collections.abc import Mapping
 from typing import Final, Literal
 
 from quiesce.fsm.ports.outcome import QuiesceError
 from quiesce.fsm.ports.parsing import check_choice
-
-
-
-import re
 
 Cause = Literal["sandbox", "tool_server", "model_server"]
 End = Literal["result", "agent_error", Cause]

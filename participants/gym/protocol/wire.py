@@ -15,7 +15,7 @@ from attrs import asdict, field, frozen
 from quiesce.fsm.ports.store import Fence, FileEntry
 from quiesce.fsm.tables import hold
 from quiesce.participants.gym.protocol.ends import OUTAGES, End, end_of
-from quiesce.participants.gym.protocol.values import as_json
+from quiesce.participants.rollouts.json_values import as_json
 
 SCHEMA_VERSION = 1
 PREFIX = "/ng-control/v1"

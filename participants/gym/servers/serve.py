@@ -12,6 +12,7 @@ from typing import Any
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.secrets import hidden_from_children
 from quiesce.participants.gym.client import tls
+from quiesce.participants.gym.servers.http.admission import SameOrigin
 from quiesce.participants.gym.servers.http.asgi import is_loopback
 from quiesce.participants.gym.servers.http.listening import (
     UNIX,
@@ -20,7 +21,6 @@ from quiesce.participants.gym.servers.http.listening import (
     tell,
     tell_without_token,
 )
-from quiesce.participants.gym.servers.http.admission import SameOrigin
 from quiesce.participants.replay.event_loop import ParkingLoop
 
 PORT_IN_USE = 2  # exit code

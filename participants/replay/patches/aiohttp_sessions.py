@@ -15,11 +15,10 @@ from aiohttp import BaseConnector, ClientOSError, StreamReader
 from aiohttp.client_proto import ResponseHandler
 from aiohttp.connector import Connection
 
-from quiesce.participants.gym.protocol.reply import headers_of
 from quiesce.participants.replay.context import GUARD, calling_run
 from quiesce.participants.replay.event_loop import AT_A_TIME_BYTES, let_others_run
-from quiesce.participants.replay.patches.replacing import replace
-from quiesce.participants.replay.patches.replacing import report_unknown_address
+from quiesce.participants.replay.patches.replacing import replace, report_unknown_address
+from quiesce.participants.rollouts.reply import headers_of
 
 T = TypeVar("T")
 

@@ -9,7 +9,6 @@ from __future__ import annotations
 import sys
 
 from quiesce.participants.replay.patches import httpx_clients
-from quiesce.participants.replay.patches import httpx_clients
 
 
 def install() -> None:

@@ -8,14 +8,14 @@ responses are translated.
 
 from __future__ import annotations
 
-
-
-
 import asyncio
 import functools
 import importlib
 import importlib.util
+import time
 from collections.abc import AsyncIterator
+from http.cookiejar import CookieJar
+from types import SimpleNamespace
 from typing import Any
 
 import httpx
@@ -23,21 +23,8 @@ from attrs import frozen
 
 from quiesce.participants.replay.context import GUARD, calling_run
 from quiesce.participants.replay.event_loop import AT_A_TIME_BYTES, in_good_time
-from quiesce.participants.replay.patches.replacing import replace
-from quiesce.participants.replay.patches.replacing import report_unknown_address
+from quiesce.participants.replay.patches.replacing import replace, report_unknown_address
 from quiesce.participants.replay.scheduler import Scheduler
-
-
-
-import time
-from http.cookiejar import CookieJar
-from types import SimpleNamespace
-from typing import Any
-
-import httpx
-
-from quiesce.participants.replay.context import calling_run
-from quiesce.participants.replay.patches.replacing import replace
 
 LIBRARIES = ("httpx", "httpx2")
 

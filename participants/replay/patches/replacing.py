@@ -5,16 +5,11 @@ Outside a run, the wrappers behave like the real functions.
 
 from __future__ import annotations
 
-
-
-
 import functools
 import sys
 import types
 from collections.abc import Callable
 from typing import Any
-
-
 
 from quiesce.participants.replay.scheduler import RunState
 

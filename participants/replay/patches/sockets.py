@@ -11,8 +11,7 @@ import ssl
 from typing import Any
 
 from quiesce.participants.replay.context import CURRENT
-from quiesce.participants.replay.patches.replacing import replace
-from quiesce.participants.replay.patches.replacing import host_and_port
+from quiesce.participants.replay.patches.replacing import host_and_port, replace
 
 # not AF_UNIX, which the event loop uses to wake itself
 _NETWORKS = (socket.AF_INET, socket.AF_INET6)

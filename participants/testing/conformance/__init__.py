@@ -5,13 +5,15 @@ A subclass of `Conformance` defines how to create, change and observe the partic
 specs/: saving, hold (with fences and leases), restoring and folder.
 """
 
-from quiesce.participants.testing.conformance.participant import FenceRules
-from quiesce.participants.testing.conformance.participant import FolderRules
-from quiesce.participants.testing.conformance.participant import HandOverRules
-from quiesce.participants.testing.conformance.participant import HoldRules
-from quiesce.participants.testing.conformance.participant import LeaseRules
-from quiesce.participants.testing.conformance.participant import RestoreRules
-from quiesce.participants.testing.conformance.participant import SaveRules
+from quiesce.participants.testing.conformance.participant import (
+    FenceRules,
+    FolderRules,
+    HandOverRules,
+    HoldRules,
+    LeaseRules,
+    RestoreRules,
+    SaveRules,
+)
 
 
 class Conformance(

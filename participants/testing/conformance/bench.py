@@ -2,19 +2,8 @@
 
 from __future__ import annotations
 
-
-
-
-from collections.abc import Awaitable, Callable, Mapping
-from typing import Any
-
-from quiesce.fsm.ports import participant
-from quiesce.fsm.ports.participant import Participant, hook_of
-
-
-
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
 from contextlib import asynccontextmanager
 from functools import partial
 from typing import Any, NoReturn
@@ -22,6 +11,7 @@ from typing import Any, NoReturn
 import pytest
 from attrs import evolve
 
+from quiesce.fsm.ports import participant
 from quiesce.fsm.ports.outcome import (
     Aborted,
     AbortReason,
@@ -35,15 +25,13 @@ from quiesce.fsm.ports.outcome import (
     SkipReason,
     Unavailable,
 )
-from quiesce.fsm.ports.participant import Participant, check
+from quiesce.fsm.ports.participant import Participant, check, hook_of
 from quiesce.fsm.ports.store import Store
 from quiesce.fsm.ports.token import RestoreToken
 from quiesce.fsm.running.engine import SnapshotEngine
 from quiesce.fsm.running.locks import A_THREAD
 from quiesce.participants.testing.conformance import rules
-from quiesce.participants.testing.conformance.plugin import run_by
-from quiesce.participants.testing.conformance.plugin import Plugin
-
+from quiesce.participants.testing.conformance.plugin import Plugin, run_by
 from quiesce.storage.folder.store import FolderStore
 from quiesce.storage.memory.store import MemoryDisk, MemoryStore
 

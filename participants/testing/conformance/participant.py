@@ -2,55 +2,8 @@
 
 from __future__ import annotations
 
-
-
-
-import asyncio
-from typing import Any, Literal
-
-import pytest
-
-from quiesce.fsm.ports.outcome import Aborted, Saved, SaveOutcome
-from quiesce.participants.testing.conformance import rules
-from quiesce.participants.testing.conformance.bench import Bench, Benches, lose, on_bench, refuse
-from quiesce.participants.testing.conformance.plugin import Plugin, skip_because
-from quiesce.storage.format import names
-
-
-
 import asyncio
 import contextlib
-from typing import Any
-
-from quiesce.fsm.ports.outcome import Aborted, Refused, Saved
-from quiesce.participants.testing.conformance import rules
-from quiesce.participants.testing.conformance.bench import Bench, Benches, on_bench
-from quiesce.participants.testing.conformance.plugin import Plugin, skip_because
-
-
-
-import asyncio
-import contextlib
-from typing import Any
-
-from quiesce.fsm.ports.outcome import Aborted, QuiesceError, Saved, SaveOutcome
-from quiesce.participants.testing.conformance import rules
-from quiesce.participants.testing.conformance.bench import Bench, Benches, lose, on_bench
-from quiesce.participants.testing.conformance.plugin import Plugin, skip_because
-
-
-
-from typing import Any
-
-import pytest
-
-from quiesce.fsm.ports.outcome import Aborted, Refused, Saved
-from quiesce.participants.testing.conformance import rules
-from quiesce.participants.testing.conformance.bench import Bench, Benches, lose, on_bench
-from quiesce.participants.testing.conformance.plugin import Plugin, skip_because
-
-
-
 import errno
 import hashlib
 import json
@@ -58,40 +11,33 @@ import os
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal
 from unittest.mock import patch
 
 import pytest
 
-from quiesce.fsm.ports.outcome import Aborted, SnapshotRejected
+from quiesce.fsm.ports.outcome import (
+    Aborted,
+    QuiesceError,
+    Refused,
+    Saved,
+    SaveOutcome,
+    SnapshotRejected,
+)
 from quiesce.fsm.ports.participant import Attempt
 from quiesce.fsm.ports.store import PartWriter
 from quiesce.participants.testing.conformance import rules
-from quiesce.participants.testing.conformance.bench import Bench, Benches, on_bench, on_disk
-from quiesce.participants.testing.conformance.plugin import Plugin
+from quiesce.participants.testing.conformance.bench import (
+    Bench,
+    Benches,
+    lose,
+    on_bench,
+    on_disk,
+    refuse,
+)
+from quiesce.participants.testing.conformance.plugin import Plugin, skip_because
 from quiesce.storage.folder.reader import opened, read_manifest, verify_snapshot
-
-
-
-from typing import Any, Literal
-
-import pytest
-
-from quiesce.fsm.ports.outcome import QuiesceError
-from quiesce.participants.testing.conformance import rules
-from quiesce.participants.testing.conformance.bench import Bench, Benches, lose, on_bench, refuse
-from quiesce.participants.testing.conformance.plugin import Plugin, skip_because
-
-
-
-import asyncio
-from typing import Any
-
-from quiesce.fsm.ports.outcome import QuiesceError
-from quiesce.participants.testing.conformance import rules
-from quiesce.participants.testing.conformance.bench import Bench, Benches, on_bench, refuse
-
-from quiesce.participants.testing.conformance.plugin import Plugin, skip_because
+from quiesce.storage.format import names
 
 # --------------------------------------------------------------------------------------------------
 # Tests names, every way in which a save ends, and repeated messages (specs/save.md).

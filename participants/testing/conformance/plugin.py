@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-
-
-
 import asyncio
-from collections.abc import Callable, Coroutine, Iterable
+import functools
+import inspect
+from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from contextlib import AbstractAsyncContextManager
 from pathlib import Path
 from typing import Any
@@ -17,13 +16,6 @@ from quiesce.fsm.ports.config import EngineConfig
 from quiesce.fsm.ports.participant import Participant
 from quiesce.participants.testing import virtual_time
 from quiesce.participants.testing.memory import MemoryParticipant
-
-
-
-import functools
-import inspect
-from collections.abc import Awaitable, Callable
-from typing import Any
 
 # Without a network in between, a cancelled call has really ended and cannot arrive late.
 IN_PROCESS = "it lives in the trainer's process: nothing arrives late, and it dies with the engine"

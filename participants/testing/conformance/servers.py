@@ -5,33 +5,20 @@ The suite uses only the server's URL, token and snapshot root.
 
 from __future__ import annotations
 
-
-
-
-from pathlib import Path
-from typing import Any
-
-import httpx
-from attrs import define, evolve, field, fields_dict
-
-from quiesce.fsm.ports import strict
-from quiesce.fsm.ports.store import Fence, FileEntry
-from quiesce.fsm.tables import hold
-from quiesce.fsm.tables.hold import HOLD
-from quiesce.participants.gym.protocol import wire
-
-
-
 import hashlib
 import json
 import time
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager
 from pathlib import Path
+from typing import Any
 
 import httpx
 import pytest
+from attrs import define, evolve, field, fields_dict
 
+from quiesce.fsm.ports import strict
+from quiesce.fsm.ports.store import Fence, FileEntry
 from quiesce.fsm.tables import hold
 from quiesce.fsm.tables.hold import HOLD
 from quiesce.participants.gym.protocol import placement, wire

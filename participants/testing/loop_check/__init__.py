@@ -5,7 +5,7 @@ the loop's requests and responses, `steady.py` gives every run the same clock an
 `servers.py` connects the Gym servers in one process.
 """
 
-from quiesce.participants.gym.servers.policy.formats.reply_format import ToolCall
+from quiesce.participants.rollouts.model_apis.api import ToolCall
 from quiesce.participants.testing.loop_check.check import check_loop
 from quiesce.participants.testing.loop_check.report import LoopReport
 

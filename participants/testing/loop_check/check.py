@@ -6,56 +6,35 @@ into new servers and finished. Each restored run must match the uninterrupted on
 
 from __future__ import annotations
 
-
-
-
-import json
-from collections.abc import Awaitable, Callable
-from typing import Any
-
-import httpx
-from attrs import frozen
-
-from quiesce.participants.gym.protocol.reply import Reply
-from quiesce.participants.gym.servers.agent.runs import LoopRun
-from quiesce.participants.gym.servers.agent.server import AgentServer
-from quiesce.participants.gym.servers.agent.transport import JournalTransport
-from quiesce.participants.gym.servers.http.asgi import App
-from quiesce.participants.gym.servers.resource.request_log import is_made_again
-from quiesce.participants.gym.servers.runs.service_router import ServiceRouter
-from quiesce.participants.replay.journal import STEP, Entry, Failure
-from quiesce.participants.testing.in_process import body_of
-
-
-
-import asyncio
-from collections.abc import Sequence
-
-from quiesce.participants.replay.event_loop import ParkingMixin
-from quiesce.participants.replay.journal import JOB_EVENT, Beginning
-from quiesce.participants.replay.run_clock import RunClock, Timer
-from quiesce.participants.replay.scheduler import PendingEvent, Scheduler
-from quiesce.participants.replay.thread_jobs import ThreadJob
-
-
-
 import asyncio
 import contextlib
+import json
 import tempfile
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from pathlib import Path
 from typing import Any, Self
 
+import httpx
 from attrs import define, field, frozen
 
 from quiesce.fsm.ports.outcome import Refused
 from quiesce.participants.data_plane.memory import MemoryDataPlane
 from quiesce.participants.gym.protocol import wire
-from quiesce.participants.gym.servers.agent.server import Loop
+from quiesce.participants.gym.servers.agent.runs import LoopRun
+from quiesce.participants.gym.servers.agent.server import AgentServer, Loop
+from quiesce.participants.gym.servers.agent.transport import JournalTransport
+from quiesce.participants.gym.servers.http.asgi import App
+from quiesce.participants.gym.servers.resource.request_log import is_made_again
+from quiesce.participants.gym.servers.runs.service_router import ServiceRouter
+from quiesce.participants.replay.event_loop import ParkingMixin
+from quiesce.participants.replay.run_clock import RunClock, Timer
+from quiesce.participants.replay.scheduler import PendingEvent, Scheduler
+from quiesce.participants.replay.thread_jobs import ThreadJob
+from quiesce.participants.rollouts.journal import JOB_EVENT, STEP, Beginning, Entry, Failure
+from quiesce.participants.rollouts.reply import Reply
 from quiesce.participants.testing.differences import difference, first_difference
-from quiesce.participants.testing.in_process import started
+from quiesce.participants.testing.in_process import body_of, started
 from quiesce.participants.testing.loop_check.model import Model, ScriptedModel
-
 from quiesce.participants.testing.loop_check.report import (
     EXACT,
     STARTED_OVER,
@@ -64,7 +43,6 @@ from quiesce.participants.testing.loop_check.report import (
     LoopReport,
 )
 from quiesce.participants.testing.loop_check.servers import MakeResource, Servers
-
 from quiesce.participants.testing.one_rollout import (
     RESTORED,
     ROLLOUT,

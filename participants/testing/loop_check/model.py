@@ -12,10 +12,10 @@ from typing import Any
 import httpx
 
 from quiesce.participants.gym.protocol import wire
-from quiesce.participants.gym.protocol.reply import call_number
 from quiesce.participants.gym.servers.http.asgi import App
-from quiesce.participants.gym.servers.policy.formats.reply_format import Action
-from quiesce.participants.gym.servers.policy.formats.scripted import response_to
+from quiesce.participants.rollouts.model_apis.api import Action
+from quiesce.participants.rollouts.model_apis.scripted import response_to
+from quiesce.participants.rollouts.reply import call_number
 from quiesce.participants.testing.in_process import body_of
 
 Answer = Action | httpx.Response

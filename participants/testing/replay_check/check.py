@@ -2,26 +2,12 @@
 
 from __future__ import annotations
 
-
-
-
+import inspect
 import json
 import re
 from collections.abc import Sequence
 from itertools import islice
-from typing import Any, TypedDict
-
-from quiesce.participants.gym.protocol.wire import RunReply
-from quiesce.participants.histories.history import History, requests_of
-from quiesce.participants.replay.journal import JOB_EVENT, REPLY, STEP, TIMER, Entry
-from quiesce.participants.testing.differences import Place, difference, first_place
-from quiesce.participants.testing.replay_check.server import IssuedCall, Stop
-from quiesce.participants.testing.replay_check.verdict import Act
-
-
-
-import inspect
-from typing import Any, cast
+from typing import Any, TypedDict, cast
 
 from attrs import evolve
 
@@ -29,9 +15,10 @@ from quiesce.participants.gym.protocol.wire import RunReply
 from quiesce.participants.gym.servers.agent.server import AgentServer, Loop
 from quiesce.participants.gym.servers.hold.routes import ControlPlane
 from quiesce.participants.histories.history import NO_JOURNAL, History, requests_of, turns_of
-
+from quiesce.participants.rollouts.journal import JOB_EVENT, REPLY, STEP, TIMER, Entry
+from quiesce.participants.testing.differences import Place, difference, first_place
 from quiesce.participants.testing.replay_check import server
-from quiesce.participants.testing.replay_check.server import ReplayServer, Stop
+from quiesce.participants.testing.replay_check.server import IssuedCall, ReplayServer, Stop
 from quiesce.participants.testing.replay_check.verdict import (
     DIVERGES,
     GOES_ON,

@@ -2,48 +2,22 @@
 
 from __future__ import annotations
 
-
-
-
-import functools
-import os
-import sysconfig
-import traceback
-from collections.abc import Iterable, Iterator
-from pathlib import Path
-from types import FrameType
-from typing import Any
-
-
-
-import re
-
-from quiesce.participants.replay.journal import STEP, Record
-
-
-
 import asyncio
 import contextlib
+import functools
+import inspect
+import os
+import re
 import signal
+import sysconfig
 import threading
 import time
-from collections.abc import Callable, Iterator
-from types import FrameType
-from typing import Any
-
-from quiesce.participants.replay.context import CURRENT
-from quiesce.participants.replay.patches import clocks, http_clients
-from quiesce.participants.replay.patches.replacing import replace
-from quiesce.participants.replay.scheduler import Scheduler
-from quiesce.participants.replay.thread_jobs import ThreadJob, ThreadJobs
-
-
-
-import asyncio
-import inspect
-from collections.abc import Awaitable, Callable
+import traceback
+from collections.abc import Awaitable, Callable, Iterable, Iterator
 from contextvars import Context
 from functools import partial
+from pathlib import Path
+from types import FrameType
 from typing import Any
 
 import httpx
@@ -51,8 +25,6 @@ from attrs import frozen
 
 from quiesce.fsm.ports.outcome import Refused
 from quiesce.participants.gym.protocol import wire
-from quiesce.participants.gym.protocol.credentials import recorded_body, without_credentials
-from quiesce.participants.gym.protocol.reply import Reply, body_digest
 from quiesce.participants.gym.servers.agent.calls import OutgoingCalls, Told
 from quiesce.participants.gym.servers.agent.runs import LoopRun
 from quiesce.participants.gym.servers.agent.server import AgentServer, Loop
@@ -62,9 +34,21 @@ from quiesce.participants.gym.servers.runs.rollout_states import SavedRun, diges
 from quiesce.participants.gym.servers.runs.service_router import ServiceRouter
 from quiesce.participants.histories.history import History
 from quiesce.participants.replay.context import CURRENT
-from quiesce.participants.replay.journal import STEP, TIMER, Entry, Event, Failure, Journal
-
-
+from quiesce.participants.replay.patches import clocks, http_clients
+from quiesce.participants.replay.patches.replacing import replace
+from quiesce.participants.replay.scheduler import Scheduler
+from quiesce.participants.replay.thread_jobs import ThreadJob, ThreadJobs
+from quiesce.participants.rollouts.credentials import recorded_body, without_credentials
+from quiesce.participants.rollouts.journal import (
+    STEP,
+    TIMER,
+    Entry,
+    Event,
+    Failure,
+    Journal,
+    Record,
+)
+from quiesce.participants.rollouts.reply import Reply, body_digest
 from quiesce.participants.testing.replay_check.verdict import (
     DIVERGES,
     GOES_ON,

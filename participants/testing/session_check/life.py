@@ -15,8 +15,8 @@ from typing import Any
 import httpx
 
 from quiesce.fsm.ports.logs import plain
-from quiesce.participants.gym.protocol.reply import Reply
 from quiesce.participants.gym.servers.resource.server import ResourceServer
+from quiesce.participants.rollouts.reply import Reply
 
 Make = Callable[[Path, str], ResourceServer]
 

@@ -15,10 +15,10 @@ import httpx
 from attrs import frozen
 
 from quiesce.participants.gym.protocol import wire
-from quiesce.participants.gym.protocol.reply import Reply
 from quiesce.participants.gym.servers.agent.calls import NO_SUBSCRIPTION, response_of
-from quiesce.participants.gym.servers.http import sse
-from quiesce.participants.gym.servers.http.sse import is_stream, subscribes
+from quiesce.participants.rollouts.model_apis import sse
+from quiesce.participants.rollouts.model_apis.sse import is_stream, subscribes
+from quiesce.participants.rollouts.reply import Reply
 from quiesce.participants.testing.differences import difference
 from quiesce.participants.testing.session_check.life import Broke, ServerProcess
 

@@ -21,11 +21,11 @@ from typing import Any, cast
 
 import httpx
 
-from quiesce.participants.gym.protocol.reply import Reply
 from quiesce.participants.gym.servers.hold.part import Keyed
 from quiesce.participants.gym.servers.http.asgi import buffered
 from quiesce.participants.gym.servers.resource.server import ResourceServer
 from quiesce.participants.replay.patches import clocks
+from quiesce.participants.rollouts.reply import Reply
 from quiesce.participants.testing.in_process import scope_of, started
 from quiesce.participants.testing.session_check.life import Broke, Make
 from quiesce.participants.testing.steady_requests import steady

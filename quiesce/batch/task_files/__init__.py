@@ -1,7 +1,6 @@
 """Stream tasks from JSONL, JSON, CSV, TSV and Parquet files."""
 
-from quiesce.batch.task_files.task_file import add_arguments, from_arguments
 from quiesce.batch.task_files.task import Task, TaskFileError
-from quiesce.batch.task_files.task_file import TaskFile
+from quiesce.batch.task_files.task_file import TaskFile, add_arguments, from_arguments
 
 __all__ = ["Task", "TaskFile", "TaskFileError", "add_arguments", "from_arguments"]

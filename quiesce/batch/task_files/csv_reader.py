@@ -2,29 +2,16 @@
 
 from __future__ import annotations
 
-
-
-
 import csv
 import re
 from collections import Counter
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from itertools import chain, islice
-from typing import Any
+from typing import Any, TextIO
 
 from attrs import frozen
 
-from quiesce.batch.task_files.task import ReadError, excerpt
-
-
-
-import csv
-import re
-from collections.abc import Collection, Iterator
-from typing import TextIO
-
 from quiesce.batch.task_files.column_types import check_columns_exist
-
 from quiesce.batch.task_files.task import ReadError, Task, excerpt
 from quiesce.batch.task_files.text import checked_lines
 

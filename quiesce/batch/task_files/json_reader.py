@@ -2,24 +2,11 @@
 
 from __future__ import annotations
 
-
-
-
 import json
 import math
 import re
-from collections import Counter
-from collections.abc import Iterator
-from typing import Any, TextIO
-
-import msgspec
-
-from quiesce.batch.task_files.task import ReadError, excerpt
-from quiesce.batch.task_files.text import check_decoded
-
-
-
 import shlex
+from collections import Counter
 from collections.abc import Iterator
 from functools import partial
 from typing import Any, TextIO
@@ -27,8 +14,8 @@ from typing import Any, TextIO
 import msgspec
 from attrs import define
 
-
 from quiesce.batch.task_files.task import ReadError, Task, excerpt
+from quiesce.batch.task_files.text import check_decoded
 
 # --------------------------------------------------------------------------------------------------
 # Parse JSON one value at a time, with line numbers.

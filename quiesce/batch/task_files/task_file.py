@@ -2,22 +2,19 @@
 
 from __future__ import annotations
 
-
-
-
+import argparse
 import gzip
 import re
 import zlib
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack
 from pathlib import Path
-from typing import TextIO
+from typing import Any, TextIO
 
 from attrs import field, frozen
 
 from quiesce.batch.task_files.column_types import COLUMN_TYPES, apply_column_types
-from quiesce.batch.task_files.csv_reader import TableOptions
-from quiesce.batch.task_files.csv_reader import read_csv
+from quiesce.batch.task_files.csv_reader import TableOptions, read_csv
 from quiesce.batch.task_files.json_reader import read_json
 from quiesce.batch.task_files.task import ReadError, Task, TaskFileError, excerpt
 from quiesce.batch.task_files.text import (
@@ -29,14 +26,6 @@ from quiesce.batch.task_files.text import (
     reject_mixed_encodings,
 )
 from quiesce.fsm.ports.importing import install_command
-
-
-
-import argparse
-from pathlib import Path
-from typing import Any
-
-from quiesce.batch.task_files.column_types import COLUMN_TYPES
 
 FORMATS = ("jsonl", "json", "csv", "tsv", "parquet")
 _EXTENSIONS = {

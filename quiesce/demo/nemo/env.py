@@ -2,26 +2,15 @@
 
 from __future__ import annotations
 
-
-
-
 import hashlib
 import json
+import sys
 from collections.abc import Callable
 from typing import Any
 
 from attrs import frozen
 
-
-
-import json
-import sys
-from typing import Any
-
-from attrs import frozen
-
 from quiesce.demo.envs import Deployment, Env, Start
-
 from quiesce.demo.options import NEMO_GYM, Options
 from quiesce.participants.gym.protocol.wire import Kind
 

@@ -8,35 +8,24 @@ start`. Ray is not started, because none of these servers uses it.
 
 from __future__ import annotations
 
-
-
-
-import json
-from collections.abc import MutableMapping
-from typing import Any
-
-from starlette.requests import Request
-from starlette.responses import Response
-
-from quiesce.demo.events import EffectLog
-from quiesce.participants.gym.protocol import wire
-from quiesce.participants.gym.servers.http import limits
-from quiesce.participants.gym.servers.http.asgi import App, body_of, buffered
-
-
-
 import argparse
 import importlib
+import json
 import os
+from collections.abc import MutableMapping
 from pathlib import Path
 from typing import Any
 
 from nemo_gym import server_utils
 from pydantic import Field
+from starlette.requests import Request
+from starlette.responses import Response
 
 from quiesce.demo.events import EffectLog
-
 from quiesce.demo.servers import TOKEN, sink_at
+from quiesce.participants.gym.protocol import wire
+from quiesce.participants.gym.servers.http import limits
+from quiesce.participants.gym.servers.http.asgi import App, body_of, buffered
 from quiesce.participants.gym.servers.nemo import checkpointed, sessions_of
 from quiesce.participants.gym.servers.nemo.inventory import RESTART_ONLY
 

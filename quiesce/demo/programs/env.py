@@ -2,42 +2,22 @@
 
 from __future__ import annotations
 
-
-
-
+import asyncio
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
+from typing import Any
 
 from attrs import evolve, frozen
 
 from quiesce.demo import audit as of_all
 from quiesce.demo.audit import Audit, Evidence, Finish
-from quiesce.demo.events import Effect
-
-
-
-from collections.abc import Mapping
-from typing import Any
-
-from quiesce.demo.audit import Audit
-from quiesce.demo.report import Story, count
-
-
-
-import asyncio
-from collections.abc import Mapping
-from typing import Any
-
-from attrs import frozen
-
-from quiesce.demo.audit import Audit, Evidence
 from quiesce.demo.envs import DemoFailed, Deployment, Env, Start
-from quiesce.demo.events import Follow
+from quiesce.demo.events import Effect, Follow
 from quiesce.demo.frozenlake_env import FrozenLake
 from quiesce.demo.options import GENERATIONS, Options
 from quiesce.demo.programs import sandboxes
 from quiesce.demo.programs.repositories import REPOSITORIES, Repository
-
+from quiesce.demo.report import Story, count
 from quiesce.participants.gym.protocol.wire import Kind
 from quiesce.sandbox import SandboxError
 

@@ -18,8 +18,8 @@ from quiesce.demo.events import EventLog
 from quiesce.demo.programs.repositories import REPOSITORIES
 from quiesce.demo.scripted import Body, Scripted, completion, generation_after
 from quiesce.demo.spec import Spec
-from quiesce.participants.gym.servers.policy.formats.reply_format import Generation, ToolCall
 from quiesce.participants.gym.servers.serve import serve
+from quiesce.participants.rollouts.model_apis.api import Generation, ToolCall
 
 DONE = "All tests pass now."
 

@@ -8,15 +8,14 @@ from typing import TYPE_CHECKING, Any
 
 from starlette.types import ASGIApp
 
-from quiesce.demo.events import EffectLog
-from quiesce.demo.events import EventLog
+from quiesce.demo.events import EffectLog, EventLog
 from quiesce.demo.programs.repositories import TESTS
 from quiesce.demo.programs.sandboxes import ENV, INSIDE, sandbox
 from quiesce.participants.gym.protocol import wire
-from quiesce.participants.gym.servers.program.program_journal import SHELL
 from quiesce.participants.gym.servers.program.runs import ProgramRun
 from quiesce.participants.gym.servers.program.server import Finished, ProgramServer
 from quiesce.participants.gym.servers.runs.rollout_states import SavedRun
+from quiesce.participants.rollouts.program_journal import SHELL
 from quiesce.participants.sandbox.port import SandboxError
 
 if TYPE_CHECKING:

@@ -10,8 +10,8 @@ from typing import Any, Literal
 
 from attrs import frozen
 
+from quiesce._query.inspection import verify
 from quiesce.demo import trainer as evidence
-from quiesce.inspection import verify
 from quiesce.participants.controller.training_rows import digest
 from quiesce.participants.data_plane.plane import CAPTURE
 from quiesce.storage.folder.reader import read_manifest

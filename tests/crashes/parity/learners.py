@@ -8,8 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from quiesce import Anchor, Restored
-from quiesce.demo.trainer import BOOTSTRAP
-from quiesce.demo.trainer import TrainPump, learn
+from quiesce.demo.trainer import BOOTSTRAP, TrainPump, learn
 from quiesce.participants.controller.controller import RlController
 from quiesce.participants.controller.steps import StepRollouts
 from quiesce.participants.controller.training_rows import digest

@@ -17,8 +17,8 @@ from starlette.responses import JSONResponse
 from starlette.routing import Route
 
 from quiesce import Anchor
-from quiesce.demo.trainer import BOOTSTRAP
 from quiesce.demo.scripted import Scripted, completion, generation_after
+from quiesce.demo.trainer import BOOTSTRAP
 from quiesce.participants.controller.dispatch import ChangeNotifier
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.protocol.placement import service_of

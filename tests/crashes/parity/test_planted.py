@@ -8,9 +8,9 @@ from typing import Any
 import pytest
 
 from quiesce.participants.controller.controller import RlController
-from quiesce.participants.controller.restoring import GymPart
 from quiesce.participants.controller.ledger import Ledger
 from quiesce.participants.controller.loader import ListLoader
+from quiesce.participants.controller.restoring import GymPart
 from quiesce.participants.data_plane.participant import DataPlanePart
 from quiesce.participants.data_plane.plane import TRAIN
 from tests.crashes.parity.learners import PLANS

@@ -24,13 +24,11 @@ from starlette.routing import Route
 
 from quiesce import Config, Engine, FolderStore, Participant, Saved
 from quiesce.controller import DataPlanePart, MemoryDataPlane
-from quiesce.demo.trainer import BOOTSTRAP, Anchors
 from quiesce.demo.events import EventLog, Follow
 from quiesce.demo.frozenlake_env import KINDS
-from quiesce.demo.trainer import TrainPump
 from quiesce.demo.scripted import completion
 from quiesce.demo.spec import write_whole
-from quiesce.demo.trainer import log_to_stderr
+from quiesce.demo.trainer import BOOTSTRAP, Anchors, TrainPump, log_to_stderr
 from quiesce.gym import (
     AgentServer,
     Gym,
@@ -51,7 +49,7 @@ from quiesce.participants.data_plane.barrier import AsyncBarrier
 from quiesce.participants.data_plane.plane import CAPTURE, TRAIN
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.protocol.placement import service_of
-from quiesce.participants.gym.servers.policy.formats.reply_format import Generation
+from quiesce.participants.rollouts.model_apis.api import Generation
 from tests.gym_world import Counter
 from tests.http_faults.job import ask
 from tests.kills.places import Places

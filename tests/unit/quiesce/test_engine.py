@@ -30,11 +30,11 @@ from quiesce import (
     TooManyFailures,
     Unresolved,
 )
-from quiesce.failures import Failures
+from quiesce._engine.failures import Failures
+from quiesce._monitoring.watch import described
 from quiesce.participants.testing.memory import Fault, MemoryParticipant
 from quiesce.participants.testing.virtual_time import run
 from quiesce.storage.format.manifest import decode
-from quiesce.watch import described
 
 EVERY_S = 10.0
 CONFIG = Config(snapshot_attempt_interval_s=EVERY_S, lease_s=30, renew_every_s=5)

@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from quiesce import Config, Engine, Estimate, Fault, FolderStore, MemoryParticipant, MemoryStore
-from quiesce.estimate import RECENT
-from quiesce.history import HISTORY
+from quiesce._engine.estimate import RECENT
+from quiesce._monitoring.history import HISTORY
 from quiesce.participants.testing.virtual_time import run
 
 

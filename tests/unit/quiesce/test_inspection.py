@@ -8,13 +8,13 @@ from pathlib import Path
 
 import pytest
 
-from quiesce import Config, Engine, FolderStore, MemoryParticipant, Restored, inspection
+from quiesce import Config, Engine, FolderStore, MemoryParticipant, Restored
+from quiesce._query import inspection
+from quiesce._query.inspection import references, rehearse
 from quiesce.cli import main as cli
 from quiesce.fsm.ports.outcome import SnapshotRejected
-from quiesce.inspection import references
 from quiesce.participants.controller.participant import Controller
 from quiesce.participants.gym.participant import Gym
-from quiesce.rehearsal import rehearse
 from quiesce.storage.folder.reader import opened, read_manifest
 from quiesce.storage.format.names import MANIFEST
 from tests.crashes.forging import rewrite

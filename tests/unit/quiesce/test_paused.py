@@ -20,7 +20,7 @@ from quiesce import (
     Saved,
     SkipReason,
 )
-from quiesce.cli.status import status_lines
+from quiesce._monitoring.status import status_lines
 from quiesce.metrics import Metrics
 
 

@@ -16,7 +16,8 @@ from typing import Any
 
 import pytest
 
-from quiesce import Aborted, Attempt, Config, Engine, MemoryStore, Saved, Skipped, history, watch
+from quiesce import Aborted, Attempt, Config, Engine, MemoryStore, Saved, Skipped
+from quiesce._monitoring import history, watch
 from quiesce.cli import main as cli
 from quiesce.fsm.tables.save import SAVE
 from quiesce.participants.testing.memory import Fault, MemoryParticipant

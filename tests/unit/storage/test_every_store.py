@@ -20,7 +20,6 @@ from quiesce.storage.bucket.store import BucketStore
 from quiesce.storage.folder.store import FolderStore
 from quiesce.storage.memory.store import MemoryDisk, MemoryStore
 from quiesce.storage.parts import part as parts
-from quiesce.storage.parts import part as parts
 from tests import s3
 from tests.folders import FORMATS, TOPOLOGY, body, folders, newest, save, sealed
 

@@ -6,37 +6,10 @@ affect it. The loop receives each outcome through its scheduler.
 
 from __future__ import annotations
 
-
-
-
-from collections.abc import AsyncIterator
-
-import httpx
-
-from quiesce.participants.gym.protocol.reply import Reply
-from quiesce.participants.gym.servers.http import sse
-from quiesce.participants.gym.servers.http.asgi import encoded
-from quiesce.participants.gym.servers.http.sse import is_stream
-from quiesce.participants.replay.event_loop import in_good_time
-
-
-
-import asyncio
-from collections.abc import Awaitable, Callable, Iterable
-
-import httpx
-
-from quiesce.participants.gym.servers.agent.runs import LoopRun
-from quiesce.participants.gym.servers.hold.gate import Gate
-from quiesce.participants.gym.servers.runs.calls import Outcome
-from quiesce.participants.replay.journal import Failure
-
-
-
 import asyncio
 import contextlib
 from collections import defaultdict
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
 from contextvars import Context
 from functools import partial
 
@@ -46,8 +19,6 @@ from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import Refused
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.protocol.ends import RETRY_PAUSES_S
-from quiesce.participants.gym.protocol.reply import UNCOMPRESSED, Reply
-from quiesce.participants.gym.servers.agent.branching import Branch
 from quiesce.participants.gym.servers.agent.rebuilding import (
     AnsweredOtherwise,
     CannotAlign,
@@ -55,10 +26,9 @@ from quiesce.participants.gym.servers.agent.rebuilding import (
     revision_of,
 )
 from quiesce.participants.gym.servers.agent.runs import ALIGNING, LoopRun
-
-
+from quiesce.participants.gym.servers.hold.gate import Gate
 from quiesce.participants.gym.servers.hold.state import GateView
-from quiesce.participants.gym.servers.http.sse import subscribes
+from quiesce.participants.gym.servers.http.asgi import encoded
 from quiesce.participants.gym.servers.runs.calls import (
     DELAYED,
     UNSENDABLE,
@@ -68,7 +38,12 @@ from quiesce.participants.gym.servers.runs.calls import (
 )
 from quiesce.participants.gym.servers.runs.rollout_states import RESOURCE, RETRY, STATELESS, STEP
 from quiesce.participants.gym.servers.runs.service_router import ServiceRouter
-from quiesce.participants.replay.journal import Entry, Failure
+from quiesce.participants.replay.event_loop import in_good_time
+from quiesce.participants.rollouts.journal import Entry, Failure
+from quiesce.participants.rollouts.model_apis import sse
+from quiesce.participants.rollouts.model_apis.sse import is_stream, subscribes
+from quiesce.participants.rollouts.reply import UNCOMPRESSED, Reply
+from quiesce.participants.rollouts.resume import Branch
 
 log = logger("quiesce.gym.agent")
 
@@ -273,7 +248,7 @@ class OutgoingCalls(Calls):
                 url = self._neighbours.url_for(server, run.rollout_id, b"/")
                 await self._rebuilding.align(server, url)
         except CannotAlign as problem:
-            run.cancel(branch.code, str(problem))
+            run.cancel(run.divergence_code, str(problem))
         except Refused as refusal:
             run.cancel(refusal.code, refusal.detail)
         except Exception as error:

@@ -11,9 +11,9 @@ import httpx
 from quiesce.fsm.ports.outcome import Refused
 from quiesce.fsm.ports.secrets import redacted_url
 from quiesce.participants.gym.protocol import wire
-from quiesce.participants.gym.protocol.loose_json import json_of, mapping
 from quiesce.participants.gym.servers.http import asgi
 from quiesce.participants.gym.servers.http.asgi import message_of
+from quiesce.participants.rollouts.json_values import json_of, mapping
 
 
 def may_be_control(url: httpx.URL) -> bool:

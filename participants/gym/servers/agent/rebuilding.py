@@ -12,7 +12,6 @@ import httpx
 
 from quiesce.fsm.ports.outcome import Refused
 from quiesce.participants.gym.protocol import branching, recovery, wire
-from quiesce.participants.gym.protocol.reply import Reply, whole_number
 from quiesce.participants.gym.servers.agent.runs import ALIGNING, LoopRun
 from quiesce.participants.gym.servers.runs.calls import (
     Outcome,
@@ -21,7 +20,8 @@ from quiesce.participants.gym.servers.runs.calls import (
     detail_of,
     request_id,
 )
-from quiesce.participants.replay.journal import Entry, Failure
+from quiesce.participants.rollouts.journal import Entry, Failure
+from quiesce.participants.rollouts.reply import Reply, whole_number
 
 # Sends a call with extra headers, which override its own, and retries until its outcome is known.
 Send = Callable[[Entry, httpx.Request, Mapping[str, str]], Awaitable[Outcome]]

@@ -10,8 +10,7 @@ import httpx
 
 from quiesce.fsm.ports.outcome import Refused
 from quiesce.fsm.tables.run import CANCEL, FINISH
-from quiesce.participants.gym.protocol import wire
-from quiesce.participants.gym.servers.agent.branching import NO_BRANCH, Branch
+from quiesce.participants.gym.protocol import branching, wire
 from quiesce.participants.gym.servers.hold.state import GateView
 from quiesce.participants.gym.servers.runs.rollout_states import (
     GATE,
@@ -23,8 +22,9 @@ from quiesce.participants.gym.servers.runs.rollout_states import (
 )
 from quiesce.participants.gym.servers.runs.write_ahead import WriteAhead
 from quiesce.participants.replay.event_loop import parking
-from quiesce.participants.replay.journal import Entry, Journal, Record
 from quiesce.participants.replay.scheduler import Scheduler
+from quiesce.participants.rollouts.journal import Entry, Journal, Record
+from quiesce.participants.rollouts.resume import NO_BRANCH, Branch
 
 ALIGNING = -1  # a pseudo call number, in flight until a branch's sessions match its journal
 PARKED_AT = (GATE, STATELESS)
@@ -81,11 +81,18 @@ class LoopRun(Run):
         self.scheduler.end(FINISH)
         self.scheduler.release()
 
+    @property
+    def divergence_code(self) -> str:
+        """The error code with which the run ends if it diverges or cannot align its sessions."""
+        return (
+            branching.NOT_FORKABLE if (self.branch or NO_BRANCH).is_fork else wire.REPLAY_MISMATCH
+        )
+
     def diverge(self, detail: str) -> Refused:
         """Cancel the run for a replay mismatch, after `go_back` may have started another."""
         if self.go_back is not None and not self.over:
             self.go_back(self, detail)
-        return self.cancel((self.branch or NO_BRANCH).code, detail)
+        return self.cancel(self.divergence_code, detail)
 
     def _stop(self) -> None:
         """End the scheduler and cancel the loop's task."""

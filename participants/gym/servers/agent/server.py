@@ -17,11 +17,9 @@ from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import Refused
 from quiesce.fsm.ports.parsing import check_choice
 from quiesce.participants.gym.protocol import branching, weights, wire
-from quiesce.participants.gym.protocol.loose_json import mapping
 from quiesce.participants.gym.servers.agent import control_messages
-from quiesce.participants.gym.servers.agent.branching import NO_BRANCH, Branch
-from quiesce.participants.gym.servers.agent.runs import PARKED_AT, LoopRun
 from quiesce.participants.gym.servers.agent.calls import stand_still
+from quiesce.participants.gym.servers.agent.runs import PARKED_AT, LoopRun
 from quiesce.participants.gym.servers.agent.transport import JournalTransport
 from quiesce.participants.gym.servers.hold.part import Export, Read
 from quiesce.participants.gym.servers.hold.routes import Route
@@ -43,10 +41,11 @@ from quiesce.participants.gym.servers.runs.server import NO_RUN_TOKEN, Mode, Run
 from quiesce.participants.gym.servers.runs.service_router import ServiceRouter
 from quiesce.participants.gym.servers.runs.write_ahead import WriteAhead
 from quiesce.participants.replay.context import GUARD
-from quiesce.participants.replay.journal import Journal, Record
 from quiesce.participants.replay.patches import clocks, http_clients, sockets, thread_pools
-from quiesce.participants.replay.records import journal_of
-from quiesce.participants.replay.journal import cut
+from quiesce.participants.rollouts.journal import Journal, Record, cut
+from quiesce.participants.rollouts.json_values import mapping
+from quiesce.participants.rollouts.records import journal_of
+from quiesce.participants.rollouts.resume import NO_BRANCH, Branch
 
 log = logger("quiesce.gym.agent")
 

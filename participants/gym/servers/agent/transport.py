@@ -7,51 +7,27 @@ routed here too.
 
 from __future__ import annotations
 
-
-
-
+import asyncio
 import functools
 import hashlib
-
-import httpx
-
-from quiesce.participants.gym.protocol.reply import Reply
-from quiesce.participants.gym.servers.agent.runs import LoopRun
-from quiesce.participants.gym.servers.runs.service_router import ServiceRouter
-from quiesce.participants.replay.journal import Address, Entry
-
-
+from collections.abc import Awaitable, Callable
 
 import httpx
 from attrs import evolve
 
-from quiesce.participants.gym.protocol.reply import Reply
-
-
-
-import asyncio
-import functools
-from collections.abc import Awaitable, Callable
-
-import httpx
-
 from quiesce.fsm.ports.outcome import Refused
-from quiesce.participants.gym.protocol.credentials import recorded_body
-from quiesce.participants.gym.protocol.reply import Reply
 from quiesce.participants.gym.servers.agent import control_messages
-
-from quiesce.participants.gym.servers.agent.calls import OutgoingCalls
-
+from quiesce.participants.gym.servers.agent.calls import OutgoingCalls, response_of
 from quiesce.participants.gym.servers.agent.runs import LoopRun, error_of
-from quiesce.participants.gym.servers.agent.calls import response_of
 from quiesce.participants.gym.servers.hold.state import GateView
 from quiesce.participants.gym.servers.runs.service_router import ServiceRouter
 from quiesce.participants.replay.context import CURRENT, JOB
 from quiesce.participants.replay.digests import BodyDigests
-from quiesce.participants.replay.deltas import without_excerpts
-from quiesce.participants.replay.journal import STEP, Entry, Failure, ReplayMismatch
 from quiesce.participants.replay.steps import outside
-from quiesce.participants.replay.deltas import Patch, Patcher
+from quiesce.participants.rollouts.credentials import recorded_body
+from quiesce.participants.rollouts.deltas import Patch, Patcher, without_excerpts
+from quiesce.participants.rollouts.journal import STEP, Address, Entry, Failure, ReplayMismatch
+from quiesce.participants.rollouts.reply import Reply
 
 # --------------------------------------------------------------------------------------------------
 # Redirects calls from a server's former addresses to its current one (W38).

@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-
-
-
 import errno
 import json
 import os
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from functools import partial
+from itertools import chain
 from pathlib import Path
 from typing import Any, Protocol, TypeVar
 
@@ -25,16 +24,6 @@ from quiesce.participants.gym.servers.hold.chunked_records import key_of
 from quiesce.storage.disk import durable
 from quiesce.storage.folder.root import incarnation_name, read_identity
 from quiesce.storage.parts.part import SavedFolder
-
-
-
-from abc import ABC, abstractmethod
-from collections.abc import Collection, Iterator
-from itertools import chain
-from typing import Any
-
-from quiesce.participants.gym.protocol import wire
-from quiesce.participants.gym.protocol.deltas import TrackedDict
 
 T = TypeVar("T")
 

@@ -21,7 +21,7 @@ from quiesce.participants.gym.protocol.offload import offload_if_long
 from quiesce.participants.gym.servers.hold.gate import Gate
 from quiesce.participants.gym.servers.hold.part import own_line
 from quiesce.participants.gym.servers.http import limits
-from quiesce.participants.gym.servers.http.admission import Admission
+from quiesce.participants.gym.servers.http.admission import Admission, SameOrigin
 from quiesce.participants.gym.servers.http.asgi import (
     App,
     answered,
@@ -30,7 +30,6 @@ from quiesce.participants.gym.servers.http.asgi import (
     message_from,
     not_found,
 )
-from quiesce.participants.gym.servers.http.admission import SameOrigin
 
 # These messages list rollouts, so they get a higher size limit.
 _NAME_ROLLOUTS = frozenset({"precopy", "commit", "restore", "discard"})

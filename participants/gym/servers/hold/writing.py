@@ -19,8 +19,7 @@ from quiesce.fsm.ports.outcome import BadValue, Refused
 from quiesce.fsm.ports.store import FileEntry, RestoredRecords
 from quiesce.fsm.running import gc_control
 from quiesce.participants.gym.protocol import wire
-from quiesce.participants.gym.protocol.deltas import DeltaSender, with_lists
-from quiesce.participants.gym.protocol.deltas import Changes
+from quiesce.participants.gym.protocol.deltas import Changes, DeltaSender, with_lists
 from quiesce.participants.gym.servers.hold.chunked_records import rollout_of
 from quiesce.participants.gym.servers.hold.part import (
     Export,

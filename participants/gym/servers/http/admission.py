@@ -5,28 +5,24 @@ All checks happen before any of the body is read.
 
 from __future__ import annotations
 
-
-
-
-import hmac
-
-from starlette.requests import Request
-
-from quiesce.fsm.ports.outcome import Refused
-from quiesce.participants.gym.protocol import wire
-from quiesce.participants.gym.protocol.credentials import bearer
-from quiesce.participants.gym.servers.http.asgi import host_of, is_loopback
-
-
-
 import functools
+import hmac
 import socket
 from collections.abc import Iterable
 from typing import Any
 
+from starlette.requests import Request
+
 from quiesce.fsm.ports.outcome import Refused
+from quiesce.fsm.ports.secrets import bearer
 from quiesce.participants.gym.protocol import wire
-from quiesce.participants.gym.servers.http.asgi import App, address_of, error_answer, host_of
+from quiesce.participants.gym.servers.http.asgi import (
+    App,
+    address_of,
+    error_answer,
+    host_of,
+    is_loopback,
+)
 
 # --------------------------------------------------------------------------------------------------
 # Authenticates requests to the control routes and to POST /run (SECURITY.md).

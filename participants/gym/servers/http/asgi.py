@@ -2,52 +2,32 @@
 
 from __future__ import annotations
 
-
-
-
 import asyncio
+import functools
 import ipaddress
 import json
 import logging
+import posixpath
 import re
 import traceback
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from pathlib import Path
 from typing import Any, TypeVar
+from urllib.parse import unquote
 
+import httpx
+from attrs import frozen
 from starlette.requests import Request
 from starlette.responses import Response
 
 from quiesce.fsm.ports import strict
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import Refused
-from quiesce.participants.gym.protocol import wire
-from quiesce.participants.gym.protocol.offload import offload_if_long
-from quiesce.participants.gym.protocol.reply import Reply
-from quiesce.participants.gym.servers.http import limits
-from quiesce.storage.format.jsontext import strict_loads
-
-
-
-from collections.abc import Mapping
-
-from attrs import frozen
-
-from quiesce.fsm.ports.outcome import Refused
 from quiesce.participants.gym.protocol import recovery, wire
-from quiesce.participants.gym.protocol.reply import call_number, whole_number
-
-
-
-import functools
-import posixpath
-import re
-from urllib.parse import unquote
-
-import httpx
-
-from quiesce.fsm.ports.outcome import Refused
-from quiesce.participants.gym.protocol import wire
+from quiesce.participants.gym.protocol.offload import offload_if_long
+from quiesce.participants.gym.servers.http import limits
+from quiesce.participants.rollouts.reply import Reply, call_number, whole_number
+from quiesce.storage.format.jsontext import strict_loads
 
 log = logger("quiesce.gym")
 T = TypeVar("T")

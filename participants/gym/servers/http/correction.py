@@ -10,7 +10,7 @@ import json
 
 import msgspec
 
-from quiesce.participants.gym.protocol.reply import Reply
+from quiesce.participants.rollouts.reply import Reply
 
 HEADER = "x-quiesce-correction"  # marks a request whose sender accepts corrections
 _MARK = f"\n\n: {HEADER} ".encode()

@@ -14,8 +14,8 @@ from pathlib import Path
 from typing import Any
 
 from quiesce.fsm.ports.logs import plain
-from quiesce.participants.gym.servers.http.asgi import LOOPBACK, is_loopback
 from quiesce.participants.gym.servers.http.admission import SameOrigin
+from quiesce.participants.gym.servers.http.asgi import LOOPBACK, is_loopback
 
 UNIX = "unix:"
 BACKLOG = 2048

@@ -5,21 +5,14 @@ The cache is never saved in a snapshot.
 
 from __future__ import annotations
 
-
-
-
 import re
-from collections.abc import Iterator
-
-
-
 import zlib
 from collections import Counter, OrderedDict, defaultdict
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from itertools import chain
 
-from quiesce.participants.gym.protocol.reply import Reply
 from quiesce.participants.gym.servers.http import limits
+from quiesce.participants.rollouts.reply import Reply
 
 # --------------------------------------------------------------------------------------------------
 # Finds long arrays of token ids in JSON text without reading all of it.

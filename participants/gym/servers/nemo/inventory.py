@@ -2,27 +2,13 @@
 
 from __future__ import annotations
 
-
-
-
 import contextlib
 import sys
 from collections import deque
-from collections.abc import Container, Iterator
-from itertools import chain
+from collections.abc import Container, Iterable, Iterator, MutableMapping, MutableSet, Sized
+from itertools import chain, islice
 from types import CodeType, FunctionType, ModuleType, SimpleNamespace
-from typing import Any, NamedTuple
-
-
-
-from typing import Any, Literal
-
-
-
-import contextlib
-from collections.abc import Iterable, Iterator, MutableMapping, MutableSet, Sized
-from itertools import islice
-from typing import Any
+from typing import Any, Literal, NamedTuple
 
 from quiesce.fsm.ports.logs import logger
 

@@ -2,21 +2,12 @@
 
 from __future__ import annotations
 
-
-
-
-import contextlib
-import pickle
-from typing import Any
-
-
-
 import base64
+import contextlib
 import io
 import pickle
 from types import MethodType
 from typing import Any
-
 
 from quiesce.participants.gym.servers.nemo.inventory import attributes, items
 
@@ -49,7 +40,7 @@ MOVED = {
     "participants.gym.servers.steps": "participants.replay.steps",
     "participants.gym.wire": "participants.gym.protocol.wire",
     "participants.loop_check.check": "participants.testing.loop_check.check",
-    "participants.loop_check.replies": "participants.gym.servers.policy.formats.reply_format",
+    "participants.loop_check.replies": "participants.rollouts.model_apis.reply_format",
     "participants.loop_check.report": "participants.testing.loop_check.report",
     "participants.memory": "participants.testing.memory",
     "participants.memory_data_plane": "participants.data_plane.memory",

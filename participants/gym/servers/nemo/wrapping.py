@@ -2,42 +2,33 @@
 
 from __future__ import annotations
 
-
-
-
-import re
-from collections.abc import Iterator, Mapping
-from typing import Any
-
-
-
-from pathlib import Path
-
-from attrs import field, frozen
-
-from quiesce.fsm.ports.secrets import RUN_TOKEN, TOKEN, environment, redacted_url
-from quiesce.participants.gym.client.urls import base_url
-from quiesce.participants.gym.protocol.credentials import bearer
-
-
-
 import functools
-from collections.abc import Awaitable, Callable, Iterable
+import re
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
+from pathlib import Path
 from typing import Any, ParamSpec, TypeVar, get_args
 
 import httpx
+from attrs import field, frozen
 
 from quiesce.fsm.ports.logs import logger
-from quiesce.fsm.ports.secrets import hidden_from_children
+from quiesce.fsm.ports.secrets import (
+    RUN_TOKEN,
+    TOKEN,
+    bearer,
+    environment,
+    hidden_from_children,
+    redacted_url,
+)
 from quiesce.participants.data_plane.plane import CaptureSink
+from quiesce.participants.gym.client.urls import base_url
 from quiesce.participants.gym.servers.agent.server import AgentServer
-from quiesce.participants.gym.servers.http.asgi import App, is_loopback
 from quiesce.participants.gym.servers.http.admission import SameOrigin
-
-from quiesce.participants.gym.servers.nemo.inventory import Inventory
+from quiesce.participants.gym.servers.http.asgi import App, is_loopback
 from quiesce.participants.gym.servers.nemo.inventory import (
     DICTIONARIES,
     RESTART_ONLY,
+    Inventory,
     Sessions,
     sessions_of,
 )
@@ -47,7 +38,6 @@ from quiesce.participants.gym.servers.nemo.sessions import (
     expecting_no_state,
     report_sessions,
 )
-
 from quiesce.participants.gym.servers.policy.server import PolicyServer
 from quiesce.participants.gym.servers.policy.sink import HttpSink
 from quiesce.participants.gym.servers.resource.server import ResourceServer

@@ -6,31 +6,17 @@ data plane accepts: numbers, strings, and lists of integers or finite floats.
 
 from __future__ import annotations
 
-
-
-
-from collections.abc import Iterator, Sequence
-from itertools import groupby
-from typing import Any
-
-from attrs import frozen
-
-from quiesce.participants.gym.protocol.reply import whole_number
-from quiesce.participants.gym.protocol.weights import UNKNOWN_VERSION
-from quiesce.participants.gym.servers.policy.formats.reply_format import Output
-
-
-
 import asyncio
 import contextlib
 import json
 import math
 from array import array
 from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import groupby
 from typing import Any
 
-from attrs import evolve
+from attrs import evolve, frozen
 
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import Refused
@@ -39,16 +25,16 @@ from quiesce.participants.data_plane.plane import CaptureSink
 from quiesce.participants.data_plane.tokens import TOKEN_TYPE
 from quiesce.participants.error_log import ThrottledLog
 from quiesce.participants.gym.protocol import wire
-from quiesce.participants.gym.protocol.loose_json import json_of
 from quiesce.participants.gym.protocol.offload import offload_if
 from quiesce.participants.gym.protocol.weights import UNKNOWN_VERSION
 from quiesce.participants.gym.servers.policy import loop_request
-from quiesce.participants.gym.servers.policy.request_rewrite import beside
-from quiesce.participants.gym.servers.policy.formats import gaps
-from quiesce.participants.gym.servers.policy.formats.reply_format import Output
-
 from quiesce.participants.gym.servers.policy.loop_request import LoopRequest
+from quiesce.participants.gym.servers.policy.request_rewrite import beside
 from quiesce.participants.gym.servers.policy.response_parser import ModelReply
+from quiesce.participants.rollouts.json_values import json_of
+from quiesce.participants.rollouts.model_apis import gaps
+from quiesce.participants.rollouts.model_apis.api import Output
+from quiesce.participants.rollouts.reply import whole_number
 
 log = logger("quiesce.gym.policy")
 

@@ -2,28 +2,18 @@
 
 from __future__ import annotations
 
-
-
-
-from array import array
-
-from quiesce.participants.data_plane.packed import GENERATED, PROMPT, PackedRow, SharedPrefix
-from quiesce.participants.data_plane.tokens import TOKEN_BYTES, TOKEN_TYPE, shared_bytes
-from quiesce.participants.gym.servers.policy.prompt_ids import PromptParser
-
-
-
 import asyncio
 import itertools
+from array import array
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
 from attrs import define, evolve, field, frozen
 
 from quiesce.fsm.ports import strict
+from quiesce.participants.data_plane.packed import GENERATED, PROMPT, PackedRow, SharedPrefix
+from quiesce.participants.data_plane.tokens import TOKEN_BYTES, TOKEN_TYPE, shared_bytes
 from quiesce.participants.gym.protocol import wire
-from quiesce.participants.replay.deltas import GrowingList
-from quiesce.participants.gym.protocol.reply import Reply, call_id, call_number
 from quiesce.participants.gym.protocol.deltas import TrackedDict
 from quiesce.participants.gym.servers.hold.chunked_records import (
     GrowingRecords,
@@ -32,10 +22,11 @@ from quiesce.participants.gym.servers.hold.chunked_records import (
     part_key,
     put_together,
 )
-from quiesce.participants.gym.servers.hold.part import ExportCache
-from quiesce.participants.gym.servers.hold.part import Export, Keyed, Read, own_line
-
+from quiesce.participants.gym.servers.hold.part import Export, ExportCache, Keyed, Read, own_line
+from quiesce.participants.gym.servers.policy.prompt_ids import PromptParser
 from quiesce.participants.gym.servers.policy.reply_stream import ReplyStream
+from quiesce.participants.rollouts.deltas import GrowingList
+from quiesce.participants.rollouts.reply import Reply, call_id, call_number
 
 # --------------------------------------------------------------------------------------------------
 # What a policy server remembers of a rollout's prompts, so that it handles only new tokens.

@@ -2,32 +2,20 @@
 
 from __future__ import annotations
 
-
-
-
 import hashlib
 import json
 from array import array
-from collections.abc import Iterable, Mapping, Sequence
-from typing import Any
-
-from quiesce.participants.gym.protocol.loose_json import mapping
-
-
-
-import json
-from collections.abc import Container, Mapping, Sequence
+from collections.abc import Container, Iterable, Mapping, Sequence
 from itertools import repeat
 from typing import Any
 
 from attrs import frozen
 
-from quiesce.participants.gym.protocol.loose_json import mapping
-
-from quiesce.participants.gym.servers.policy.formats import format_of
-from quiesce.participants.gym.servers.policy.formats.fields import TEXTS, first_ids, text_length
-from quiesce.participants.gym.servers.policy.formats.reply_format import ReplyFormat
 from quiesce.participants.gym.servers.policy.prompt_ids import IN_REQUEST, PromptParser
+from quiesce.participants.rollouts.json_values import mapping
+from quiesce.participants.rollouts.model_apis import api_of
+from quiesce.participants.rollouts.model_apis.api import ModelApi
+from quiesce.participants.rollouts.model_apis.fields import TEXTS, first_ids, text_length
 
 # --------------------------------------------------------------------------------------------------
 # Extracts what a trainer's forward pass needs besides token ids: images and `keep_fields`.
@@ -137,7 +125,7 @@ class LoopRequest:
     """
 
     body: bytes
-    format: ReplyFormat
+    format: ModelApi
     parser: PromptParser
     options: Mapping[str, Any] | None
     prompt_ids: Sequence[int] | None
@@ -172,7 +160,7 @@ def read_request(
     if overrides and isinstance(data, dict):
         data |= overrides
         body = parser.dumps(data).encode()
-    fields, known = mapping(data), format_of(path, data)
+    fields, known = mapping(data), api_of(path, data)
     chars, images = _measured(fields, known.prompt)
     large = {name: bool(fields[name]) for name in (known.prompt, "tools") if name in fields}
     return LoopRequest(
@@ -191,9 +179,7 @@ def _measured(fields: Mapping[str, Any], prompt_field: str) -> tuple[int, list[A
     prompt = fields.get(prompt_field)
     if (texts := _plain_texts(prompt)) is None:
         return text_length(prompt), images_in(fields, prompt_field)
-    return sum(map(len, texts)), images_in(
-        {**fields, prompt_field: None}, prompt_field
-    )
+    return sum(map(len, texts)), images_in({**fields, prompt_field: None}, prompt_field)
 
 
 def _plain_texts(messages: Any) -> list[str] | None:

@@ -15,8 +15,8 @@ from quiesce.fsm.ports.secrets import redacted_url
 from quiesce.participants.gym.client.connections import NEW_CONNECTION
 from quiesce.participants.gym.client.urls import base_url
 from quiesce.participants.gym.protocol import wire
-from quiesce.participants.gym.protocol.loose_json import json_of, mapping, mappings
 from quiesce.participants.gym.protocol.weights import CACHE_NOT_RESET, CANNOT_FREEZE
+from quiesce.participants.rollouts.json_values import json_of, mapping, mappings
 
 ANSWER_TIMEOUT_S = 60.0  # a model server first finishes its step, and may clear its cache
 LOOKUP_TIMEOUT_S = 5.0

@@ -17,9 +17,9 @@ from typing import Annotated, Any, NamedTuple
 import msgspec
 
 from quiesce.participants.data_plane.tokens import TOKEN_TYPE, shared_bytes
-from quiesce.participants.gym.protocol.loose_json import json_of
 from quiesce.participants.gym.servers.http.reply_cache import id_array_spans
-from quiesce.participants.gym.servers.policy.formats.fields import MAX_ID
+from quiesce.participants.rollouts.json_values import json_of
+from quiesce.participants.rollouts.model_apis.fields import MAX_ID
 
 MAX_PROMPTS = 3  # cached prompts per rollout, so that it can interleave conversations
 _KEY = re.compile(rb'"(\w+)"\s*:\s*\Z')

@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator
 
-from quiesce.participants.gym.protocol.reply import Reply
 from quiesce.participants.gym.servers.http import correction
+from quiesce.participants.rollouts.reply import Reply
 
 
 class ReplyStream:

@@ -10,9 +10,9 @@ from typing import Any, TypeVar
 from attrs import frozen
 
 from quiesce.fsm.ports.logs import logger
-from quiesce.participants.gym.servers.policy.formats.reply_format import ReplyFormat
 from quiesce.participants.gym.servers.policy.loop_request import LoopRequest
 from quiesce.participants.gym.servers.policy.prompt_ids import PromptParser
+from quiesce.participants.rollouts.model_apis.api import ModelApi
 
 log = logger("quiesce.gym.policy")
 
@@ -62,7 +62,7 @@ class ModelRequest:
     """
 
     body: bytes
-    format: ReplyFormat
+    format: ModelApi
     parser: PromptParser
     extra: frozenset[str] = frozenset()
     added: frozenset[str] = frozenset()

@@ -13,16 +13,15 @@ from attrs import evolve, frozen
 
 from quiesce.fsm.ports.outcome import Refused
 from quiesce.participants.gym.protocol import wire
-from quiesce.participants.gym.protocol.loose_json import json_of, mapping
 from quiesce.participants.gym.protocol.ends import caused_by_request
 from quiesce.participants.gym.protocol.offload import LONG_BYTES, offload_if
-from quiesce.participants.gym.protocol.reply import Reply
-from quiesce.participants.gym.servers.http import sse
-from quiesce.participants.gym.servers.policy.request_rewrite import ModelRequest, beside, decodable
-from quiesce.participants.gym.servers.policy.formats import UNKNOWN
-from quiesce.participants.gym.servers.policy.formats.reply_format import ABORT, ERROR, ReplyFormat
 from quiesce.participants.gym.servers.policy.prompt_ids import IN_REPLY, Shortened
 from quiesce.participants.gym.servers.policy.reply_stream import ReplyStream
+from quiesce.participants.gym.servers.policy.request_rewrite import ModelRequest, beside, decodable
+from quiesce.participants.rollouts.json_values import json_of, mapping
+from quiesce.participants.rollouts.model_apis import UNKNOWN, sse
+from quiesce.participants.rollouts.model_apis.api import ABORT, ERROR, ModelApi
+from quiesce.participants.rollouts.reply import Reply
 
 ABORTED = "the model server aborted the generation"
 LINGER_S = 2.0  # how long to wait for a stream to close after its last event
@@ -42,7 +41,7 @@ class ModelReply:
     """
 
     reply: Reply
-    format: ReplyFormat
+    format: ModelApi
     data: Any = None
     error: str | None = None
     unfinished: bool = False
@@ -126,12 +125,12 @@ async def read(
     return answer
 
 
-def is_aborted(known: ReplyFormat, body: bytes) -> bool:
+def is_aborted(known: ModelApi, body: bytes) -> bool:
     """Return whether a reply body in the format `known` reports an aborted generation."""
     return ABORT in known.finish_reasons(json_of(decodable(body)))
 
 
-async def unless_aborted(known: ReplyFormat, pieces: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
+async def unless_aborted(known: ModelApi, pieces: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
     """Pass a stream on, but end it with an error if its generation was aborted."""
     cutter, said = sse.EventSplitter(), list[Any]()
     async for piece in pieces:
@@ -145,7 +144,7 @@ async def unless_aborted(known: ReplyFormat, pieces: AsyncIterator[bytes]) -> As
     yield cutter.rest()
 
 
-def _was_aborted(known: ReplyFormat, events: Sequence[Any]) -> bool:
+def _was_aborted(known: ModelApi, events: Sequence[Any]) -> bool:
     """Return whether these events in the format `known` report an aborted generation."""
     return ABORT in known.finish_reasons(beside(partial(known.fold, events)))
 

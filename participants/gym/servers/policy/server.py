@@ -20,11 +20,8 @@ from quiesce.fsm.ports.outcome import Refused
 from quiesce.fsm.ports.parsing import check_choice
 from quiesce.participants.data_plane.plane import CaptureSink
 from quiesce.participants.gym.protocol import recovery, weights, wire
-from quiesce.participants.gym.protocol.deltas import DeltaReceiver
-from quiesce.participants.gym.protocol.loose_json import mapping
+from quiesce.participants.gym.protocol.deltas import DeltaReceiver, TrackedDict
 from quiesce.participants.gym.protocol.offload import offload_if
-from quiesce.participants.gym.protocol.reply import Reply, body_digest, call_id, headers_of
-from quiesce.participants.gym.protocol.deltas import TrackedDict
 from quiesce.participants.gym.servers.hold.gate import Gate
 from quiesce.participants.gym.servers.hold.part import Export, Part, Read
 from quiesce.participants.gym.servers.hold.recovery_cache import RecoveryCache
@@ -32,20 +29,19 @@ from quiesce.participants.gym.servers.hold.routes import ControlPlane, Route, in
 from quiesce.participants.gym.servers.hold.state import GateView
 from quiesce.participants.gym.servers.http import correction, limits
 from quiesce.participants.gym.servers.http.asgi import (
+    Caller,
     answered,
     body_of,
+    call_in,
+    caller_of,
     encoded,
     error_answer,
     log_raised,
     no_request,
 )
-from quiesce.participants.gym.servers.http.asgi import Caller, call_in, caller_of
 from quiesce.participants.gym.servers.http.reply_cache import ReplyCache
 from quiesce.participants.gym.servers.policy import ledger as ledgers
-from quiesce.participants.gym.servers.policy.request_rewrite import generates
-from quiesce.participants.gym.servers.policy.capture import Capture
-from quiesce.participants.gym.servers.policy.updates import Freezer
-from quiesce.participants.gym.servers.policy.capture import CallVersions
+from quiesce.participants.gym.servers.policy.capture import CallVersions, Capture
 from quiesce.participants.gym.servers.policy.ledger import Call, Ledger
 from quiesce.participants.gym.servers.policy.loop_request import LoopRequest, read_request
 from quiesce.participants.gym.servers.policy.model_servers import (
@@ -54,10 +50,13 @@ from quiesce.participants.gym.servers.policy.model_servers import (
     model_servers_at,
     routes_of,
 )
-from quiesce.participants.gym.servers.policy.response_parser import ModelReply
 from quiesce.participants.gym.servers.policy.reply_stream import ReplyStream
-from quiesce.participants.gym.servers.policy.updates import Updates
+from quiesce.participants.gym.servers.policy.request_rewrite import generates
+from quiesce.participants.gym.servers.policy.response_parser import ModelReply
+from quiesce.participants.gym.servers.policy.updates import Freezer, Updates
 from quiesce.participants.gym.servers.policy.upstream import Upstream
+from quiesce.participants.rollouts.json_values import mapping
+from quiesce.participants.rollouts.reply import Reply, body_digest, call_id, headers_of
 
 log = logger("quiesce.gym.policy")
 

@@ -6,58 +6,41 @@ TransferQueue needs neither, because its sink joins the cluster itself.
 
 from __future__ import annotations
 
-
-
-
+import asyncio
 import hashlib
 import json
 import math
 import sys
 from array import array
 from collections.abc import Iterator
-from typing import Any, Literal
-
-from attrs import asdict, frozen
-
-from quiesce.participants.data_plane.packed import (
-    GENERATED,
-    PROMPT,
-    PackedRow,
-    SharedPrefix,
-    unpack,
-)
-from quiesce.participants.data_plane.tokens import TOKEN_BYTES, TOKEN_TYPE, TokenSpans
-from quiesce.participants.gym.servers.http.asgi import message_of
-
-
-
-import asyncio
-import json
 from contextlib import AbstractAsyncContextManager
-from typing import Any, cast
+from typing import Any, Literal, cast
 
 import httpx
-from attrs import frozen
+from attrs import asdict, frozen
 from starlette.applications import Starlette
 from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Route
 
 from quiesce.fsm.ports.outcome import Refused
+from quiesce.fsm.ports.secrets import bearer
 from quiesce.participants.data_plane.packed import (
+    GENERATED,
+    PROMPT,
     PackedPlane,
     PackedRow,
     SharedPrefix,
     offers,
     put_capture,
+    unpack,
     unpack_row,
 )
 from quiesce.participants.data_plane.plane import CAPTURE, CaptureSink, Row
+from quiesce.participants.data_plane.tokens import TOKEN_BYTES, TOKEN_TYPE, TokenSpans
 from quiesce.participants.gym.client.connections import Caller, Connections, with_login
 from quiesce.participants.gym.client.urls import base_url
 from quiesce.participants.gym.protocol import wire
-from quiesce.participants.gym.protocol.credentials import bearer
-from quiesce.participants.gym.protocol.loose_json import json_of, mapping
 from quiesce.participants.gym.servers.http import limits
 from quiesce.participants.gym.servers.http.admission import Admission
 from quiesce.participants.gym.servers.http.asgi import (
@@ -66,8 +49,10 @@ from quiesce.participants.gym.servers.http.asgi import (
     body_of,
     json_answer,
     message_from,
+    message_of,
 )
 from quiesce.participants.gym.servers.http.listening import serving
+from quiesce.participants.rollouts.json_values import json_of, mapping
 
 # --------------------------------------------------------------------------------------------------
 # The binary form of a capture row: a line of JSON, and then the bytes of its arrays.

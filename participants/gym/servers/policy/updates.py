@@ -2,29 +2,9 @@
 
 from __future__ import annotations
 
-
-
-
-import asyncio
-from collections.abc import Mapping, Sequence
-
-from quiesce.fsm.ports.logs import logger
-from quiesce.fsm.ports.outcome import Refused
-from quiesce.participants.gym.client.client import to_their_ends
-from quiesce.participants.gym.protocol import wire
-from quiesce.participants.gym.protocol.weights import (
-    CACHE_NOT_RESET,
-    UNKNOWN_VERSION,
-    WeightsState,
-)
-from quiesce.participants.gym.servers.hold.gate import Gate
-from quiesce.participants.gym.servers.policy.model_servers import ModelServer, within
-
-
-
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
+from collections.abc import AsyncIterator, Callable, Coroutine, Mapping, Sequence
 from functools import partial
 from typing import Any
 
@@ -37,7 +17,12 @@ from quiesce.fsm.ports.store import Fence
 from quiesce.participants.error_log import ThrottledLog
 from quiesce.participants.gym.client.client import to_their_ends
 from quiesce.participants.gym.protocol import wire
-from quiesce.participants.gym.protocol.weights import CANNOT_FREEZE
+from quiesce.participants.gym.protocol.weights import (
+    CACHE_NOT_RESET,
+    CANNOT_FREEZE,
+    UNKNOWN_VERSION,
+    WeightsState,
+)
 from quiesce.participants.gym.servers.hold.gate import Gate
 from quiesce.participants.gym.servers.policy.model_servers import (
     CallFailed,

@@ -5,29 +5,17 @@ Requests of agent loops get capture fields added, and their replies have the ext
 
 from __future__ import annotations
 
-
-
-
-import re
-from collections.abc import Hashable, Mapping
-from typing import Any
-
-from attrs import define
-
-from quiesce.participants.gym.servers.policy.request_rewrite import ModelRequest
-from quiesce.participants.gym.servers.policy.response_parser import ModelReply
-
-
-
 import asyncio
 import functools
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+import re
+from collections.abc import AsyncIterator, Awaitable, Callable, Hashable, Iterator, Mapping
 from contextlib import aclosing, contextmanager
 from functools import partial
-from typing import TypeVar
+from typing import Any, TypeVar
 from urllib.parse import quote, unquote
 
 import httpx
+from attrs import define
 from starlette.requests import Request
 from starlette.responses import Response, StreamingResponse
 
@@ -43,25 +31,27 @@ from quiesce.participants.gym.client.connections import (
 )
 from quiesce.participants.gym.client.urls import base_url
 from quiesce.participants.gym.protocol import weights, wire
-from quiesce.participants.gym.protocol.loose_json import json_of
 from quiesce.participants.gym.protocol.ends import RETRY_PAUSES_S
 from quiesce.participants.gym.protocol.offload import offload_if_long
-from quiesce.participants.gym.protocol.reply import UNCOMPRESSED, Reply, headers_of
-from quiesce.participants.gym.servers.http import correction, sse
-from quiesce.participants.gym.servers.http.asgi import encoded
-from quiesce.participants.gym.servers.http.asgi import below
-
-from quiesce.participants.gym.servers.policy.request_rewrite import ModelRequest, asked_for, generates
-from quiesce.participants.gym.servers.policy.formats import UNKNOWN, format_of
-from quiesce.participants.gym.servers.policy.formats.reply_format import ReplyFormat
+from quiesce.participants.gym.servers.http import correction
+from quiesce.participants.gym.servers.http.asgi import below, encoded
 from quiesce.participants.gym.servers.policy.loop_request import LoopRequest
+from quiesce.participants.gym.servers.policy.reply_stream import ReplyStream
+from quiesce.participants.gym.servers.policy.request_rewrite import (
+    ModelRequest,
+    asked_for,
+    generates,
+)
 from quiesce.participants.gym.servers.policy.response_parser import (
     ModelReply,
     is_aborted,
     read,
     unless_aborted,
 )
-from quiesce.participants.gym.servers.policy.reply_stream import ReplyStream
+from quiesce.participants.rollouts.json_values import json_of
+from quiesce.participants.rollouts.model_apis import UNKNOWN, api_of, sse
+from quiesce.participants.rollouts.model_apis.api import ModelApi
+from quiesce.participants.rollouts.reply import UNCOMPRESSED, Reply, headers_of
 
 log = logger("quiesce.gym.policy")
 T = TypeVar("T")
@@ -189,11 +179,11 @@ class Upstream:
         Such a caller may be a judge, so it does not get an aborted generation either (W53). Raises
         Refused(upstream_unreachable) or Refused(generation_aborted).
         """
-        known = format_of(request.scope["path"]) if generates(request.scope) else UNKNOWN
+        known = api_of(request.scope["path"]) if generates(request.scope) else UNKNOWN
         if known is UNKNOWN:
             response = await self._open(request, body)
             return self._streamed(response, response.aiter_bytes())
-        known = await offload_if_long(body, lambda: format_of(request.scope["path"], json_of(body)))
+        known = await offload_if_long(body, lambda: api_of(request.scope["path"], json_of(body)))
         with self._counted():
             for pause_s in RETRY_PAUSES_S:
                 response = await self._open(request, body)
@@ -227,7 +217,7 @@ class Upstream:
             self._outside_calls_ended += 1
 
     async def _counted_events(
-        self, response: httpx.Response, known: ReplyFormat
+        self, response: httpx.Response, known: ModelApi
     ) -> AsyncIterator[bytes]:
         """Yield a stream's events, counting it as a call in flight without a rollout."""
         with self._counted():
@@ -239,7 +229,7 @@ class Upstream:
         send = partial(self._send, request, body)
         # Other requests may have effects, such as loading weights. They are sent only once, on a
         # new connection.
-        harmless = request.method == "GET" or format_of(request.scope["path"]) is not UNKNOWN
+        harmless = request.method == "GET" or api_of(request.scope["path"]) is not UNKNOWN
         try:
             return await (self._repeated(send, lambda: True) if harmless else send(True))
         except httpx.RequestError as error:

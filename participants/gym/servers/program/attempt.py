@@ -9,20 +9,19 @@ from collections.abc import Mapping
 
 import httpx
 
-from quiesce.participants.gym.protocol.reply import Reply
 from quiesce.participants.gym.servers.hold.state import now_s
 from quiesce.participants.gym.servers.program.budget import OwnLimits
 from quiesce.participants.gym.servers.program.commands import Commands
 from quiesce.participants.gym.servers.program.history_guard import HistoryGuard
 from quiesce.participants.gym.servers.program.recorded_history import RecordedHistory, ResumeMethod
-from quiesce.participants.gym.servers.program.requests import Request
-from quiesce.participants.gym.servers.program.runs import ProgramRun, log
+from quiesce.participants.gym.servers.program.runs import STARTING, ProgramRun, log
 from quiesce.participants.gym.servers.program.saver import Saver, ServerContext
-from quiesce.participants.gym.servers.program.budget import STARTING
 from quiesce.participants.gym.servers.runs.calls import Calls, Outcome
 from quiesce.participants.gym.servers.runs.outages import failure_of, is_unsupported
 from quiesce.participants.gym.servers.runs.rollout_states import GATE
-from quiesce.participants.replay.journal import Entry, ReplayMismatch
+from quiesce.participants.rollouts.journal import Entry, ReplayMismatch
+from quiesce.participants.rollouts.model_apis.requests import Request
+from quiesce.participants.rollouts.reply import Reply
 from quiesce.participants.sandbox.contents import Contents
 from quiesce.participants.sandbox.port import Program, State
 

@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-
-
-
 import asyncio
 import math
 import re
@@ -14,14 +11,12 @@ from typing import Any, Literal
 
 from attrs import Attribute, field, frozen
 
-from quiesce.participants.gym.protocol.reply import Reply
-from quiesce.participants.gym.servers.program import replies
 from quiesce.participants.gym.servers.program.command_line import CommandLine
-from quiesce.participants.gym.servers.program.runs import ProgramRun
-
-
-
-from quiesce.participants.gym.servers.hold.state import now_s
+from quiesce.participants.gym.servers.program.runs import (
+    ProgramRun,
+)
+from quiesce.participants.rollouts.model_apis import replies
+from quiesce.participants.rollouts.reply import Reply
 
 Limit = Literal["max_turns", "max_tokens", "max_active_s"]
 GRACE_S = 30.0  # time that a program gets to exit after it has reached a limit
@@ -169,37 +164,3 @@ class Budget:
         elif runs_commands or self._open_calls:
             self._busy_at_s = active_s
         return self.reached is not None and active_s - self._busy_at_s >= GRACE_S
-
-
-# --------------------------------------------------------------------------------------------------
-# Measures how long a program has been active.
-
-
-# The reasons for which a stopwatch can be stopped.
-STARTING, HELD, RETRYING = "starting", "held", "retrying"
-
-
-class Stopwatch:
-    """Measures active time, which passes only while no reason to stop is set (P16)."""
-
-    def __init__(self) -> None:
-        self._reasons, self._since_s = {STARTING}, now_s()
-        self._active_s = self._stopped_s = 0.0
-
-    @property
-    def active_s(self) -> float:
-        return self._active_s + (0.0 if self._reasons else now_s() - self._since_s)
-
-    @property
-    def stopped_s(self) -> float:
-        return self._stopped_s + (now_s() - self._since_s if self._reasons else 0.0)
-
-    def reset(self, active_s: float) -> None:
-        """Stop the clock for a new start of the program, and set it to `active_s`."""
-        self.set(STARTING, stopped=True)
-        self._active_s = active_s
-
-    def set(self, reason: str, *, stopped: bool) -> None:
-        """Add or remove one reason to be stopped. The clock runs while there is none."""
-        self._active_s, self._stopped_s, self._since_s = self.active_s, self.stopped_s, now_s()
-        (self._reasons.add if stopped else self._reasons.discard)(reason)

@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-
-
-
 import json
 import os
 import re
@@ -17,13 +14,6 @@ from attrs import frozen
 
 from quiesce.fsm.ports.parsing import suggestion
 from quiesce.participants.sandbox.port import Launch
-
-
-
-import re
-from collections.abc import Sequence
-
-from attrs import frozen
 
 # Clients refuse to start without an API key, although the gateway needs none.
 ENV = {

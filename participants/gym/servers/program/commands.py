@@ -9,12 +9,12 @@ from collections.abc import AsyncIterator, Iterable
 from itertools import takewhile
 from typing import Literal
 
-from quiesce.participants.gym.protocol.reply import Reply
-from quiesce.participants.gym.servers.program.program_journal import SHELL
 from quiesce.participants.gym.servers.program.recorded_history import RecordedHistory
 from quiesce.participants.gym.servers.program.runs import ProgramRun
 from quiesce.participants.gym.servers.program.saver import Saver
-from quiesce.participants.replay.journal import Entry, ReplayMismatch
+from quiesce.participants.rollouts.journal import Entry, ReplayMismatch
+from quiesce.participants.rollouts.program_journal import SHELL
+from quiesce.participants.rollouts.reply import Reply
 
 COMMAND_BYTES = 1 << 21  # limit per record; the shell stand-in sends at most half as much output
 RUN_BYTES, ENTRY_BYTES = 1 << 28, 1 << 10  # limit for a run's records; minimum charge per record

@@ -8,27 +8,11 @@ Each start of a program gets its own key, and only the key identifies the caller
 
 from __future__ import annotations
 
-
-
-
-import asyncio
-from collections.abc import Mapping
-from typing import Any
-
-from starlette.responses import Response
-
-from quiesce.participants.gym.protocol.reply import whole_number
-from quiesce.participants.gym.servers.http import sse
-from quiesce.participants.gym.servers.policy.formats import format_of, messages
-from quiesce.participants.gym.servers.program.requests import Request
-
-
-
 import asyncio
 import contextlib
 import re
 import secrets
-from collections.abc import AsyncIterator, Awaitable
+from collections.abc import AsyncIterator, Awaitable, Mapping
 from typing import Any
 
 import httpx
@@ -39,11 +23,8 @@ from starlette.responses import Response
 
 from quiesce.fsm.ports.outcome import Refused
 from quiesce.participants.gym.protocol import wire
-from quiesce.participants.gym.protocol.loose_json import json_of
 from quiesce.participants.gym.protocol.offload import offload_if_long
-from quiesce.participants.gym.protocol.reply import UNCOMPRESSED, Reply, headers_of
-from quiesce.participants.gym.servers.http import limits
-from quiesce.participants.gym.servers.http import asgi
+from quiesce.participants.gym.servers.http import asgi, limits
 from quiesce.participants.gym.servers.http.asgi import (
     answered,
     body_of,
@@ -51,15 +32,16 @@ from quiesce.participants.gym.servers.http.asgi import (
     error_answer,
     json_answer,
 )
-from quiesce.participants.gym.servers.policy.formats import PATHS, UNKNOWN, format_of
 from quiesce.participants.gym.servers.program import commands
 from quiesce.participants.gym.servers.program.attempt import ProgramAttempt
 from quiesce.participants.gym.servers.program.budget import LimitReached
-
-from quiesce.participants.gym.servers.program.requests import Request
 from quiesce.participants.gym.servers.runs.outages import failure_of
 from quiesce.participants.gym.servers.runs.service_router import ServiceRouter
-from quiesce.participants.replay.journal import ReplayMismatch
+from quiesce.participants.rollouts.journal import ReplayMismatch
+from quiesce.participants.rollouts.json_values import json_of
+from quiesce.participants.rollouts.model_apis import PATHS, UNKNOWN, api_of, messages, sse
+from quiesce.participants.rollouts.model_apis.requests import Request
+from quiesce.participants.rollouts.reply import UNCOMPRESSED, Reply, headers_of, whole_number
 
 # --------------------------------------------------------------------------------------------------
 # Keeps a program's connection alive while its model call takes long (P19).
@@ -117,11 +99,11 @@ def _start_s(headers: Mapping[str, str]) -> float:
 
 def _filler(request: Request, headers: Mapping[str, str]) -> tuple[bytes, bytes]:
     """Return a content type, and bytes that may come before a reply of that type."""
-    api = format_of(request.path, request.body)
+    api = api_of(request.path, request.body)
     if not api.streams(request.body):
         return b"application/json", b" "
     filler = b": keep-alive\n\n"
-    if api is messages.FORMAT:
+    if api is messages.API:
         filler = sse.event_of({"type": "ping"})
     elif headers.get("originator", "").startswith("codex"):
         # Codex's timer ignores comments. Only Codex gets this event, because the OpenAI SDK
@@ -221,7 +203,7 @@ class SandboxGateway:
     ) -> Response:
         """Serve a program's request to the model API, and refuse routes that are not allowed."""
         method, query = incoming.method, incoming.scope["query_string"]
-        generates = method == "POST" and format_of(path) is not UNKNOWN
+        generates = method == "POST" and api_of(path) is not UNKNOWN
         known = generates or _HARMLESS.fullmatch(f"{method} {path}")
         if not known or not _PLAIN_PATH.fullmatch(path) or asgi.is_control(path.encode()):
             why = f"a program may call {PATHS}, list models and count tokens"

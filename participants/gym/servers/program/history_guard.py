@@ -13,14 +13,14 @@ from typing import Any
 from attrs import frozen
 
 from quiesce.participants.gym.servers.program.recorded_history import MainConversation
-from quiesce.participants.gym.servers.program.program_journal import ProgramJournal
-from quiesce.participants.gym.servers.program.requests import (
+from quiesce.participants.rollouts.journal import ReplayMismatch
+from quiesce.participants.rollouts.model_apis.requests import (
     Request,
     adds_an_instruction,
     settled,
     texts_in,
 )
-from quiesce.participants.replay.journal import ReplayMismatch
+from quiesce.participants.rollouts.program_journal import ProgramJournal
 
 _WORD = re.compile(r"\w+(?:\.\d+)?|\W+")
 _DIGIT = re.compile(r"\d")

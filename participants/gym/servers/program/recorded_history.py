@@ -2,30 +2,22 @@
 
 from __future__ import annotations
 
-
-
-
 import re
-from collections.abc import Sequence
-from typing import Any
-
-from quiesce.participants.gym.protocol.loose_json import mapping
-from quiesce.participants.gym.protocol.reply import Reply
-from quiesce.participants.gym.servers.program import replies
-from quiesce.participants.gym.servers.program.program_journal import ProgramJournal
-from quiesce.participants.gym.servers.program.requests import adds_an_instruction, texts_in
-
-
-
 from collections import defaultdict, deque
 from collections.abc import Collection, Sequence
-from typing import Literal
+from typing import Any, Literal
 
-from quiesce.participants.gym.protocol.reply import Reply
-
-from quiesce.participants.gym.servers.program.program_journal import SHELL, ProgramJournal
-from quiesce.participants.gym.servers.program.requests import Request, without_cache_marks
-from quiesce.participants.replay.journal import Entry, ReplayMismatch
+from quiesce.participants.rollouts.journal import Entry, ReplayMismatch
+from quiesce.participants.rollouts.json_values import mapping
+from quiesce.participants.rollouts.model_apis import replies
+from quiesce.participants.rollouts.model_apis.requests import (
+    Request,
+    adds_an_instruction,
+    texts_in,
+    without_cache_marks,
+)
+from quiesce.participants.rollouts.program_journal import SHELL, ProgramJournal
+from quiesce.participants.rollouts.reply import Reply
 
 # --------------------------------------------------------------------------------------------------
 # Follows a program's main conversation, to find the calls that allow a handoff. No I/O.

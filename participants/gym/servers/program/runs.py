@@ -9,16 +9,44 @@ from attrs import evolve
 
 from quiesce.fsm.ports.logs import logger
 from quiesce.participants.gym.protocol import wire
-from quiesce.participants.gym.servers.program.program_journal import ProgramJournal
+from quiesce.participants.gym.servers.hold.state import now_s
 from quiesce.participants.gym.servers.program.saved import SavedProgram, SavePoint
-from quiesce.participants.gym.servers.program.budget import RETRYING, Stopwatch
 from quiesce.participants.gym.servers.runs.rollout_states import RETRY, Run, SavedRun
-from quiesce.participants.replay.journal import Beginning, Journal, Record
+from quiesce.participants.rollouts.journal import Beginning, Journal, Record
+from quiesce.participants.rollouts.program_journal import ProgramJournal
 from quiesce.participants.sandbox.port import State
 
 log = logger("quiesce.gym.program")
 
 _NOTHING = Record(Beginning("", 0, 0))  # a program has its own clock and randomness
+# The reasons for which a stopwatch can be stopped.
+STARTING, HELD, RETRYING = "starting", "held", "retrying"
+
+
+class Stopwatch:
+    """Measures active time, which passes only while no reason to stop is set (P16)."""
+
+    def __init__(self) -> None:
+        self._reasons, self._since_s = {STARTING}, now_s()
+        self._active_s = self._stopped_s = 0.0
+
+    @property
+    def active_s(self) -> float:
+        return self._active_s + (0.0 if self._reasons else now_s() - self._since_s)
+
+    @property
+    def stopped_s(self) -> float:
+        return self._stopped_s + (now_s() - self._since_s if self._reasons else 0.0)
+
+    def reset(self, active_s: float) -> None:
+        """Stop the clock for a new start of the program, and set it to `active_s`."""
+        self.set(STARTING, stopped=True)
+        self._active_s = active_s
+
+    def set(self, reason: str, *, stopped: bool) -> None:
+        """Add or remove one reason to be stopped. The clock runs while there is none."""
+        self._active_s, self._stopped_s, self._since_s = self.active_s, self.stopped_s, now_s()
+        (self._reasons.add if stopped else self._reasons.discard)(reason)
 
 
 class ProgramRun(Run):

@@ -7,25 +7,12 @@ external.jsonl      the states that are stored outside the snapshot, for garbage
 
 from __future__ import annotations
 
-
-
-
-import json
-from collections.abc import Mapping
-from typing import Protocol, runtime_checkable
-
-from attrs import field, frozen
-
-from quiesce.participants.sandbox.contents import Contents
-from quiesce.participants.sandbox.port import State
-
-
-
 import base64
 import hashlib
+import json
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from typing import Any
+from typing import Any, Protocol, runtime_checkable
 
 from attrs import asdict, define, evolve, field, frozen
 
@@ -33,9 +20,7 @@ from quiesce.fsm.ports import strict
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.protocol.deltas import TrackedDict
 from quiesce.participants.gym.servers.hold.part import Export, Keyed, Read, own_line
-from quiesce.participants.gym.servers.program.program_journal import ProgramJournal
 from quiesce.participants.gym.servers.program.recorded_history import ResumeMethod
-
 from quiesce.participants.gym.servers.runs import saved as of_runs
 from quiesce.participants.gym.servers.runs.rollout_states import (
     RetainedResult,
@@ -43,6 +28,7 @@ from quiesce.participants.gym.servers.runs.rollout_states import (
     Run,
     SavedRun,
 )
+from quiesce.participants.rollouts.program_journal import ProgramJournal
 from quiesce.participants.sandbox.contents import Contents
 from quiesce.participants.sandbox.port import State
 

@@ -2,41 +2,26 @@
 
 from __future__ import annotations
 
-
-
-
-from quiesce.participants.gym.protocol.reply import Reply
-from quiesce.participants.gym.servers.program import replies
-from quiesce.participants.gym.servers.program.requests import Request
-
-
-
-import itertools
-
-from quiesce.participants.gym.protocol.reply import Reply
-from quiesce.participants.gym.servers.program.requests import Request
-
-
-
 import asyncio
+import itertools
 from collections import Counter
 from collections.abc import Callable, Collection
 
 from attrs import evolve, frozen
 
 from quiesce.fsm.ports.daemons import to_daemon
-from quiesce.participants.gym.protocol.values import as_json
 from quiesce.participants.gym.servers.hold.gate import Gate
 from quiesce.participants.gym.servers.program import saved
 from quiesce.participants.gym.servers.program.budget import Budget, Limits
-
-
-from quiesce.participants.gym.servers.program.recorded_history import MainConversation
 from quiesce.participants.gym.servers.program.command_line import CommandPatterns
-from quiesce.participants.gym.servers.program.recorded_history import ResumeMethod
+from quiesce.participants.gym.servers.program.recorded_history import MainConversation, ResumeMethod
 from quiesce.participants.gym.servers.program.runs import ProgramRun
 from quiesce.participants.gym.servers.program.saved import SavePoint
 from quiesce.participants.gym.servers.runs.service_router import ServiceRouter
+from quiesce.participants.rollouts.json_values import as_json
+from quiesce.participants.rollouts.model_apis import replies
+from quiesce.participants.rollouts.model_apis.requests import Request
+from quiesce.participants.rollouts.reply import Reply
 from quiesce.participants.sandbox.contents import Contents
 from quiesce.participants.sandbox.port import IncompleteState, Sandbox, State
 
@@ -266,9 +251,7 @@ class Saver:
         """Return the files of all turns so far, or None if any turn's were not retained (P20)."""
         sandbox, last = self._setting.sandbox, self._run.saved.point
         is_of_use = self.replayable and "replay" in self._setting.resume
-        if not (is_of_use and isinstance(sandbox, saved.Splitting)) or (
-            last and not last.steps
-        ):
+        if not (is_of_use and isinstance(sandbox, saved.Splitting)) or (last and not last.steps):
             return None
         if (parts := await sandbox.split(self._name, self.contents)) is None:
             return None

@@ -26,19 +26,22 @@ from quiesce.participants.gym.servers.http.listening import serving
 from quiesce.participants.gym.servers.program import saved
 from quiesce.participants.gym.servers.program.attempt import ProgramAttempt
 from quiesce.participants.gym.servers.program.budget import Limit, Limits, OwnLimits
-from quiesce.participants.gym.servers.program.command_line import Command, CommandLine, arguments_of
+from quiesce.participants.gym.servers.program.command_line import (
+    Command,
+    CommandLine,
+    CommandPatterns,
+    arguments_of,
+)
 from quiesce.participants.gym.servers.program.gateway import SandboxGateway
-from quiesce.participants.gym.servers.program.command_line import CommandPatterns
 from quiesce.participants.gym.servers.program.recorded_history import ResumeMethod
-from quiesce.participants.gym.servers.program.runs import ProgramRun, log
+from quiesce.participants.gym.servers.program.runs import HELD, ProgramRun, log
 from quiesce.participants.gym.servers.program.saver import ServerContext
 from quiesce.participants.gym.servers.program.state_gc import StateCollector
-from quiesce.participants.gym.servers.program.budget import HELD
 from quiesce.participants.gym.servers.runs import outages
 from quiesce.participants.gym.servers.runs.rollout_states import GATE, RetainedResult, SavedRun
 from quiesce.participants.gym.servers.runs.server import RunServer
 from quiesce.participants.gym.servers.runs.service_router import ServiceRouter
-from quiesce.participants.replay.journal import ReplayMismatch
+from quiesce.participants.rollouts.journal import ReplayMismatch
 from quiesce.participants.sandbox.contents import Contents
 from quiesce.participants.sandbox.port import Exit, Launch, Program, Sandbox, SandboxError, State
 from quiesce.storage.folder.location import root_path

@@ -14,8 +14,8 @@ from uuid import uuid4
 
 from quiesce.fsm.ports.daemons import to_daemon
 from quiesce.fsm.ports.logs import logger
-from quiesce.participants.gym.servers.program.requests import digest
 from quiesce.participants.gym.servers.program.saved import EXTERNAL
+from quiesce.participants.rollouts.model_apis.requests import digest
 from quiesce.participants.sandbox.port import Sandbox, State
 from quiesce.participants.sandbox.scratch import Claim, Scratch
 from quiesce.storage.format import names

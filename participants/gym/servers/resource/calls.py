@@ -2,33 +2,22 @@
 
 from __future__ import annotations
 
-
-
-
 import asyncio
-from collections.abc import Coroutine
+from collections.abc import Coroutine, Mapping, MutableMapping
 from concurrent.futures import Future
 from typing import Any, TypeVar
 from weakref import WeakValueDictionary
 
 from anyio import CancelScope
-
-from quiesce.participants.replay.context import IN_POOLS
-from quiesce.participants.replay.patches import thread_pools
-
-
-
-from collections.abc import Mapping, MutableMapping
-from typing import Any
-
 from attrs import frozen
 from starlette.responses import Response
 
 from quiesce.participants.gym.protocol import recovery, wire
-from quiesce.participants.gym.protocol.reply import Reply, body_digest
-from quiesce.participants.gym.servers.http.asgi import encoded
-from quiesce.participants.gym.servers.http.asgi import number_in
+from quiesce.participants.gym.servers.http.asgi import encoded, number_in
 from quiesce.participants.gym.servers.resource.sessions import Session
+from quiesce.participants.replay.context import IN_POOLS
+from quiesce.participants.replay.patches import thread_pools
+from quiesce.participants.rollouts.reply import Reply, body_digest
 
 T = TypeVar("T")
 

@@ -7,9 +7,9 @@ import json
 from typing import Any
 
 from quiesce.fsm.ports.logs import logger
-from quiesce.participants.gym.protocol.loose_json import json_of, mapping
-from quiesce.participants.gym.servers.http import sse
 from quiesce.participants.gym.servers.http.asgi import App, buffered
+from quiesce.participants.rollouts.json_values import json_of, mapping
+from quiesce.participants.rollouts.model_apis import sse
 
 log = logger("quiesce.gym.resource")
 

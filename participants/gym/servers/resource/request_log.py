@@ -18,17 +18,17 @@ from urllib.parse import quote
 from attrs import evolve, field, frozen
 
 from quiesce.participants.gym.protocol import recovery, wire
-from quiesce.participants.gym.protocol.credentials import (
+from quiesce.participants.replay.clock_and_random import ClockAndRandom
+from quiesce.participants.replay.context import SESSION
+from quiesce.participants.replay.patches import clocks
+from quiesce.participants.rollouts.credentials import (
     is_credential,
     with_credentials,
     without_credentials,
 )
-from quiesce.participants.gym.protocol.reply import Reply
-from quiesce.participants.gym.servers.http import sse
-from quiesce.participants.replay.clock_and_random import ClockAndRandom
-from quiesce.participants.replay.context import SESSION
-from quiesce.participants.replay.journal import Beginning, History, Reads
-from quiesce.participants.replay.patches import clocks
+from quiesce.participants.rollouts.journal import Beginning, History, Reads
+from quiesce.participants.rollouts.model_apis import sse
+from quiesce.participants.rollouts.reply import Reply
 
 if TYPE_CHECKING:
     from quiesce.participants.gym.servers.http.asgi import App

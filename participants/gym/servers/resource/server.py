@@ -22,7 +22,6 @@ from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import Refused
 from quiesce.fsm.ports.parsing import check_choice
 from quiesce.participants.gym.protocol import branching, recovery, wire
-from quiesce.participants.gym.protocol.reply import Reply
 from quiesce.participants.gym.protocol.deltas import TrackedDict
 from quiesce.participants.gym.servers.hold.gate import Gate
 from quiesce.participants.gym.servers.hold.part import Export, Part, Read
@@ -32,20 +31,20 @@ from quiesce.participants.gym.servers.hold.state import GateView
 from quiesce.participants.gym.servers.http import limits
 from quiesce.participants.gym.servers.http.asgi import (
     App,
+    Caller,
     answered,
     body_of,
     buffered,
+    caller_of,
     error_answer,
     log_raised,
+    number_in,
 )
-from quiesce.participants.gym.servers.http.asgi import Caller, caller_of, number_in
 from quiesce.participants.gym.servers.http.reply_cache import ReplyCache
-from quiesce.participants.gym.servers.http.sse import subscribes
 from quiesce.participants.gym.servers.resource import sessions as saved
-from quiesce.participants.gym.servers.resource.calls import CallTracker, Outlived
-from quiesce.participants.gym.servers.resource.sessions import CodecAdapter
-from quiesce.participants.gym.servers.resource.mcp import is_handshake, refusing_questions
 from quiesce.participants.gym.servers.resource.calls import (
+    CallTracker,
+    Outlived,
     RequestIdentity,
     ToolRequest,
     answer_of,
@@ -53,9 +52,20 @@ from quiesce.participants.gym.servers.resource.calls import (
     headers_in,
     named_apart,
 )
+from quiesce.participants.gym.servers.resource.mcp import is_handshake, refusing_questions
 from quiesce.participants.gym.servers.resource.request_log import RequestLog, SessionDiverged
-from quiesce.participants.gym.servers.resource.sessions import chained, rewind, with_chain
-from quiesce.participants.gym.servers.resource.sessions import Answer, Mode, Session, SessionCodec
+from quiesce.participants.gym.servers.resource.sessions import (
+    Answer,
+    CodecAdapter,
+    Mode,
+    Session,
+    SessionCodec,
+    chained,
+    rewind,
+    with_chain,
+)
+from quiesce.participants.rollouts.model_apis.sse import subscribes
+from quiesce.participants.rollouts.reply import Reply
 
 log = logger("quiesce.gym.resource")
 

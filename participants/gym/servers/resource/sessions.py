@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-
-
-
 import base64
+import copy
+import hashlib
 import itertools
 import json
 from collections import OrderedDict
@@ -16,9 +15,9 @@ import msgspec
 from attrs import define, field, frozen
 
 from quiesce.fsm.ports import strict
+from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import Refused
 from quiesce.participants.gym.protocol import recovery, wire
-from quiesce.participants.gym.protocol.reply import Reply
 from quiesce.participants.gym.protocol.deltas import TrackedDict
 from quiesce.participants.gym.servers.hold.chunked_records import (
     GrowingRecords,
@@ -27,34 +26,21 @@ from quiesce.participants.gym.servers.hold.chunked_records import (
     part_key,
     put_together,
 )
-from quiesce.participants.gym.servers.hold.part import ExportCache
-from quiesce.participants.gym.servers.hold.part import Export, Keyed, Read, Still, own_line
+from quiesce.participants.gym.servers.hold.part import (
+    Export,
+    ExportCache,
+    Keyed,
+    Read,
+    Still,
+    own_line,
+)
 from quiesce.participants.gym.servers.resource.request_log import (
     NOTHING_ASKED,
     LoggedRequests,
     RequestLog,
     SavedLog,
 )
-
-
-
-from typing import Any
-
-from attrs import frozen
-
-from quiesce.fsm.ports.logs import logger
-from quiesce.fsm.ports.outcome import Refused
-from quiesce.participants.gym.protocol import wire
-
-
-
-import copy
-import hashlib
-
-from quiesce.participants.gym.protocol import recovery
-from quiesce.participants.gym.protocol.reply import Reply
-
-from quiesce.participants.gym.servers.resource.request_log import RequestLog
+from quiesce.participants.rollouts.reply import Reply
 
 log = logger("quiesce.gym.resource")
 

@@ -12,15 +12,15 @@ import httpx
 
 from quiesce.participants.gym.client.client import NEVER_SENT
 from quiesce.participants.gym.protocol import branching, recovery, weights, wire
-from quiesce.participants.gym.protocol.loose_json import json_of, mapping
 from quiesce.participants.gym.protocol.ends import RETRY_PAUSES_S
-from quiesce.participants.gym.protocol.reply import Reply, headers_of
 from quiesce.participants.gym.servers.hold.state import GateView
 from quiesce.participants.gym.servers.http import correction
-from quiesce.participants.gym.servers.http.sse import is_stream
 from quiesce.participants.gym.servers.runs.rollout_states import GATE, MODEL, RETRY, Run
 from quiesce.participants.gym.servers.runs.service_router import ServiceRouter
-from quiesce.participants.replay.journal import Entry, Failure
+from quiesce.participants.rollouts.journal import Entry, Failure
+from quiesce.participants.rollouts.json_values import json_of, mapping
+from quiesce.participants.rollouts.model_apis.sse import is_stream
+from quiesce.participants.rollouts.reply import Reply, headers_of
 
 FAILED_GENERATIONS = 3  # the attempts of one call, before its agent gets the error
 UNSENDABLE = httpx.LocalProtocolError.__name__  # such as a line break in a header; no retry helps

@@ -6,11 +6,10 @@ from collections.abc import Iterator
 from itertools import starmap
 
 from quiesce.participants.gym.protocol import ends, wire
-from quiesce.participants.gym.protocol.ends import Outage
-from quiesce.participants.gym.protocol.ends import caused_by_request
-from quiesce.participants.gym.protocol.reply import Reply
+from quiesce.participants.gym.protocol.ends import Outage, caused_by_request
 from quiesce.participants.gym.servers.runs.calls import DELAYED, UNSENDABLE, Outcome, error_code_of
-from quiesce.participants.replay.journal import REPLY, STEP, Entry, Failure, Record
+from quiesce.participants.rollouts.journal import REPLY, STEP, Entry, Failure, Record
+from quiesce.participants.rollouts.reply import Reply
 
 # 500 is not included, because a tool also raises on an agent's bad arguments.
 _AWAY = frozenset({429, 502, 503, 504})

@@ -13,11 +13,10 @@ from attrs import define, field, frozen
 
 from quiesce.fsm.ports.outcome import BadValue, Refused
 from quiesce.participants.gym.protocol import wire
-from quiesce.participants.gym.protocol.values import as_json
 from quiesce.participants.gym.servers.hold.chunked_records import SavedParts
-from quiesce.participants.replay.journal import Journal, Record
-from quiesce.participants.replay.records import record_of
-from quiesce.participants.replay.journal import rewound
+from quiesce.participants.rollouts.journal import Journal, Record, rewound
+from quiesce.participants.rollouts.json_values import as_json
+from quiesce.participants.rollouts.records import record_of
 from quiesce.storage.format.jsontext import canonical
 
 # The places where a call in flight can be. A call that waits at the gate counts as parked (H5).

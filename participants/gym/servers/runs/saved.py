@@ -22,8 +22,7 @@ from quiesce.participants.gym.servers.hold.chunked_records import (
     part_key,
     put_together,
 )
-from quiesce.participants.gym.servers.hold.part import ExportCache
-from quiesce.participants.gym.servers.hold.part import Export, Keyed, Read, own_line
+from quiesce.participants.gym.servers.hold.part import Export, ExportCache, Keyed, Read, own_line
 from quiesce.participants.gym.servers.runs.rollout_states import (
     RetainedResult,
     RolloutState,
@@ -31,8 +30,8 @@ from quiesce.participants.gym.servers.runs.rollout_states import (
     SavedRun,
     continuation_of,
 )
-from quiesce.participants.replay.journal import Entry, Journal, Record
-from quiesce.participants.replay.records import OLDER_FORM, VERSION, journal_of, record_of
+from quiesce.participants.rollouts.journal import Entry, Journal, Record
+from quiesce.participants.rollouts.records import OLDER_FORM, VERSION, journal_of, record_of
 from quiesce.storage.format import jsontext
 
 

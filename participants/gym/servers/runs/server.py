@@ -44,7 +44,7 @@ from quiesce.participants.gym.servers.runs.rollout_states import (
 from quiesce.participants.gym.servers.runs.saved import AgentPart
 from quiesce.participants.gym.servers.runs.service_router import ServiceRouter
 from quiesce.participants.gym.servers.runs.write_ahead import WriteAhead
-from quiesce.participants.replay.records import record_of
+from quiesce.participants.rollouts.records import record_of
 
 R = TypeVar("R", bound=Run)
 Mode = Literal["export", "restart_only"]

@@ -14,8 +14,7 @@ from quiesce.participants.cancellation import CallCanceller
 from quiesce.participants.gym.client.connections import Connections
 from quiesce.participants.gym.client.urls import base_url
 from quiesce.participants.gym.protocol import placement, recovery, wire
-from quiesce.participants.gym.servers.http.asgi import App
-from quiesce.participants.gym.servers.http.asgi import below
+from quiesce.participants.gym.servers.http.asgi import App, below
 
 NOTIFY_DELAY_S, NOTIFY_TIMEOUT_S = 0.1, 30.0
 

@@ -2,22 +2,10 @@
 
 from __future__ import annotations
 
-
-
-
-import contextlib
-from collections.abc import Iterable
-from pathlib import Path
-
-from quiesce.participants.gym.protocol.wire import RunId
-from quiesce.storage.disk import durable, tree
-
-
-
 import asyncio
 import contextlib
 import json
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from contextvars import Context
 from pathlib import Path
 from weakref import WeakKeyDictionary
@@ -28,10 +16,11 @@ from quiesce.fsm.ports.daemons import to_daemon
 from quiesce.fsm.ports.logs import logger
 from quiesce.participants.error_log import ThrottledLog
 from quiesce.participants.gym.protocol import wire
-
+from quiesce.participants.gym.protocol.wire import RunId
 from quiesce.participants.gym.servers.runs.rollout_states import Run, SavedRun
 from quiesce.participants.gym.servers.runs.saved import journal_line, runs_in
-from quiesce.participants.replay.journal import Record
+from quiesce.participants.rollouts.journal import Record
+from quiesce.storage.disk import durable, tree
 
 log = logger("quiesce.gym.agent")
 

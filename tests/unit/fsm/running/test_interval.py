@@ -10,7 +10,7 @@ import pytest
 from prometheus_client import CollectorRegistry
 
 from quiesce import Attempt, Config, Engine, MemoryStore, Participant, Restore, Saved
-from quiesce.cli.status import status_lines
+from quiesce._monitoring.status import status_lines
 from quiesce.fsm.running.timing import now_s
 from quiesce.metrics import Metrics
 from quiesce.participants.testing.virtual_time import run

@@ -12,8 +12,7 @@ from attrs import evolve
 from quiesce.fsm.ports.outcome import InvariantError, Refused, Unavailable
 from quiesce.participants.controller import cleanup
 from quiesce.participants.controller.controller import RlController
-from quiesce.participants.controller.restoring import CAPTURE_MISSING
-from quiesce.participants.controller.restoring import GAVE_UP
+from quiesce.participants.controller.restoring import CAPTURE_MISSING, GAVE_UP
 from quiesce.participants.controller.state import Found
 from quiesce.participants.data_plane.plane import CAPTURE, TRAIN
 from tests.controller_support import World, play, restore, send_all, settle, world

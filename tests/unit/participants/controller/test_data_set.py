@@ -9,8 +9,7 @@ import numpy as np
 import pytest
 
 from quiesce.fsm.ports.outcome import Saved, SnapshotRejected
-from quiesce.participants.controller.loader import SAMPLE_ROWS, column_digests
-from quiesce.participants.controller.loader import ListLoader, Place
+from quiesce.participants.controller.loader import SAMPLE_ROWS, ListLoader, Place, column_digests
 from quiesce.participants.data_plane.plane import CAPTURE, TRAIN
 from quiesce.storage.memory.store import MemoryDisk
 from tests.controller_support import play, send_all

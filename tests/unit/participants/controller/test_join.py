@@ -7,6 +7,7 @@ from typing import NamedTuple
 
 import pytest
 
+from quiesce.participants.controller.ledger import Ledger, LedgerEntry, Totals
 from quiesce.participants.controller.restoring import (
     BEGAN_AFTER,
     CAPTURE_MISSING,
@@ -14,13 +15,12 @@ from quiesce.participants.controller.restoring import (
     OTHER_RUN,
     OTHER_SERVER,
     TRAIN_MISSING,
+    ControllerState,
     GymPart,
     join,
+    resolve,
     sentence,
 )
-from quiesce.participants.controller.ledger import Ledger, Totals
-from quiesce.participants.controller.restoring import ControllerState, resolve
-from quiesce.participants.controller.ledger import LedgerEntry
 from quiesce.participants.controller.state import Found, Loaded
 from quiesce.participants.controller.training_queue import TrainingQueue
 from quiesce.participants.gym.protocol import merge, wire

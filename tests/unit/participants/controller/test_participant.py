@@ -9,8 +9,7 @@ from typing import Any
 
 import pytest
 
-from quiesce.demo.trainer import BOOTSTRAP, Anchors
-from quiesce.demo.trainer import TrainPump
+from quiesce.demo.trainer import BOOTSTRAP, Anchors, TrainPump
 from quiesce.fsm.ports.config import EngineConfig
 from quiesce.fsm.ports.outcome import (
     Aborted,

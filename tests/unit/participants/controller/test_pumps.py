@@ -9,8 +9,7 @@ from typing import Any
 
 import pytest
 
-from quiesce.demo.trainer import Anchors
-from quiesce.demo.trainer import TrainPump, advantages
+from quiesce.demo.trainer import Anchors, TrainPump, advantages
 from quiesce.fsm.ports.outcome import Anchor, InvariantError, Refused, Unavailable
 from quiesce.participants.controller.pumps import (
     BAD_RESULT,

@@ -15,8 +15,7 @@ from quiesce.controller import Trajectory, check_row, trajectories, trajectory
 from quiesce.participants.controller.training_rows import assemble, upgraded
 from quiesce.participants.data_plane.packed import unpack_row
 from quiesce.participants.gym.protocol.wire import RunReply
-from quiesce.participants.gym.servers.policy.capture import row_of
-from quiesce.participants.gym.servers.policy.capture import CallVersions
+from quiesce.participants.gym.servers.policy.capture import CallVersions, row_of
 from quiesce.participants.gym.servers.policy.loop_request import read_request
 from quiesce.participants.gym.servers.policy.prompt_ids import PromptParser
 from tests.samples.job import spans_of

@@ -16,8 +16,8 @@ import pytest
 from attrs import evolve
 
 from quiesce import FolderStore
-from quiesce.finding.archive_files import files_in
-from quiesce.finding.search import read
+from quiesce._query.archive_files import files_in
+from quiesce._query.search import read
 from quiesce.participants.histories.archive import RolloutArchive
 from quiesce.participants.histories.history import History
 from quiesce.storage.disk import durable

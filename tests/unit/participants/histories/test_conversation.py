@@ -15,16 +15,6 @@ from attrs import evolve
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from quiesce.participants.gym.protocol.reply import Reply
-from quiesce.participants.gym.servers.http.sse import event_of
-from quiesce.participants.gym.servers.policy.formats import FORMATS
-from quiesce.participants.gym.servers.policy.formats.reply_format import (
-    Generation,
-    ReplyFormat,
-    ToolCall,
-)
-from quiesce.participants.gym.servers.program.program_journal import SHELL, ProgramJournal
-from quiesce.participants.gym.servers.program.requests import Request
 from quiesce.participants.histories.conversation import (
     NO_JOURNAL,
     NO_REQUESTS,
@@ -33,8 +23,18 @@ from quiesce.participants.histories.conversation import (
     tokens,
 )
 from quiesce.participants.histories.history import History
-from quiesce.participants.replay.journal import GIVEN, REPLY, Beginning, Event, Failure, Fork
 from quiesce.participants.replay.steps import step
+from quiesce.participants.rollouts.journal import GIVEN, REPLY, Beginning, Event, Failure, Fork
+from quiesce.participants.rollouts.model_apis import APIS
+from quiesce.participants.rollouts.model_apis.api import (
+    Generation,
+    ModelApi,
+    ToolCall,
+)
+from quiesce.participants.rollouts.model_apis.requests import Request
+from quiesce.participants.rollouts.model_apis.sse import event_of
+from quiesce.participants.rollouts.program_journal import SHELL, ProgramJournal
+from quiesce.participants.rollouts.reply import Reply
 from tests.fresh import REPOSITORY
 from tests.unit.participants.histories.told import (
     CHAT,
@@ -87,8 +87,8 @@ def test_a_loop_on_real_servers_is_told_turn_by_turn(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("streamed", [False, True])
-@pytest.mark.parametrize("api", FORMATS, ids=lambda api: api.name)
-def test_each_api_is_read(api: ReplyFormat, streamed: bool) -> None:
+@pytest.mark.parametrize("api", APIS, ids=lambda api: api.name)
+def test_each_api_is_read(api: ModelApi, streamed: bool) -> None:
     calls = [ToolCall("add", n=1)] if api.name in WITH_TOOLS else []
     generation = Generation(1, "model", "one two", calls)
     reply = stream(*api.events(generation)) if streamed else api.reply(generation)
@@ -301,7 +301,7 @@ ODD = st.recursive(
 
 
 @settings(max_examples=60, deadline=None)
-@given(ODD, st.lists(ODD, max_size=3), st.sampled_from([api.path for api in FORMATS]))
+@given(ODD, st.lists(ODD, max_size=3), st.sampled_from([api.path for api in APIS]))
 def test_nothing_malformed_is_an_error(request: Any, events: list[Any], path: str) -> None:
     streamed = "".join(f"data: {json.dumps(event)}\n\n" for event in events).encode()
     bodies = [streamed, *(json.dumps(event).encode() for event in events)]

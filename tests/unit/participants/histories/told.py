@@ -10,10 +10,10 @@ from typing import Any
 
 from quiesce.participants.data_plane.memory import MemoryDataPlane
 from quiesce.participants.gym.protocol import wire
-from quiesce.participants.gym.protocol.reply import Reply, body_digest
 from quiesce.participants.gym.servers.agent.server import Loop
 from quiesce.participants.histories.history import History
-from quiesce.participants.replay.journal import Beginning, Entry, Record
+from quiesce.participants.rollouts.journal import Beginning, Entry, Record
+from quiesce.participants.rollouts.reply import Reply, body_digest
 from quiesce.participants.testing.loop_check.model import Model, ScriptedModel
 from quiesce.participants.testing.loop_check.servers import MakeResource, Servers
 

@@ -8,9 +8,9 @@ import pytest
 from prometheus_client import CollectorRegistry
 
 from quiesce import Anchor, Config, Engine, FolderStore, MemoryParticipant, Participant, Refused
+from quiesce._monitoring.watch import described
 from quiesce.local import LocalJob, LocalRollouts, play, recorded
 from quiesce.metrics import Metrics
-from quiesce.watch import described
 from tests.crashes.whole import told
 from tests.unit.participants.local.job import life
 

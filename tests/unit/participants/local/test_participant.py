@@ -14,7 +14,7 @@ from quiesce import (
     RestoreFailed,
     SnapshotRejected,
 )
-from quiesce.inspection import show
+from quiesce._query.inspection import show
 from quiesce.local import LocalRollouts, play, recorded
 from quiesce.testing import IN_PROCESS, Conformance
 from tests.unit.participants.local.environments import PARTIAL, Tally, own

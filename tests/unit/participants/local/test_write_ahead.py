@@ -16,7 +16,6 @@ from hypothesis import strategies as st
 from quiesce import FolderStore, Saved
 from quiesce.local import LocalJob, LocalRollouts, play, recorded
 from quiesce.participants.local import write_ahead
-from quiesce.participants.local import write_ahead
 from quiesce.participants.local.catch_up import Schedule
 from quiesce.participants.local.write_ahead import LogFile
 from quiesce.participants.testing import virtual_time

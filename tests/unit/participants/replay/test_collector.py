@@ -16,12 +16,12 @@ import pytest
 
 from quiesce.fsm.running import gc_control
 from quiesce.participants.gym.protocol import wire
-from quiesce.participants.gym.protocol.reply import Reply
 from quiesce.participants.gym.servers.agent.server import AgentServer
 from quiesce.participants.replay import collector, scheduler
 from quiesce.participants.replay.context import CURRENT
-from quiesce.participants.replay.journal import Entry, Event, Journal
-from quiesce.participants.replay.records import journal_of, record_of
+from quiesce.participants.rollouts.journal import Entry, Event, Journal
+from quiesce.participants.rollouts.records import journal_of, record_of
+from quiesce.participants.rollouts.reply import Reply
 from quiesce.participants.testing import virtual_time
 
 MANY = 8

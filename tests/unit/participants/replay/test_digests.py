@@ -8,8 +8,8 @@ from unittest.mock import patch
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from quiesce.participants.gym.protocol.reply import body_digest
 from quiesce.participants.replay import digests
+from quiesce.participants.rollouts.reply import body_digest
 
 MEMBERS = st.tuples(
     st.sampled_from(["a", "b", "c", "_ng_", "_ng_rollout_id", "_ng_attempt_index"]),

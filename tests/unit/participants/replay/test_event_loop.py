@@ -11,8 +11,8 @@ import httpx
 import pytest
 
 from quiesce.participants.replay.event_loop import ParkingLoop, ParkingMixin, parking
-from quiesce.participants.replay.journal import Beginning, Journal, Record
 from quiesce.participants.replay.scheduler import Scheduler
+from quiesce.participants.rollouts.journal import Beginning, Journal, Record
 from quiesce.participants.testing.virtual_time import VirtualTimeLoop
 from tests.gym_world import World, fence
 

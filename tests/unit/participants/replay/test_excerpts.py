@@ -13,16 +13,14 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from quiesce.participants.gym.protocol import wire
-from quiesce.participants.gym.protocol.reply import Reply
 from quiesce.participants.gym.servers.runs.rollout_states import SavedRun
 from quiesce.participants.gym.servers.runs.saved import journal_line, runs_in
 from quiesce.participants.histories.history import requests_of
-from quiesce.participants.replay import deltas
-from quiesce.participants.replay.deltas import PatchedReply
-from quiesce.participants.replay.journal import Beginning, Entry, Journal, Record
-from quiesce.participants.replay.records import journal_of, record_of
-from quiesce.participants.replay.journal import cut, rewound
-from quiesce.participants.replay.deltas import Patcher, find_repeats
+from quiesce.participants.rollouts import deltas
+from quiesce.participants.rollouts.deltas import PatchedReply, Patcher, find_repeats
+from quiesce.participants.rollouts.journal import Beginning, Entry, Journal, Record, cut, rewound
+from quiesce.participants.rollouts.records import journal_of, record_of
+from quiesce.participants.rollouts.reply import Reply
 
 IDS = random.Random(1).choices(range(150_000), k=40_000)
 BLOCKS = [

@@ -30,9 +30,8 @@ import pytest
 
 from quiesce.participants.gym.servers.resource.server import ResourceServer
 from quiesce.participants.replay.steps import StepFailed, step
-from quiesce.participants.testing.loop_check.check import LoopCheck
+from quiesce.participants.testing.loop_check.check import LoopCheck, SteadyLoop, SteadyMixin
 from quiesce.participants.testing.loop_check.report import EXACT, STARTED_OVER, WRONG
-from quiesce.participants.testing.loop_check.check import SteadyLoop, SteadyMixin
 from quiesce.participants.testing.virtual_time import VirtualTimeLoop
 from tests import loop_table
 from tests.gym_world import Counter

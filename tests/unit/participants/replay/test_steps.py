@@ -13,10 +13,10 @@ import uuid
 import pytest
 
 from quiesce.participants.replay.clock_and_random import TICK_US, ClockAndRandom
-from quiesce.participants.replay.journal import Beginning, Reads
 from quiesce.participants.replay.patches import clocks
-from quiesce.participants.replay.records import OLDER_FORM
 from quiesce.participants.replay.steps import StepFailed, step
+from quiesce.participants.rollouts.journal import Beginning, Reads
+from quiesce.participants.rollouts.records import OLDER_FORM
 from tests.gym_world import World, fence, until
 
 ASK = {"messages": [{"role": "user", "content": "hello"}]}

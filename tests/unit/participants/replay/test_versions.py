@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from quiesce.participants.replay.records import VERSION, journal_of
+from quiesce.participants.rollouts.records import VERSION, journal_of
 
 EMPTY = {"beginning": ["00", 0, 0], "entries": [], "events": [], "reads": {}}
 

@@ -11,8 +11,8 @@ from attrs import evolve
 
 from quiesce.participants.gym.servers.http.asgi import buffered
 from quiesce.participants.gym.servers.resource.server import ResourceServer
-from quiesce.participants.replay.journal import Journal
 from quiesce.participants.replay.steps import step
+from quiesce.participants.rollouts.journal import Journal
 from quiesce.testing import ToolCall, check_loop
 from tests.gym_world import Counter
 

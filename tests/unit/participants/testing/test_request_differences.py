@@ -2,7 +2,7 @@
 
 import pytest
 
-from quiesce.participants.gym.servers.program.requests import Request
+from quiesce.participants.rollouts.model_apis.requests import Request
 from quiesce.participants.testing.program_check import first_unexpected
 
 

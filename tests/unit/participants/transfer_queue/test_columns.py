@@ -18,11 +18,10 @@ from quiesce.participants.data_plane.packed import unpack_row, with_packed_lists
 from quiesce.participants.data_plane.plane import BATCH_ROWS  # noqa: E402
 from quiesce.participants.data_plane.records import Record  # noqa: E402
 from quiesce.participants.data_plane.tokens import PrefixTree, TokenSpans  # noqa: E402
-from quiesce.participants.gym.protocol.loose_json import json_of  # noqa: E402
-from quiesce.participants.gym.servers.policy.capture import row_of  # noqa: E402
-from quiesce.participants.gym.servers.policy.capture import CallVersions  # noqa: E402
+from quiesce.participants.gym.servers.policy.capture import CallVersions, row_of  # noqa: E402
 from quiesce.participants.gym.servers.policy.loop_request import read_request  # noqa: E402
 from quiesce.participants.gym.servers.policy.prompt_ids import PromptParser  # noqa: E402
+from quiesce.participants.rollouts.json_values import json_of  # noqa: E402
 from quiesce.participants.transfer_queue import columns  # noqa: E402
 from tests.replies import PLAIN  # noqa: E402
 

@@ -6,8 +6,7 @@ import json
 import pytest
 
 from quiesce.batch import results_file
-from quiesce.batch.results_file import ResultsFile
-from quiesce.batch.results_file import Result, Summary
+from quiesce.batch.results_file import Result, ResultsFile, Summary
 
 
 def results_of(index, rewards):

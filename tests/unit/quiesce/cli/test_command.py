@@ -12,7 +12,8 @@ from typing import Any
 
 import pytest
 
-from quiesce import Engine, inspection
+from quiesce import Engine
+from quiesce._query import inspection
 from quiesce.cli import main
 from quiesce.fsm.checking.explore import Check, Result
 from quiesce.fsm.ports.config import EngineConfig

@@ -14,9 +14,9 @@ from typing import Any
 import pytest
 
 from quiesce import cli
+from quiesce._query.locations import explained
 from quiesce.cli import demo, main
 from quiesce.cli.command import age_s, files, size
-from quiesce.cli.locations import explained
 from quiesce.fsm.checking.explore import Check
 from tests.folders import root_with
 
@@ -195,7 +195,7 @@ def test_a_plugin_whose_inspect_has_a_bug(
     def inspect(_: object) -> dict[str, Any]:
         raise KeyError("rows")
 
-    monkeypatch.setattr("quiesce.inspection.inspector", lambda *_: inspect)
+    monkeypatch.setattr("quiesce._query.inspection.inspector", lambda *_: inspect)
     for command in ("show", "verify"):
         message = told([command, str(root / ID)])
         assert "participant 'tq': its plugin's inspect ended with KeyError('rows')" in message

@@ -10,8 +10,7 @@ from typing import Any
 
 import pytest
 
-from quiesce.cli import main
-from quiesce.cli import list_snapshots
+from quiesce.cli import list_snapshots, main
 from quiesce.storage.folder.store import FolderStore
 from tests.folders import root_with, save, went_back
 

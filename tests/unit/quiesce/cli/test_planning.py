@@ -13,11 +13,9 @@ from typing import Any
 import pytest
 from attrs import evolve
 
-from quiesce import Config, Engine, MemoryStore, planning
-from quiesce.cli import main
-from quiesce.local import LocalRollouts, play, recorded
-from quiesce.participants.testing import virtual_time
-from quiesce.planning import (
+from quiesce import Config, Engine, MemoryStore
+from quiesce._engine import planning
+from quiesce._engine.planning import (
     Job,
     best_interval_s,
     prompts_start_over,
@@ -25,6 +23,9 @@ from quiesce.planning import (
     turns_are_kept,
     waited_s,
 )
+from quiesce.cli import main
+from quiesce.local import LocalRollouts, play, recorded
+from quiesce.participants.testing import virtual_time
 
 JOB = Job(turn_s=30, turns=40, mtbf_s=8 * 3600)
 

@@ -13,8 +13,13 @@ import pytest
 from quiesce.cli import main
 from quiesce.cli import prune as command
 from quiesce.storage.disk import durable, tree
-from quiesce.storage.folder.maintenance import Abandonment, AbandonReason, Catalog, CatalogEntry
-from quiesce.storage.folder.maintenance import Rule
+from quiesce.storage.folder.maintenance import (
+    Abandonment,
+    AbandonReason,
+    Catalog,
+    CatalogEntry,
+    Rule,
+)
 from quiesce.storage.folder.reader import Summary
 from quiesce.storage.folder.store import FolderStore
 from tests.folders import folders, gone_on, newest, root_with, save, times, went_back

@@ -18,10 +18,10 @@ import pytest
 from attrs import evolve
 
 from quiesce.cli import main
-from quiesce.participants.gym.protocol.reply import Reply
 from quiesce.participants.histories.archive import RolloutArchive
 from quiesce.participants.histories.history import History
-from quiesce.participants.replay.journal import GIVEN, Fork
+from quiesce.participants.rollouts.journal import GIVEN, Fork
+from quiesce.participants.rollouts.reply import Reply
 from tests.security.test_text import HARMFUL, harmful_in
 from tests.unit.participants.histories.told import history_of, model_call, says, tool_call
 from tests.unit.quiesce.cli.test_tracing import BROWSER

@@ -10,11 +10,11 @@ from typing import Any
 import pytest
 from attrs import evolve
 
+from quiesce._query import archive_files
 from quiesce.cli import main
-from quiesce.finding import archive_files
 from quiesce.participants.histories.archive import RolloutArchive
 from quiesce.participants.histories.history import History
-from quiesce.participants.replay.journal import Fork
+from quiesce.participants.rollouts.journal import Fork
 from tests.crashes.whole import told
 from tests.recovery.job import Job, simulated
 from tests.unit.participants.histories.told import history_of, model_call, says

@@ -12,8 +12,8 @@ pytest.importorskip("gymnasium", reason="the demo's lake is Gymnasium's (extra d
 from rich.console import Console
 
 from quiesce.demo import local_ray
-from quiesce.demo.options import Options
 from quiesce.demo.events import Progress
+from quiesce.demo.options import Options
 from quiesce.demo.report import Display
 from quiesce.demo.supervisor import RAY_ATTEMPTS, DemoFailed, Supervisor
 

@@ -13,12 +13,12 @@ import pytest
 pytest.importorskip("gymnasium", reason="the demo's lake is Gymnasium's (extra demo)")
 
 from quiesce.demo.frozenlake import ACTIONS, Lake, turns_of
-from quiesce.demo.servers import FALLBACK, MOVES, play
 from quiesce.demo.options import GENERATIONS, Options
 from quiesce.demo.scripted import Scripted, answer
+from quiesce.demo.servers import FALLBACK, MOVES, play
 from quiesce.demo.spec import Spec
 from quiesce.participants.gym.protocol import wire
-from quiesce.participants.gym.servers.policy.formats.reply_format import ToolCall
+from quiesce.participants.rollouts.model_apis.api import ToolCall
 
 
 def run(model: Any, lake: Lake, task: dict[str, Any]) -> dict[str, Any]:

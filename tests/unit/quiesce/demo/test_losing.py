@@ -6,10 +6,9 @@ from typing import Any
 
 import pytest
 
-from quiesce.demo.events import Effect
-from quiesce.demo.supervisor import LossStory, start_overs
+from quiesce.demo.events import Effect, Progress
 from quiesce.demo.options import Options
-from quiesce.demo.events import Progress
+from quiesce.demo.supervisor import LossStory, start_overs
 
 
 def test_a_loss_takes_the_place_of_the_kills() -> None:

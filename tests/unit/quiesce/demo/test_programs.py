@@ -15,8 +15,7 @@ pytest.importorskip("gymnasium", reason="the demo's lake is Gymnasium's (extra d
 
 from quiesce.demo.envs import DemoFailed
 from quiesce.demo.events import EventLog, Follow
-from quiesce.demo.options import Options
-from quiesce.demo.options import Places
+from quiesce.demo.options import Options, Places
 from quiesce.demo.programs import sandboxes
 from quiesce.demo.programs.model import DONE, Coder
 from quiesce.demo.programs.repositories import REPOSITORIES, TESTS, Repository

@@ -8,11 +8,17 @@ import pytest
 from attrs import evolve
 
 from quiesce.demo.audit import Audit, Evidence, Finish
-from quiesce.demo.trainer import chained
-from quiesce.demo.options import Options
-from quiesce.demo.programs.env import Call, ProgramEvidence, Resumed, audit, calls_redone
-from quiesce.demo.programs.env import ProgramStory
 from quiesce.demo.events import Progress
+from quiesce.demo.options import Options
+from quiesce.demo.programs.env import (
+    Call,
+    ProgramEvidence,
+    ProgramStory,
+    Resumed,
+    audit,
+    calls_redone,
+)
+from quiesce.demo.trainer import chained
 from tests.unit.quiesce.demo.test_audit import session
 
 

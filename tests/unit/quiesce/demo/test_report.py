@@ -14,8 +14,7 @@ pytest.importorskip("rich", reason="the display draws with rich (extra demo)")
 from rich.console import Console, RenderableType
 
 from quiesce.demo.audit import Figures
-from quiesce.demo.events import EventLog, Follow
-from quiesce.demo.events import Progress
+from quiesce.demo.events import EventLog, Follow, Progress
 from quiesce.demo.report import GRID_ROWS, Display, grid, tables
 
 EVENTS: list[dict[str, Any]] = [

@@ -18,8 +18,8 @@ from quiesce.demo import sabotage
 from quiesce.demo.audit import Evidence, Finish, audit
 from quiesce.demo.events import read_effects
 from quiesce.demo.frozenlake import Lake
-from quiesce.demo.servers import play
 from quiesce.demo.scripted import Scripted
+from quiesce.demo.servers import play
 from quiesce.fsm.ports.outcome import SnapshotRejected
 from quiesce.participants.data_plane.memory import MemoryDataPlane
 from quiesce.participants.data_plane.plane import TRAIN

@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import Any
 
 from quiesce.demo.audit import Audit
-from quiesce.demo.options import Options
 from quiesce.demo.events import Progress
+from quiesce.demo.options import Options
 from quiesce.demo.report import QUIET_S, SLOW_START_S, Story
 
 

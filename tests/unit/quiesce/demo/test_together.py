@@ -14,9 +14,9 @@ pytest.importorskip("gymnasium", reason="the demo's lake is Gymnasium's (extra d
 from quiesce.demo.audit import Finish, tool_calls
 from quiesce.demo.events import read_effects
 from quiesce.demo.frozenlake import Lake, turns_of
-from quiesce.demo.servers import play
 from quiesce.demo.sabotage import double_effect
 from quiesce.demo.scripted import Scripted
+from quiesce.demo.servers import play
 from quiesce.fsm.ports.strict import read, write
 from quiesce.participants.data_plane.memory import MemoryDataPlane
 from quiesce.participants.data_plane.plane import CAPTURE

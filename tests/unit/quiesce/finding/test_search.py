@@ -13,8 +13,8 @@ import pytest
 from obstore.store import LocalStore
 
 from quiesce import FolderStore, SnapshotRejected
-from quiesce.finding import search
-from quiesce.finding.search import Search, read
+from quiesce._query import search
+from quiesce._query.search import Search, read
 from quiesce.participants.gym.servers.hold import chunked_records
 from quiesce.participants.gym.servers.resource import sessions
 from quiesce.participants.histories.archive import RolloutArchive

@@ -14,8 +14,7 @@ from pathlib import Path
 import pytest
 from obstore.store import S3Store
 
-from quiesce.storage.bucket.requests import client_of
-from quiesce.storage.bucket.requests import Bucket
+from quiesce.storage.bucket.requests import Bucket, client_of
 from tests import s3
 
 pytestmark = pytest.mark.usefixtures("served")

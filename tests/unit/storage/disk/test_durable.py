@@ -12,7 +12,6 @@ from pathlib import Path
 import pytest
 
 from quiesce.storage.disk import durable, tree
-from quiesce.storage.disk import tree
 
 
 def test_short_writes_are_finished(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -53,7 +52,7 @@ def test_rename_never_replaces(
     THINGS[thing](target)
     before = os.lstat(target)
     if not supported:
-        monkeypatch.setattr(durable, "_renameat2", lambda source, target: errno.EINVAL)
+        monkeypatch.setattr(durable, "renameat2", lambda source, target: errno.EINVAL)
     with pytest.raises(OSError, match="rename") as caught:
         durable.rename_noreplace(source, target)
     assert caught.value.errno in (errno.EEXIST, errno.ENOTEMPTY)
@@ -64,7 +63,7 @@ def test_rename_never_replaces(
 def test_rename_without_kernel_support_is_not_silent(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(durable, "_renameat2", lambda source, target: errno.EINVAL)
+    monkeypatch.setattr(durable, "renameat2", lambda source, target: errno.EINVAL)
     (tmp_path / "source").mkdir()
     with caplog.at_level(logging.WARNING, "quiesce.storage"):
         durable.rename_noreplace(tmp_path / "source", tmp_path / "target")

@@ -12,7 +12,6 @@ from pathlib import Path
 import pytest
 
 from quiesce.storage.disk import durable
-from quiesce.storage.disk import durable
 from quiesce.storage.folder.reader import verify_snapshot
 from quiesce.storage.folder.store import FolderStore
 from tests.folders import folders, root_with, save_turns
@@ -61,7 +60,7 @@ async def test_a_libc_without_renameat2_saves_and_warns_once(tmp_path, monkeypat
 async def test_links_modes_times_and_renameat2_are_optional(tmp_path, monkeypatch, code):
     for call in ("link", "fchmod", "utime"):
         monkeypatch.setattr(os, call, failing(code))
-    monkeypatch.setattr(durable, "_renameat2", lambda source, target: code)
+    monkeypatch.setattr(durable, "renameat2", lambda source, target: code)
     await saves_and_prunes(tmp_path)
     durable.set_modified(tmp_path / "root.json", 0)
 

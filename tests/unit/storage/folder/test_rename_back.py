@@ -11,8 +11,8 @@ from attrs import evolve
 
 from quiesce.cli import main as cli
 from quiesce.fsm.ports.outcome import SnapshotRejected
-from quiesce.storage.folder.reader import list_snapshots, read_manifest, verify_snapshot
 from quiesce.storage.folder.maintenance import RenamedBack, rename_back
+from quiesce.storage.folder.reader import list_snapshots, read_manifest, verify_snapshot
 from quiesce.storage.folder.store import FolderStore
 from quiesce.storage.format.manifest import encode
 from tests.folders import folders, newest_id, root_with

@@ -9,7 +9,8 @@ from unittest import mock
 
 import pytest
 
-from quiesce import FolderStore, SnapshotRejected, inspection
+from quiesce import FolderStore, SnapshotRejected
+from quiesce._query import inspection
 from tests.crashes.whole import told
 from tests.folders import fill, newest_id, root_with
 

@@ -12,7 +12,6 @@ from quiesce.fsm.ports.outcome import Anchor
 from quiesce.fsm.ports.store import Fence, FileEntry
 from quiesce.fsm.ports.strict import BadInput
 from quiesce.storage.format import manifest as manifest_module
-from quiesce.storage.format.manifest import difference, fingerprint
 from quiesce.storage.format.manifest import (
     _DIGEST,
     SCHEMA_VERSION,
@@ -22,7 +21,9 @@ from quiesce.storage.format.manifest import (
     body_of,
     claims_to_be,
     decode,
+    difference,
     encode,
+    fingerprint,
 )
 from tests.folders import body
 

@@ -5,8 +5,7 @@ from __future__ import annotations
 import pytest
 
 from quiesce.fsm.ports.outcome import SnapshotRejected
-from quiesce.storage.format.lineage import Record, eligible
-from quiesce.storage.format.lineage import first_whole, surplus
+from quiesce.storage.format.lineage import Record, eligible, first_whole, surplus
 
 
 def ids(*places: tuple[int, int]) -> list[str]:

@@ -9,8 +9,7 @@ import pytest
 
 from quiesce.fsm.ports.outcome import SnapshotRejected
 from quiesce.fsm.ports.store import Publication
-from quiesce.storage.memory.store import MemoryDraft
-from quiesce.storage.memory.store import MemoryStore
+from quiesce.storage.memory.store import MemoryDraft, MemoryStore
 from tests.folders import newest, save, sealed
 
 

@@ -15,7 +15,6 @@ from attrs import evolve
 from quiesce.fsm.ports.outcome import SnapshotRejected
 from quiesce.storage.format import names
 from quiesce.storage.parts import part as part_module
-from quiesce.storage.parts import part as part_module
 from quiesce.storage.parts.part import PartFolder, SavedFolder
 
 DRAFT, SNAPSHOT = "tmp_000001-000002_0123abcd", "snapshot_000001-000002"

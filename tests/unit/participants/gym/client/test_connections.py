@@ -12,9 +12,7 @@ import httpx
 import pytest
 
 from quiesce.participants.gym.client import connections
-from quiesce.participants.gym.client import connections
-from quiesce.participants.gym.client.connections import Connections
-from quiesce.participants.gym.client.connections import Http1Connection
+from quiesce.participants.gym.client.connections import Connections, Http1Connection
 from tests.gym_support import run, until
 from tests.waiting import hung_up
 

@@ -15,8 +15,12 @@ import httpx
 import pytest
 import trustme
 
-from quiesce.participants.gym.client.connections import NEW_CONNECTION, Caller, Connections
-from quiesce.participants.gym.client.connections import Http1Connection
+from quiesce.participants.gym.client.connections import (
+    NEW_CONNECTION,
+    Caller,
+    Connections,
+    Http1Connection,
+)
 from tests.gym_support import until
 from tests.waiting import hung_up
 

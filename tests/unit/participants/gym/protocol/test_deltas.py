@@ -11,10 +11,10 @@ from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.protocol.deltas import (
     DeltaReceiver,
     DeltaSender,
+    TrackedDict,
     completed,
     with_lists,
 )
-from quiesce.participants.gym.protocol.deltas import TrackedDict
 
 LISTS = st.dictionaries(st.sampled_from("abcde"), st.integers(0, 3))
 

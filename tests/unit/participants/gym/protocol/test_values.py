@@ -15,9 +15,9 @@ import numpy as np
 import pytest
 
 from quiesce.fsm.ports.outcome import BadValue
-from quiesce.participants.gym.protocol.values import as_json
 from quiesce.participants.gym.protocol.wire import UNSENDABLE
 from quiesce.participants.replay.steps import StepFailed, step
+from quiesce.participants.rollouts.json_values import as_json
 from tests.gym_world import World, fence, run_request
 
 TAKEN = {

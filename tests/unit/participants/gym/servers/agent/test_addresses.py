@@ -9,7 +9,7 @@ import pytest
 from starlette.responses import JSONResponse, RedirectResponse
 
 from quiesce.participants.gym.servers.runs.service_router import ServiceRouter
-from quiesce.participants.replay.journal import Address, Beginning, Record
+from quiesce.participants.rollouts.journal import Address, Beginning, Record
 from tests.gym_world import World, fence, until
 
 ASK = {"messages": [{"content": "go"}]}

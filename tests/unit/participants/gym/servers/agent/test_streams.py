@@ -11,8 +11,8 @@ import httpx
 import pytest
 
 from quiesce.participants.gym.protocol import wire
-from quiesce.participants.gym.protocol.reply import Reply
 from quiesce.participants.gym.servers.agent.calls import response_of
+from quiesce.participants.rollouts.reply import Reply
 from tests.gym_world import World, code, drain, fence, lines, prepare, release, until
 from tests.streaming import (
     DONE,

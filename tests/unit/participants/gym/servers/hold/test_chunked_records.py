@@ -8,7 +8,6 @@ from typing import Any
 
 import pytest
 
-from quiesce.participants.replay.deltas import GrowingList
 from quiesce.participants.gym.servers.hold import chunked_records
 from quiesce.participants.gym.servers.hold.chunked_records import (
     GrowingRecords,
@@ -17,6 +16,7 @@ from quiesce.participants.gym.servers.hold.chunked_records import (
     put_together,
     rollout_of,
 )
+from quiesce.participants.rollouts.deltas import GrowingList
 
 NAMES = ("a", "b")
 

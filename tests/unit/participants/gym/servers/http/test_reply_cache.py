@@ -8,9 +8,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from quiesce.participants.gym.protocol.reply import Reply
 from quiesce.participants.gym.servers.http import limits
 from quiesce.participants.gym.servers.http.reply_cache import ReplyCache
+from quiesce.participants.rollouts.reply import Reply
 
 IDS = json.dumps(list(range(100_000, 130_000)))[1:-1].encode()
 PIECES = st.sampled_from([b"[", b"]", b"text" * 300, IDS[:100], IDS[:5000], IDS[:9000]])

@@ -19,8 +19,7 @@ from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.servers.nemo import checkpointed, sessions_of
 from quiesce.participants.gym.servers.nemo.inventory import Places
 from quiesce.participants.gym.servers.nemo.sessions import Dictionaries, report_sessions
-from quiesce.participants.gym.servers.nemo.wrapping import Settings
-from quiesce.participants.gym.servers.nemo.wrapping import resource_server
+from quiesce.participants.gym.servers.nemo.wrapping import Settings, resource_server
 
 HELPERS = """
 NOTES = {}

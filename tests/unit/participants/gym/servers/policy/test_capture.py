@@ -12,14 +12,12 @@ import pytest
 from quiesce.participants.data_plane.packed import unpack_row
 from quiesce.participants.data_plane.plane import check_row
 from quiesce.participants.gym.protocol import wire
-from quiesce.participants.gym.servers.http import sse
-from quiesce.participants.gym.servers.policy.request_rewrite import ModelRequest, asked_for
-from quiesce.participants.gym.servers.policy.capture import is_captured, row_of
-from quiesce.participants.gym.servers.policy.formats import format_of
-from quiesce.participants.gym.servers.policy.capture import CallVersions
+from quiesce.participants.gym.servers.policy.capture import CallVersions, is_captured, row_of
 from quiesce.participants.gym.servers.policy.loop_request import read_request
 from quiesce.participants.gym.servers.policy.prompt_ids import PromptParser
+from quiesce.participants.gym.servers.policy.request_rewrite import ModelRequest, asked_for
 from quiesce.participants.gym.servers.policy.server import PolicyServer
+from quiesce.participants.rollouts.model_apis import api_of, sse
 from quiesce.participants.testing.in_process import InProcess, body_of
 from tests import loop_table
 from tests.gym_world import TIMED, TOKEN, Rows, code, fence
@@ -167,7 +165,7 @@ def test_only_what_the_loop_did_not_ask_for_is_taken_out(tmp_path):
 
 
 def test_includes_of_responses_are_added_to(tmp_path):
-    known = format_of("/v1/responses")
+    known = api_of("/v1/responses")
     asked = asked_for(
         read_request(known.path, b'{"include": ["x"]}', PromptParser()), known.asks[0]
     )
@@ -228,7 +226,7 @@ def test_a_reply_without_tokens_is_marked_counted_and_warned_of_once(tmp_path, c
     assert all(not is_captured(row) for row in policy.sink.rows.values())
     assert policy.counts == {"rows": 2, "rows_without_tokens": 2}
     assert caplog.text.count("the reply has no") == 1
-    assert format_of(path).hint in caplog.text
+    assert api_of(path).hint in caplog.text
 
 
 @pytest.mark.parametrize(("path", "reply"), BARE)
@@ -236,7 +234,7 @@ def test_where_tokens_are_required_such_a_reply_is_refused(tmp_path, path, reply
     policy = Policy(tmp_path, Upstream(json.dumps(reply).encode()), tokens="required")
     [answer] = policy.ask({"a": 1}, path=path)
     assert code(answer) == (422, "tokens_missing")
-    assert format_of(path).hint in answer.json()["error"]["detail"]
+    assert api_of(path).hint in answer.json()["error"]["detail"]
     assert policy.sink.rows == {}
 
 
@@ -335,6 +333,6 @@ def test_logprobs_that_are_not_finite_are_kept_apart(tmp_path):
 
 def test_what_is_taken_out_of_an_event_leaves_its_other_lines():
     event = b'event: x\nid: 7\ndata: {"choices": [{"token_ids": [1]}]}\n\n'
-    asked = ModelRequest(b"", format_of(CHAT), PromptParser(), frozenset({"token_ids"}))
+    asked = ModelRequest(b"", api_of(CHAT), PromptParser(), frozenset({"token_ids"}))
     less = asked.stripped(sse.text_of(event), sse.data_of(event))
     assert sse.with_text(event, less) == b'event: x\nid: 7\ndata: {"choices": [{}]}\n\n'

@@ -9,10 +9,10 @@ import httpx
 import pytest
 
 from quiesce.participants.gym.protocol import wire
-from quiesce.participants.gym.servers.http.sse import event_of
-from quiesce.participants.gym.servers.policy.formats import format_of
-from quiesce.participants.gym.servers.policy.formats.reply_format import DONE
 from quiesce.participants.gym.servers.policy.server import PolicyServer
+from quiesce.participants.rollouts.model_apis import api_of
+from quiesce.participants.rollouts.model_apis.api import DONE
+from quiesce.participants.rollouts.model_apis.sse import event_of
 from quiesce.participants.testing.in_process import InProcess
 from tests.gym_world import TOKEN, Rows
 from tests.replies import CHAT, RESPONSES, TEXT
@@ -207,6 +207,6 @@ async def test_an_error_object_is_no_turn(row_of):
     ],
 )
 def test_a_token_that_sglang_repeats_is_counted_each_time(pieces, count):
-    known = format_of("/generate")
+    known = api_of("/generate")
     events = [{"output_ids": ids, "meta_info": {"completion_tokens": count}} for ids in pieces]
     assert [output.ids for output in known.outputs(known.fold(events))] == [[7, 7, 7]]

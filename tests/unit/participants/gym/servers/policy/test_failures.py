@@ -7,7 +7,7 @@ import httpx
 import pytest
 
 from quiesce.participants.gym.protocol import wire
-from quiesce.participants.gym.servers.http.sse import event_of
+from quiesce.participants.rollouts.model_apis.sse import event_of
 from quiesce.participants.testing.virtual_time import VirtualTimeLoop
 from tests.gym_world import World, code
 from tests.streaming import DONE, PATH, chunk

@@ -6,8 +6,8 @@ import httpx
 import pytest
 
 from quiesce.controller import trajectories
-from quiesce.participants.gym.servers.http.sse import event_of
 from quiesce.participants.gym.servers.policy.loop_request import images_in
+from quiesce.participants.rollouts.model_apis.sse import event_of
 from tests.streaming import DONE, chunk
 from tests.unit.participants.controller.test_trajectory import assembled
 from tests.unit.participants.gym.servers.policy.test_transparent import STREAMED, Job, after, stream

@@ -9,7 +9,7 @@ import httpx
 import pytest
 
 from quiesce.participants.gym.protocol import wire
-from quiesce.participants.gym.servers.policy.formats.chat import FORMAT
+from quiesce.participants.rollouts.model_apis.chat import API
 from tests.gym_world import (
     TIMED,
     World,
@@ -137,7 +137,7 @@ def test_no_reply_without_a_row(tmp_path, monkeypatch, caplog):
 @pytest.mark.parametrize("status", [400, 429, 500, 503])
 def test_upstream_errors_pass_through_and_are_not_recorded(tmp_path, status):
     async def main(policy):
-        policy.upstream.fail = [status] * (len(FORMAT.asks) + 1)  # some are asked again (W12)
+        policy.upstream.fail = [status] * (len(API.asks) + 1)  # some are asked again (W12)
         answer = await policy.call(1)
         policy.upstream.fail = []
         assert (answer.status_code, answer.json()) == (status, {"error": "as told"})

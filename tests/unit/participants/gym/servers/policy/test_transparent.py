@@ -14,11 +14,10 @@ from hypothesis import strategies as st
 
 from quiesce.participants.gym.client.connections import NEW_CONNECTION
 from quiesce.participants.gym.protocol import wire
-from quiesce.participants.gym.servers.http.sse import event_of
-from quiesce.participants.gym.servers.policy import response_parser
-from quiesce.participants.gym.servers.policy import upstream
-from quiesce.participants.gym.servers.policy.formats import FORMATS
+from quiesce.participants.gym.servers.policy import response_parser, upstream
 from quiesce.participants.gym.servers.policy.upstream import TRIES
+from quiesce.participants.rollouts.model_apis import APIS
+from quiesce.participants.rollouts.model_apis.sse import event_of
 from quiesce.participants.testing.virtual_time import run
 from quiesce.testing import check_loop
 from tests.gym_world import World, code
@@ -200,7 +199,7 @@ ODD = st.recursive(
 )
 
 
-@given(st.sampled_from(FORMATS), st.lists(ODD, max_size=3))
+@given(st.sampled_from(APIS), st.lists(ODD, max_size=3))
 def test_no_reply_is_too_odd_to_be_handed_on(tmp_path_factory, known, said):
     body = b"".join(f"data: {json.dumps(data)}\n\n".encode() for data in said) + DONE
     job = Job(tmp_path_factory.getbasetemp(), after(stream(body)), tokens="given")

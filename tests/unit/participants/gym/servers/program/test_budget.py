@@ -8,7 +8,6 @@ import httpx
 import pytest
 
 from quiesce.participants.gym.servers.program import budget, server
-from quiesce.participants.gym.servers.program import budget
 from quiesce.participants.gym.servers.program.command_line import CommandLine
 from quiesce.participants.gym.servers.runs.rollout_states import MODEL, RETRY
 from tests.program_world import DictSandbox, World, saved_at, starts_over, until

@@ -6,9 +6,9 @@ import json
 import pytest
 from attrs import evolve
 
-from quiesce.participants.gym.servers.policy.formats import format_of
 from quiesce.participants.gym.servers.program import attempt
 from quiesce.participants.gym.servers.program.saver import Saver
+from quiesce.participants.rollouts.model_apis import api_of
 from quiesce.sandbox import SandboxError
 from tests.program_world import TOOLS, DictSandbox, World, saved_at, starts_over, until
 
@@ -293,7 +293,7 @@ APIS = {
 @pytest.mark.parametrize("way", ["replay", "handoff"])
 @pytest.mark.parametrize("path", APIS)
 async def test_the_history_is_kept_in_every_api(root, path, way):
-    (items_of, head), field = APIS[path], format_of(path).prompt
+    (items_of, head), field = APIS[path], api_of(path).prompt
 
     async def program(box):
         items, calls = [{"role": "user", "content": "fix it"}], True
@@ -322,7 +322,7 @@ async def test_a_stream_is_replayed_byte_for_byte(root, path):
     async def program(box):
         for prompt in ("first", "fix it"):
             items = [{"role": "user", "content": prompt}]
-            body = {format_of(path).prompt: items, "stream": True}
+            body = {api_of(path).prompt: items, "stream": True}
             answer = await box.http.post(path, json=body)
             heard.append((answer.headers["content-type"], answer.content))
 

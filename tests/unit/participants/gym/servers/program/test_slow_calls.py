@@ -9,10 +9,8 @@ import pytest
 
 from quiesce.fsm.ports.pause_block import enclosing_pause
 from quiesce.participants.gym.protocol.weights import pause_id
-from quiesce.participants.gym.servers.http import sse
-from quiesce.participants.gym.servers.policy.formats import format_of
-from quiesce.participants.gym.servers.program import gateway
-from quiesce.participants.gym.servers.program import saver
+from quiesce.participants.gym.servers.program import gateway, saver
+from quiesce.participants.rollouts.model_apis import api_of, sse
 from tests.program_world import TOOLS, DictSandbox, World, until
 
 CHAT = "/v1/chat/completions"
@@ -51,7 +49,7 @@ async def test_a_slow_reply_follows_keep_alives(root, path, stream, headers, fil
         world.model.hold(1).set()
 
     async def program(box):
-        body = {format_of(path).prompt: PROMPT, "stream": stream}
+        body = {api_of(path).prompt: PROMPT, "stream": stream}
         received.extend(await read_slowly(box, path, body, release, headers))
         received.append(world.live().journal.entry(1).outcome)
 
@@ -212,7 +210,7 @@ async def test_a_failed_call_of_a_sub_agent_is_no_result_of_its_parent(root):
 async def test_a_missing_route_is_an_outage_only_if_it_works_at_other_times(root, path, end):
     async def program(box):
         world.model.instead = {1: httpx.Response(404)}
-        await box.http.post(path, json={format_of(path).prompt: PROMPT})
+        await box.http.post(path, json={api_of(path).prompt: PROMPT})
         world.model.instead = {}
         await box.talk("other")
 

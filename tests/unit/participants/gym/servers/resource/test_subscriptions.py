@@ -13,8 +13,8 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from quiesce.participants.gym.protocol import wire
-from quiesce.participants.gym.servers.http.sse import cut, text_of
 from quiesce.participants.gym.servers.resource.server import ResourceServer
+from quiesce.participants.rollouts.model_apis.sse import cut, text_of
 from tests.gym_world import (
     TOKEN,
     World,

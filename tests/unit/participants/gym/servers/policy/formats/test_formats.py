@@ -4,16 +4,16 @@ from __future__ import annotations
 
 import pytest
 
-from quiesce.participants.gym.servers.policy.formats import FORMATS, UNKNOWN, format_of
+from quiesce.participants.rollouts.model_apis import APIS, UNKNOWN, api_of
 from tests.replies import GENERATION
 
-each = pytest.mark.parametrize("known", FORMATS, ids=lambda known: known.name)
+each = pytest.mark.parametrize("known", APIS, ids=lambda known: known.name)
 
 
 @each
 def test_a_format_is_found_by_its_path(known):
-    assert format_of(f"/behind/a/prefix{known.path}/", {known.prompt: "a"}) is known
-    assert format_of("/v1/embeddings") is UNKNOWN
+    assert api_of(f"/behind/a/prefix{known.path}/", {known.prompt: "a"}) is known
+    assert api_of("/v1/embeddings") is UNKNOWN
 
 
 @each

@@ -1,0 +1,443 @@
+"""Stores what a text, a reply or a list repeats of an earlier one as a reference.
+
+Each model call sends the whole conversation again, so complete bodies would grow with the square of
+the turns. A `Patch` starts with the number of an earlier text (its base), or 0 for none. Its pieces
+follow: a string stands for itself, and two numbers stand for that slice of the base. `find_repeats`
+looks for earlier bytes anywhere in a text.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from typing import Any, Generic, NamedTuple, TypeVar
+
+from attrs import frozen
+from msgspec import Struct
+
+from quiesce.participants.rollouts.reply import Reply
+
+T = TypeVar("T")
+
+# --------------------------------------------------------------------------------------------------
+# Delta encoding for long texts that repeat earlier ones.
+
+
+Patch = tuple[int | str, ...]
+
+PROBE_CHARS = 48  # a shorter match is not worth its two numbers
+# The recursion depth. Two levels find what a sliding window retained, and the tool definitions
+# between the messages and a changed seed.
+SPLITS = 2
+BASES = 4  # how many conversations a loop can interleave without each being stored again
+MAX_REPEATS = 64  # in one text; each costs a search through all sources
+PROBE_PLACES = (0.38, 0.62)  # fractions of a range, avoiding the middle where equal halves meet
+
+
+class Patcher:
+    """Encodes a series of texts as patches, or decodes those patches in the same order."""
+
+    def __init__(self) -> None:
+        self._bases: dict[int, str] = {}  # by number, the oldest first
+
+    def patch(self, number: int, text: str) -> Patch:
+        """Encode text `number` as a delta to the most similar recent text, and remember it."""
+        patch: Patch = (0, text)
+        saved_chars = 0
+        for base, old in sorted(self._bases.items(), key=lambda item: -len(item[1])):
+            if min(len(old), len(text)) < max(saved_chars + 1, PROBE_CHARS):
+                break  # neither this base nor a shorter one can save more
+            tried = (base, *_pieces(old, 0, text, SPLITS))
+            if (saves_chars := len(text) - _new_chars(tried)) > saved_chars:
+                patch, saved_chars = tried, saves_chars
+        self._remember(number, text, patch)
+        return patch
+
+    def text(self, number: int, patch: Patch) -> str:
+        """Decode a patch. Raise `ValueError` if its base is not in this series."""
+        base, *pieces = patch
+        if base and base not in self._bases:
+            raise ValueError(f"text {number} refers to text {base!r}, which is not at hand")
+        old, rest = self._bases.get(int(base), ""), iter(pieces)
+        text = "".join(at if isinstance(at, str) else old[at : int(next(rest, at))] for at in rest)
+        self._remember(number, text, patch)
+        return text
+
+    def _remember(self, number: int, text: str, patch: Patch) -> None:
+        """Store a text as a base, replacing one that it mostly repeats, or the shortest if full."""
+        bases, base = self._bases, int(patch[0])
+        if base and 4 * (len(text) - _new_chars(patch)) >= 3 * len(bases[base]):
+            del bases[base]
+        if len(text) >= PROBE_CHARS:
+            if len(bases) == BASES:
+                del bases[min(bases, key=lambda known: len(bases[known]))]
+            bases[number] = text
+
+
+def _new_chars(patch: Patch) -> int:
+    """Return how many characters the patch stores literally."""
+    return sum([len(piece) for piece in patch if isinstance(piece, str)])
+
+
+def _pieces(old: str, offset: int, new: str, splits: int) -> Iterator[int | str]:
+    """Yield the patch pieces that build `new` from `old`, which is at `offset` in the base."""
+    head = _common_head(old, new)
+    tail = _common_tail(old[head:], new[head:])
+    end = len(old) - tail
+    if head:
+        yield from (offset, offset + head)
+    yield from _middle(old[head:end], offset + head, new[head : len(new) - tail], splits)
+    if tail:
+        yield from (offset + end, offset + len(old))
+
+
+def _middle(old: str, offset: int, new: str, splits: int) -> Iterator[int | str]:
+    """Split both texts where the middle of `old` occurs in `new`, and patch each half."""
+    at = len(old) // 2
+    probe = old[at : at + PROBE_CHARS]
+    found = new.find(probe) if splits and len(probe) == PROBE_CHARS else -1
+    if found >= 0:
+        yield from _pieces(old[:at], offset, new[:found], splits - 1)
+        yield from _pieces(old[at:], offset + at, new[found:], splits - 1)
+    elif new:
+        yield new
+
+
+def _common_head(one: str, other: str) -> int:
+    """Return the length of the common prefix, or 0 if it is too short to matter."""
+    return _longest(min(len(one), len(other)), lambda a, b: one[a:b] == other[a:b])
+
+
+def _common_tail(one: str, other: str) -> int:
+    """Return the length of the common suffix, or 0 if it is too short to matter."""
+    return _longest(
+        min(len(one), len(other)),
+        lambda a, b: one[-b : -a or None] == other[-b : -a or None],
+    )
+
+
+def _longest(most: int, alike: Callable[[int, int], bool]) -> int:
+    """Return the length of a match like `_match_length`, or 0 if it is too short to matter."""
+    if most < PROBE_CHARS or not alike(0, PROBE_CHARS):
+        return 0
+    return _match_length(PROBE_CHARS, most, alike)
+
+
+def _match_length(least: int, most: int, alike: Callable[[int, int], bool]) -> int:
+    """Return the length of a match, where `alike(a, b)` says whether that range is equal.
+
+    It bisects, so that the characters are compared in C.
+    """
+    while least < most:
+        middle = (least + most + 1) // 2
+        least, most = (middle, most) if alike(least, middle) else (least, middle - 1)
+    return least
+
+
+class Repeat(NamedTuple):
+    """`text[at : at + size]` equals `sources[source][start : start + size]`."""
+
+    at: int
+    size: int
+    source: int
+    start: int
+
+
+def find_repeats(
+    text: bytes, sources: Sequence[bytes], min_bytes: int, *, anchor: bytes = b""
+) -> list[Repeat]:
+    """Return parts of `text` that are also in a source, in order and without overlaps.
+
+    It probes only a few places, so it finds what makes up much of the text and may miss the rest.
+    No repeat splits a character of UTF-8.
+
+    Args:
+        text: The new text.
+        sources: The earlier texts.
+        min_bytes: The size of the smallest repeat to return.
+        anchor: Bytes with which repeats tend to begin. Those are found however small their share.
+    """
+    found, gaps = list[Repeat](), deque([(0, len(text))] if sources else [])
+    while gaps and len(found) < MAX_REPEATS:
+        start, end = gaps.popleft()
+        for at in _probes(text, start, end, anchor) if end - start >= min_bytes else ():
+            repeat = _longest_repeat(text, sources, start, at, end)
+            if repeat.size >= min_bytes:
+                found.append(repeat)
+                gaps += (start, repeat.at), (repeat.at + repeat.size, end)
+                break
+    return sorted(found)
+
+
+def _probes(text: bytes, start: int, end: int, anchor: bytes) -> Iterator[int]:
+    """Yield the offsets in `text[start:end]` at which to look for a repeat of earlier text."""
+    last = end - PROBE_CHARS
+    if anchor and start <= (at := text.find(anchor, start, end)) <= last:
+        yield at
+    # A probe that misses reads all sources, which a small gap in a long text is not worth.
+    if start <= last and 8 * (end - start) >= len(text):
+        yield from (start + int(share * (last - start)) for share in PROBE_PLACES)
+
+
+def _longest_repeat(text: bytes, sources: Sequence[bytes], start: int, at: int, end: int) -> Repeat:
+    """Return the longest repeat in `text[start:end]` around the probe at `at`; it may be empty."""
+    probe, best = text[at : at + PROBE_CHARS], Repeat(at, 0, 0, 0)
+    for index, source in enumerate(sources):
+        if (found := source.find(probe)) >= 0:
+            first, last = _extended(text, memoryview(source), found, (start, at, end))
+            if last - first >= best.size:
+                best = Repeat(first, last - first, index, found + first - at)
+    return best
+
+
+def _extended(
+    text: bytes, source: memoryview, found: int, gap: tuple[int, int, int]
+) -> tuple[int, int]:
+    """Return the range of `text` that matches around a probe, which is at `found` in `source`."""
+    start, at, end = gap
+    first = at - _match_length(
+        0,
+        min(at - start, found),
+        lambda a, b: text.startswith(source[found - b : found - a], at - b),
+    )
+    last = at + _match_length(
+        PROBE_CHARS,
+        min(end - at, len(source) - found),
+        lambda a, b: text.startswith(source[found + a : found + b], at + a),
+    )
+    while first < last and _is_inside_character(text, first):
+        first += 1
+    while first < last and _is_inside_character(text, last):
+        last -= 1
+    return first, last
+
+
+def _is_inside_character(text: bytes, at: int) -> bool:
+    """Return whether the byte at this offset is a UTF-8 continuation byte."""
+    return at < len(text) and text[at] & 0xC0 == 0x80
+
+
+# --------------------------------------------------------------------------------------------------
+# Stores what a request or reply repeats of an earlier reply as a reference to that reply.
+#
+# A request repeats the replies of the turn before it, and a reply with `prompt_token_ids` repeats
+# the previous one. An `Excerpt` holds the reply itself, so it stays readable when a journal is
+# truncated.
+
+
+PROMPT_IDS = b'"prompt_token_ids"'
+MIN_REPLY_BYTES = 1024  # shorter replies are stored as they are
+MIN_EXCERPT_BYTES = 256  # the shortest excerpt of one reply in another
+MIN_BYTES_PER_STEP = 64  # a reply that would yield less per step of `_chunks` is stored as it is
+
+
+class Excerpt(Struct, frozen=True, gc=False):
+    """Bytes `start` to `end` of the body of `reply`, which answered call `number`."""
+
+    number: int
+    reply: Reply
+    start: int
+    end: int
+
+    def read(self) -> bytes:
+        """Return the bytes of the earlier reply that this excerpt refers to."""
+        if isinstance(self.reply, PatchedReply):
+            return b"".join(_chunks([self]))
+        return self.reply.body[self.start : self.end]
+
+
+Piece = bytes | Excerpt
+RequestPatch = tuple[int | str | Excerpt, ...]  # a `Patch` in which excerpts may stand for strings
+
+
+class PatchedReply(Reply):
+    """A reply whose body is joined from its pieces on every read. It equals the plain `Reply`."""
+
+    __slots__ = ("pieces", "size_bytes")
+    pieces: tuple[Piece, ...]
+    size_bytes: int
+
+    def __init__(
+        self, status: int, headers: tuple[tuple[str, str], ...], body: bytes | Iterable[Piece]
+    ) -> None:
+        pieces = (body,) if isinstance(body, bytes) else tuple(body)  # `evolve` passes bytes
+        assign = object.__setattr__
+        assign(self, "status", status)
+        assign(self, "headers", headers)
+        assign(self, "pieces", pieces)
+        assign(self, "size_bytes", sum(map(_piece_bytes, pieces)))
+
+    @property
+    def body(self) -> bytes:
+        return b"".join(_chunks(self.pieces))
+
+    def __eq__(self, other: object) -> bool:
+        if not isinstance(other, Reply):
+            return NotImplemented
+        same_head = (self.status, self.headers) == (other.status, other.headers)
+        return self is other or (same_head and self.body == other.body)
+
+    __hash__ = Reply.__hash__
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        # Pickle would follow the chain of replies recursively.
+        return Reply, (self.status, self.headers, self.body)
+
+
+def body_bytes(reply: Reply) -> int:
+    """Return the size of the reply's body, without assembling it."""
+    return reply.size_bytes if isinstance(reply, PatchedReply) else len(reply.body)
+
+
+def _piece_bytes(piece: Piece) -> int:
+    """Return the size in bytes of literal data or of an excerpt."""
+    return len(piece) if isinstance(piece, bytes) else piece.end - piece.start
+
+
+def _reply_pieces(reply: Reply) -> tuple[Piece, ...]:
+    """Return the literal bytes and excerpts that make up the reply's body."""
+    return reply.pieces if isinstance(reply, PatchedReply) else (reply.body,)
+
+
+def _chunks(pieces: Sequence[Piece]) -> Iterator[bytes]:
+    """Yield the content in order, with one chunk, possibly empty, for each step of the work."""
+    # A stack, because a chain of replies is as long as the conversation.
+    stack = [(piece, 0, _piece_bytes(piece)) for piece in reversed(pieces)]
+    while stack:
+        piece, start, end = stack.pop()
+        if isinstance(piece, bytes):
+            yield piece[start:end]
+            continue
+        yield b""
+        start, end, at = start + piece.start, end + piece.start, body_bytes(piece.reply)
+        for inner in reversed(_reply_pieces(piece.reply)):
+            size = _piece_bytes(inner)
+            at -= size
+            if at < end and start < at + size:
+                stack.append((inner, max(start - at, 0), min(end - at, size)))
+
+
+class _Base(NamedTuple):
+    """A reply that later ones may quote. `repeated_bytes` of it repeat earlier replies."""
+
+    number: int
+    reply: Reply
+    body: bytes
+    repeated_bytes: int
+
+
+class ReplyPatcher:
+    """Replaces what each reply of one server repeats of its earlier replies with excerpts.
+
+    Args:
+        earlier: The replies that the journal already has, each with its call's number.
+    """
+
+    def __init__(self, earlier: Sequence[tuple[int, Reply]] = ()) -> None:
+        long = [pair for pair in earlier if body_bytes(pair[1]) >= MIN_REPLY_BYTES]
+        self._bases = [_Base(number, reply, reply.body, 0) for number, reply in long[-BASES:]]
+
+    def patch(self, number: int, reply: Reply) -> Reply:
+        """Return an equal reply that stores only what is new in it, or else the reply itself."""
+        body, bases = reply.body, self._bases
+        if len(body) < MIN_REPLY_BYTES:
+            return reply
+        sources = [base.body for base in bases]
+        repeats = find_repeats(body, sources, MIN_EXCERPT_BYTES, anchor=PROMPT_IDS)
+        if repeats:
+            pieces = list(_spliced(body, repeats, [(b.number, b.reply, 0) for b in bases]))
+            if sum(1 for _ in _chunks(pieces)) * MIN_BYTES_PER_STEP <= len(body):
+                reply = PatchedReply(reply.status, reply.headers, pieces)
+        repeated = [sum(r.size for r in repeats if r.source == at) for at in range(len(bases))]
+        # Drop the bases that this reply supersedes: it repeats most of the base, or more of it than
+        # the base itself repeated, which means that it continues the same conversation.
+        kept = [
+            base
+            for base, size in zip(bases, repeated, strict=True)
+            if not 0 < base.repeated_bytes < size and 4 * size < 3 * len(base.body)
+        ]
+        self._bases = [*kept, _Base(number, reply, body, sum(repeated))][-BASES:]
+        return reply
+
+
+def with_excerpts(patch: Patch, replies: Iterable[tuple[int, Reply]]) -> RequestPatch:
+    """Replace what a request's patch repeats of these replies, each with its call's number."""
+    if not any(isinstance(piece, str) and len(piece) >= 2 * PROBE_CHARS for piece in patch):
+        return patch
+    sources, origins = list[bytes](), list[tuple[int, Reply, int]]()
+    for number, reply in replies:
+        at = 0
+        for piece in _reply_pieces(reply):
+            if isinstance(piece, bytes):
+                sources.append(piece)
+                origins.append((number, reply, at))
+            at += _piece_bytes(piece)
+    result = list[int | str | Excerpt]()
+    for item in patch:
+        if isinstance(item, str):
+            text = item.encode()
+            pieces = _spliced(text, find_repeats(text, sources, PROBE_CHARS), origins)
+            result += [piece.decode() if isinstance(piece, bytes) else piece for piece in pieces]
+        else:
+            result.append(item)
+    return tuple(result)
+
+
+def without_excerpts(patch: RequestPatch) -> Patch:
+    """Replace excerpts with their text. Raise `ValueError` if one is not valid UTF-8."""
+    return tuple([item.read().decode() if isinstance(item, Excerpt) else item for item in patch])
+
+
+def _spliced(
+    text: bytes, repeats: Iterable[Repeat], origins: Sequence[tuple[int, Reply, int]]
+) -> Iterator[Piece]:
+    """Yield the text as pieces, with an excerpt in place of each repeat.
+
+    Args:
+        origins: For each source, the call's number, the reply, and the source's offset in it.
+    """
+    done = 0
+    for at, size, source, start in repeats:
+        number, reply, offset = origins[source]
+        if at > done:
+            yield text[done:at]
+        yield Excerpt(number, reply, offset + start, offset + start + size)
+        done = at + size
+    if done < len(text) or not text:
+        yield text[done:]
+
+
+# --------------------------------------------------------------------------------------------------
+# Splits a list that mostly grows at its end into an unchanged prefix and the new items.
+
+
+@frozen
+class GrowingList(Generic[T]):
+    """A list, or an increment to one.
+
+    Attributes:
+        kept: For an increment, how many items of the earlier list come before `items`.
+    """
+
+    items: tuple[T, ...]
+    kept: tuple[int] = (0,)
+
+    def since(self, before: GrowingList[T]) -> GrowingList[T]:
+        """Return the increment that turns `before` into this list."""
+        kept = kept_of(before.items, self.items)
+        return GrowingList(self.items[kept:], (kept,))
+
+    def then(self, part: GrowingList[T]) -> GrowingList[T]:
+        """Return this list with an increment applied. This is the inverse of `since`."""
+        return GrowingList(self.items[: part.kept[0]] + part.items, self.kept)
+
+
+def kept_of(before: tuple[Any, ...], now: tuple[Any, ...]) -> int:
+    """Return the length of a common prefix, which may be shorter than the longest one.
+
+    It searches from the end in doubling steps, because usually only the last item differs.
+    """
+    kept, step = len(before), 1
+    while before[:kept] != now[:kept]:
+        kept, step = max(0, kept - step), 2 * step
+    return kept

@@ -1,0 +1,597 @@
+"""The journal, which is the ordered record of a rollout's calls and events that a run replays.
+
+An agent loop is a function of its task and of the events that it receives. Running it again and
+delivering the same events in the same order brings it back to the same state. A call that differs
+from the next recorded one is a mismatch (specs/adr/0015).
+"""
+
+from __future__ import annotations
+
+import ctypes
+import gc
+import itertools
+import os
+from collections.abc import Iterable, Iterator, Mapping
+from typing import Generic, NamedTuple, Self, TypeVar
+
+from attrs import evolve, field, frozen
+
+from quiesce.participants.rollouts.credentials import without_credentials
+from quiesce.participants.rollouts.deltas import (
+    Patch,
+    ReplyPatcher,
+    RequestPatch,
+    kept_of,
+    with_excerpts,
+)
+from quiesce.participants.rollouts.reply import Reply, call_id, call_number
+
+T = TypeVar("T")
+
+# --------------------------------------------------------------------------------------------------
+# Removes records from garbage collector tracking, as Python does for tuples of plain values.
+#
+# Journals grow with every turn, and Python would visit each of their records in every collection.
+
+
+_untrack = ctypes.PYFUNCTYPE(None, ctypes.py_object)(("PyObject_GC_UnTrack", ctypes.pythonapi))
+
+
+def untrack(*records: object) -> None:
+    """Stop the garbage collector from tracking these records. Safe to repeat.
+
+    Pass only frozen records of plain values, which cannot be part of a cycle. Reference counting
+    still frees them.
+    """
+    for record in filter(gc.is_tracked, records):  # others, such as None, may have no GC header
+        _untrack(record)
+
+
+# --------------------------------------------------------------------------------------------------
+# The journal, which is the ordered record of a rollout's calls and events that a run replays.
+
+
+STEP = "step"  # `Entry.server` of a recorded step, which runs inside the agent's process
+REPLY, TIMER, JOB_EVENT, WAKE_UP = "reply", "timer", "job", "wake_up"  # kinds of events
+SEED_BYTES = 32
+SHARED = "shared-"  # marks the key of a row that a fork copied from its parent: `child/shared-3`
+GIVEN = "x-quiesce-given", "yes"  # the header of a reply supplied in place of the model's
+MAX_QUOTED_CALLS = 16  # how many recent replies a request is searched for repeats of
+_VERSIONS = itertools.count()
+
+
+class ReplayMismatch(Exception):
+    """The replayed loop did something different from the saved run."""
+
+
+@frozen
+class Failure:
+    """The class name and message of the exception in which a call or step ended."""
+
+    kind: str
+    message: str
+    good: bool = False
+
+
+@frozen
+class Entry:
+    """One call in a journal.
+
+    Attributes:
+        route: The path and query, with credentials removed from the query.
+        call: The id of a model call, or None for a call to another server.
+        outcome: The reply or failure, or None while there is none yet.
+        attempt_index: The index of the run that received the outcome.
+        row: The key of the token-capture row that the reply named.
+        revision: The session revision that the reply named.
+        abandoned: The loop stopped waiting for the call, and never receives its outcome.
+        no_turn: The policy server returned a success status but named no row (W35).
+        asked: For a program's model call, what is new in its request.
+        request: For a loop's call, the request body as a patch, or empty if it was not recorded. It
+            is stored for reading; replay compares `digest` instead.
+    """
+
+    number: int
+    server: str
+    method: str
+    route: str
+    digest: str
+    call: str | None = None
+    outcome: Reply | Failure | None = None
+    attempt_index: int = 0
+    row: str | None = None
+    revision: int | None = None
+    abandoned: bool = False
+    no_turn: bool = False
+    asked: str = ""
+    request: RequestPatch = ()
+
+    @property
+    def committed(self) -> bool:
+        """Whether this is a turn, which is a finished model call that generated something."""
+        answered = self.call is not None and self.outcome is not None and self.outcome.good
+        return answered and not self.no_turn
+
+    @property
+    def shared(self) -> bool:
+        """Whether a fork inherited this turn, so no policy server knows it by the fork's id."""
+        return f"/{SHARED}" in (self.row or "")
+
+    @property
+    def given(self) -> bool:
+        """Whether this is the action supplied to a fork, which has no tokens and is no turn."""
+        return self.no_turn and isinstance(self.outcome, Reply) and GIVEN in self.outcome.headers
+
+    def is_kind(self, *kind: str) -> bool:
+        """Return whether the entry has this server, method, route and digest."""
+        return kind == (self.server, self.method, self.route, self.digest)
+
+
+@frozen
+class Event:
+    """One event that was delivered to the loop.
+
+    Attributes:
+        kind: A call's reply, a timer firing, a message or result from a thread job, or a wake-up of
+            one of the loop's tasks from outside the run.
+        number: The number of that call, timer, job or task.
+        issued: How many calls the loop had made before the event.
+        at_us: The run's monotonic time at delivery.
+        wall_us: The run's wall-clock time at delivery.
+    """
+
+    kind: str
+    number: int
+    issued: int
+    at_us: int
+    wall_us: int
+
+    @property
+    def key(self) -> tuple[str, int]:
+        """The (kind, number) pair that matches this event to its counterpart in a replay."""
+        return self.kind, self.number
+
+
+@frozen
+class Reads:
+    """The clock reads of one thread of a run, which is its event loop or one of its jobs.
+
+    Attributes:
+        looks: How many times it read the clock.
+        ticks: The reads at which the clock jumped ahead, each as (read number, at_us, wall_us).
+    """
+
+    looks: int = 0
+    ticks: tuple[tuple[int, int, int], ...] = ()
+
+
+AllReads = Mapping[str, Reads]  # by thread: "main", or the name of a job
+
+
+def reads_since(before: AllReads, now: AllReads) -> AllReads | None:
+    """Return the reads added since `before`, or None if `now` does not extend `before`."""
+    changed = {name: reads for name, reads in now.items() if reads != before.get(name)}
+    for name, reads in changed.items():
+        ticks = before.get(name, Reads()).ticks
+        if reads.ticks[: len(ticks)] != ticks:
+            return None
+        changed[name] = Reads(reads.looks, reads.ticks[len(ticks) :])
+    return changed
+
+
+def reads_then(before: AllReads, more: AllReads) -> AllReads:
+    """Append `more` to `before`, reversing `reads_since`."""
+    ticks = {name: before.get(name, Reads()).ticks + reads.ticks for name, reads in more.items()}
+    return {**before, **{name: Reads(more[name].looks, ticks[name]) for name in more}}
+
+
+@frozen
+class Beginning:
+    """A run's initial clock values, and the hex seed of all its randomness."""
+
+    seed: str
+    at_us: int
+    wall_us: int
+
+    @classmethod
+    def now(cls, at_us: int, wall_us: int) -> Beginning:
+        """Return the starting values of a new run: these times and a fresh random seed."""
+        return cls(os.urandom(SEED_BYTES).hex(), at_us, wall_us)
+
+
+@frozen
+class History(Generic[T]):
+    """An immutable copy of a growing history, or of a part that continues one (H4).
+
+    Attributes:
+        kept: For a part, how many entries and events of the earlier history precede it.
+    """
+
+    beginning: Beginning
+    entries: tuple[T, ...] = ()
+    events: tuple[Event, ...] = ()
+    reads: AllReads = field(factory=dict)
+    kept: tuple[int, int] = (0, 0)
+
+    def since(self, before: Self) -> Self | None:
+        """Return the part added since `before`, or None if `before` is a different history."""
+        reads = reads_since(before.reads, self.reads)
+        if reads is None or self.beginning != before.beginning:
+            return None
+        entries = kept_of(before.entries, self.entries)
+        events = kept_of(before.events, self.events)
+        return evolve(
+            self,
+            entries=self.entries[entries:],
+            events=self.events[events:],
+            reads=reads,
+            kept=(entries, events),
+        )
+
+    def then(self, part: Self) -> Self:
+        """Return this history followed by `part`, reversing `since`."""
+        entries, events = part.kept
+        return evolve(
+            self,
+            entries=self.entries[:entries] + part.entries,
+            events=self.events[:events] + part.events,
+            reads=reads_then(self.reads, part.reads),
+        )
+
+
+class Address(NamedTuple):
+    """The address that a service had from run `attempt_index` onwards.
+
+    Attributes:
+        path_bytes: The length of the URL's path.
+        digest: The digest of the URL, which is not stored because its path may be a secret.
+    """
+
+    service: str
+    attempt_index: int
+    path_bytes: int
+    digest: str
+
+
+class Fork(NamedTuple):
+    """The point at which a history branched from that of the rollout `parent`.
+
+    Attributes:
+        turns: How many turns precede the branch point.
+        event: The event at which randomness switches to `seed`, counted from 1. If it is 0, the new
+            seed applies from the start.
+    """
+
+    parent: str
+    turns: int
+    event: int
+    seed: str
+
+
+class Resumption(NamedTuple):
+    """Records that a run resumed after `turns` turns, with a `kind` such as "restored"."""
+
+    kind: str
+    turns: int
+
+
+@frozen
+class Record(History[Entry]):
+    """An immutable copy of a journal, or of a part of one.
+
+    Attributes:
+        task: The task as JSON. It is empty if it was not recorded, and in every part but the first.
+        forks: The branch points, oldest first.
+        resumptions: The resumptions, oldest first.
+        earlier: For a part, the entries before it, whose replies it may quote.
+    """
+
+    addresses: tuple[Address, ...] = ()
+    task: str = ""
+    forks: tuple[Fork, ...] = ()
+    resumptions: tuple[Resumption, ...] = ()
+    earlier: tuple[Entry, ...] = field(default=(), eq=False, repr=False)
+
+    def since(self, before: Self) -> Self | None:
+        """Return the part added since `before`, or None if `before` is a different history."""
+        part = super().since(before)
+        if part is None:
+            return None
+        task = "" if before.task else self.task
+        return evolve(part, task=task, earlier=self.entries[: part.kept[0]])
+
+    def then(self, part: Self) -> Self:
+        """Return this journal followed by `part`, reversing `since`."""
+        whole, task = super().then(part), self.task or part.task
+        return evolve(
+            whole,
+            addresses=part.addresses,
+            task=task,
+            forks=part.forks,
+            resumptions=part.resumptions,
+        )
+
+
+class Journal:
+    """A history's calls in the order they were issued, and the events delivered to its loop.
+
+    Attributes:
+        version: A number that is unique across all journals and is replaced on every change. It
+            stays the same while the run is idle.
+    """
+
+    def __init__(self, record: Record) -> None:
+        self.version = next(_VERSIONS)
+        self.beginning, self.reads = record.beginning, dict(record.reads)
+        self._entries, self._events = list(record.entries), list(record.events)
+        untrack(*record.entries, *[entry.outcome for entry in record.entries], *record.events)
+        self.addresses, self.task, self.forks = record.addresses, record.task, record.forks
+        self.resumptions = record.resumptions
+        self.heard = 0  # events delivered to this run so far
+        # The number of entries before the first model call in flight, and the turns among them.
+        # They are cached so that each turn does not scan all earlier ones.
+        self._looked_at, self._before = 0, list[Entry]()
+        self.replayed_turns = 0
+        self.revisions: dict[str, int] = {
+            entry.server: entry.revision for entry in self._entries if entry.revision is not None
+        }
+        self.left = len(self._entries)  # saved entries that the loop has not yet reissued
+        last = next((entry.call for entry in reversed(self._entries) if entry.call), "call-0")
+        self._calls = call_number(last)
+        self._patchers: dict[str, ReplyPatcher] = {}  # by server
+
+    # -- calls ---------------------------------------------------------------------------------
+
+    @property
+    def issued(self) -> int:
+        """The number of calls that this run has made."""
+        return len(self._entries) - self.left
+
+    def issue(
+        self, server: str, method: str, route: str, digest: str, *, model: bool, request: Patch = ()
+    ) -> Entry:
+        """Return the entry for the loop's next call, which is a saved one while any are left.
+
+        Raises:
+            ReplayMismatch: The call differs from the next saved one, or comes before an event that
+                preceded it in the saved run.
+        """
+        route = without_credentials(route)
+        event = self.next_event()
+        if event is not None and self.issued >= event.issued:
+            raise ReplayMismatch(
+                f"{method} {server}{route} is call {self.issued + 1} before it heard of "
+                f"{event.kind} {event.number}; the saved run had made {event.issued}"
+            )
+        if self.left:
+            return self._claim(server, method, route, digest)
+        self._calls += model
+        number = len(self._entries) + 1
+        call = call_id(self._calls) if model else None
+        patch = with_excerpts(request, _replies_of(self._since_last_turn()))
+        entry = Entry(number, server, method, route, digest, call, request=patch)
+        self._entries.append(entry)
+        self.version = next(_VERSIONS)
+        return entry
+
+    def _since_last_turn(self) -> Iterator[Entry]:
+        """Yield the latest entries, newest first, up to and including the last turn."""
+        for entry in reversed(self._entries[-MAX_QUOTED_CALLS:]):
+            yield entry
+            if entry.committed:
+                return
+
+    def _claim(self, *kind: str) -> Entry:
+        """Consume the next saved entry, or raise `ReplayMismatch` if the call does not match it."""
+        entry = self._entries[self.issued]
+        if not entry.is_kind(*kind):
+            server, method, route, digest = kind
+            raise ReplayMismatch(
+                f"{method} {server}{route} with body {digest[:8]} is not what the saved run did "
+                f"here, call {entry.number}: {entry.method} {entry.server}{entry.route} with body "
+                f"{entry.digest[:8]}"
+            )
+        self.left -= 1
+        self.replayed_turns += entry.committed
+        return entry
+
+    def entry(self, number: int) -> Entry:
+        """Return the entry of the call with this number, counted from 1."""
+        return self._entries[number - 1]
+
+    def settle(
+        self,
+        entry: Entry,
+        outcome: Reply | Failure,
+        attempt_index: int,
+        *,
+        row: str | None = None,
+        revision: int | None = None,
+    ) -> None:
+        """Record a call's outcome. If it already has one, update only its revision."""
+        known = self.entry(entry.number)
+        if known.outcome is None:
+            if isinstance(outcome, Reply):
+                outcome = self._patcher_of(known.server).patch(known.number, outcome)
+            no_turn = known.no_turn or (known.call is not None and outcome.good and row is None)
+            known = evolve(
+                known, outcome=outcome, attempt_index=attempt_index, row=row, revision=revision,
+                no_turn=no_turn,
+            )  # fmt: skip
+        else:
+            known = evolve(known, revision=revision)
+        self._put(known)
+
+    def _patcher_of(self, server: str) -> ReplyPatcher:
+        """Return the encoder that stores this server's replies as deltas, creating it once."""
+        if server not in self._patchers:
+            earlier = _replies_of(entry for entry in self._entries if entry.server == server)
+            self._patchers[server] = ReplyPatcher(list(earlier))
+        return self._patchers[server]
+
+    def abandon(self, entry: Entry) -> None:
+        """Record that the loop stopped waiting for this call."""
+        self._put(evolve(self.entry(entry.number), abandoned=True))
+
+    def note_address(self, address: Address) -> None:
+        """Record a service's address, so that a replay recognises the calls to it."""
+        self.addresses += (address,)
+        self.version = next(_VERSIONS)
+
+    def note_resumption(self, kind: str) -> None:
+        """Record that a run continues this history from its present turn."""
+        self.resumptions += (Resumption(kind, len(self.committed())),)
+        self.version = next(_VERSIONS)
+
+    def note_going_back(self, whole: Journal) -> None:
+        """Record that this history is a truncation of `whole`, and copy its resumptions."""
+        turns = len(self.committed())
+        self.resumptions = tuple(
+            one._replace(turns=min(one.turns, turns)) for one in whole.resumptions
+        )
+        self.note_resumption("went_back")
+
+    def _put(self, entry: Entry) -> None:
+        """Replace the entry with the same number, and note its session revision."""
+        untrack(entry, entry.outcome)
+        self._entries[entry.number - 1] = entry
+        self.version = next(_VERSIONS)
+        if entry.revision is not None:
+            self.revisions[entry.server] = entry.revision
+
+    # -- events --------------------------------------------------------------------------------
+
+    def next_event(self) -> Event | None:
+        """Return the next saved event to replay, or None if all have been replayed."""
+        return self._events[self.heard] if self.heard < len(self._events) else None
+
+    @property
+    def seed(self) -> str:
+        """The random seed that applies after the events delivered so far (B5)."""
+        passed = [fork.seed for fork in self.forks if fork.event <= self.heard]
+        return passed[-1] if passed else self.beginning.seed
+
+    def hear_again(self) -> None:
+        """Advance past the next saved event."""
+        self.heard += 1
+        self.version = next(_VERSIONS)  # the loop will read its clock again
+
+    def hear(self, event: Event) -> None:
+        """Record a new event."""
+        untrack(event)
+        self._events.append(event)
+        self.heard += 1
+        self.version = next(_VERSIONS)
+
+    # -- views ---------------------------------------------------------------------------------
+
+    def record(self) -> Record:
+        """Return a copy of the journal, which can share the entries as they are immutable (H4)."""
+        entries, events = tuple(self._entries), tuple(self._events)
+        return Record(
+            self.beginning, entries, events, dict(self.reads),
+            addresses=self.addresses, task=self.task, forks=self.forks,
+            resumptions=self.resumptions,
+        )  # fmt: skip
+
+    def committed(self) -> list[Entry]:
+        """Return the turns, which are the model calls that generated something, in issue order."""
+        before, later = self._finished()
+        return before + later
+
+    def is_inherited(self, number: int) -> bool:
+        """Return whether a fork's parent made this call, before the fork's first own turn."""
+        turns = sum(entry.committed or entry.given for entry in self._entries[:number])
+        return bool(self.forks) and turns <= self.forks[-1].turns
+
+    def rows(self) -> tuple[str, ...]:
+        """Return the keys of the turns' token-capture rows."""
+        return tuple([entry.row for entry in self.committed() if entry.row is not None])
+
+    def last_call(self) -> Entry | None:
+        """Return the last turn, or None if there is none or a fork inherited it."""
+        before, later = self._finished()
+        return _last_known(later or before)
+
+    def after(self) -> str | None:
+        """Return the call id of the last turn that no model call in flight precedes.
+
+        The policy server may forget replies up to that call, and responds with `lineage_lost` if it
+        does not know the call. Return None if there is no such turn, or a fork inherited it.
+        """
+        last = _last_known(self._finished()[0])
+        return None if last is None else last.call
+
+    def row_of(self, call: str) -> str:
+        """Return the row key of a turn whose call id `after` has returned."""
+        return next(entry.row for entry in reversed(self._before) if entry.call == call) or ""
+
+    def _finished(self) -> tuple[list[Entry], list[Entry]]:
+        """Return the turns before the first model call in flight, and the turns after it."""
+        for entry in self._entries[self._looked_at :]:
+            if entry.call is not None and entry.outcome is None and not entry.abandoned:
+                break
+            self._looked_at += 1
+            if entry.committed:
+                self._before.append(entry)
+        return self._before, [e for e in self._entries[self._looked_at :] if e.committed]
+
+
+def _replies_of(entries: Iterable[Entry]) -> Iterator[tuple[int, Reply]]:
+    """Yield (call number, reply) for each entry that received a reply."""
+    return ((entry.number, entry.outcome) for entry in entries if isinstance(entry.outcome, Reply))
+
+
+def _last_known(turns: list[Entry]) -> Entry | None:
+    """Return the last turn, unless a fork inherited it and so no policy server knows it."""
+    return turns[-1] if turns and not turns[-1].shared else None
+
+
+# --------------------------------------------------------------------------------------------------
+# Truncates a journal to an earlier point in its history.
+
+
+def cut(record: Record, issued: int, heard: int) -> Record:
+    """Return the journal truncated to its first `issued` calls and first `heard` events.
+
+    The `abandoned` flags are cleared, because the replay abandons again any call that the loop had
+    abandoned by that point.
+    """
+    reads = record.reads
+    if heard < len(record.events):
+        at_us = record.events[heard].at_us
+        reads = {
+            name: Reads(seen.looks, tuple(tick for tick in seen.ticks if tick[1] <= at_us))
+            for name, seen in reads.items()
+        }
+    entries = (evolve(e, abandoned=False) if e.abandoned else e for e in record.entries[:issued])
+    turns = sum(entry.committed or entry.given for entry in record.entries[:issued])
+    forks = tuple(fork._replace(turns=min(fork.turns, turns)) for fork in record.forks)
+    committed = sum(entry.committed for entry in record.entries[:issued])
+    resumptions = tuple(one for one in record.resumptions if one.turns <= committed)
+    return evolve(
+        record, entries=tuple(entries), events=record.events[:heard], reads=reads, forks=forks,
+        resumptions=resumptions,
+    )  # fmt: skip
+
+
+def rewound(record: Record, number: int) -> Record:
+    """Return the journal as it was just before the loop received the reply to call `number`.
+
+    That call has no outcome in the result, and neither do later calls to the same server that the
+    loop had made by then. A replay therefore ends with the loop waiting for the reply.
+    """
+    keys = [event.key for event in record.events]
+    if (REPLY, number) in keys:
+        heard = keys.index((REPLY, number))
+        record = cut(record, record.events[heard].issued, heard)
+    else:
+        record = cut(record, len(record.entries), len(keys))
+    server = record.entries[number - 1].server
+
+    def then(entry: Entry) -> Entry:
+        """Return the entry, without its outcome if the loop must wait for it again."""
+        is_open = entry.server == server and entry.number >= number
+        return evolve(entry, outcome=None, revision=None) if is_open else entry
+
+    return evolve(record, entries=tuple(map(then, record.entries)))

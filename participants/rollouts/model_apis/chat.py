@@ -1,0 +1,224 @@
+"""OpenAI's POST /v1/chat/completions, with the extensions of vLLM, SGLang, llama.cpp, NeMo Gym."""
+
+from __future__ import annotations
+
+from collections.abc import Container, Iterator, Mapping, Sequence
+from typing import Any
+
+from quiesce.participants.rollouts.json_values import mapping, mappings
+from quiesce.participants.rollouts.model_apis import fields, gaps
+from quiesce.participants.rollouts.model_apis.api import (
+    DONE,
+    Generation,
+    ModelApi,
+    Output,
+)
+
+IDS, META, PROMPT = "return_token_ids", "return_meta_info", "return_prompt_token_ids"
+MOST = dict.fromkeys(("logprobs", IDS, META, PROMPT), True)
+BROUGHT = {
+    "logprobs": frozenset({"logprobs"}),
+    "token_ids": frozenset({IDS}),
+    "response_token_ids": frozenset({IDS}),
+    "prompt_token_ids": frozenset({IDS, PROMPT}),
+    "meta_info": frozenset({META}),
+}
+# SGLang rejects the other id fields for streams. These make it send the ids in an extra last event.
+OF_SGLEXT = {name: f"return_{name}_in_sglext" for name in ("input_ids", "output_ids")}
+SGLEXT = dict.fromkeys(("logprobs", *OF_SGLEXT.values()), True)
+MOVED = "provider_specific_fields"  # where LiteLLM puts the fields of a choice that OpenAI lacks
+HINT = (
+    "vLLM gives ids from 0.10.2 on; SGLang gives all logprobs of a stream only with "
+    "--tool-call-parser; llama.cpp none for streams with tools; NeMo Gym's model server needs "
+    "return_token_id_information: true; docs/reference/model-servers.md has more"
+)
+
+
+def outputs(reply: Any) -> list[Output]:
+    """Return each choice's tokens. This also reads completions, whose choices have a `text`."""
+    top = mapping(reply)
+    sglext, found = mapping(top.get("sglext")), []
+    ids = dict(enumerate(sglext.get("output_ids") or ()))
+    for number, choice in enumerate(mappings(top.get("choices"))):
+        apart = {"token_ids": ids.get(number), "prompt_token_ids": sglext.get("input_ids")}
+        if not number:  # SGLang reports these outside the choices, for the first one only.
+            apart["routed_experts"] = sglext.get("routed_experts")
+            apart["weight_versions"] = mapping(top.get("metadata")).get("weight_versions")
+        places = (choice, choice.get("message"), choice.get(MOVED), top, apart)
+        found.append(fields.output(places, [choice.get("message"), choice.get("text")]))
+    return found
+
+
+def fold(events: Sequence[Any]) -> Any:
+    """Merge a stream's events into the equivalent non-streamed reply."""
+    pieces = [piece for choices in fields.at(events, "choices") for piece in mappings(choices)]
+    once = ("prompt_token_ids", "sglext", "metadata", "timings", "usage")
+    return {
+        **{name: fields.last(events, name) for name in once},
+        "choices": list(map(_folded, fields.by_index(pieces))),
+    }
+
+
+def _folded(pieces: list[dict[str, Any]]) -> dict[str, Any]:
+    """Merge the streamed pieces of one choice into a complete choice."""
+    deltas = fields.at(pieces, "delta")
+    parsed = {name: fields.last(deltas, name) for name in gaps.PARSED}
+    return fields.whole(pieces) | {
+        "message": fields.whole(deltas) | parsed | {"content": fields.text(deltas, "content")},
+        "text": fields.text(pieces, "text"),
+        "finish_reason": fields.last(pieces, "finish_reason"),
+    }
+
+
+def strip(reply: Any, names: frozenset[str], first: Any) -> None:
+    """Remove these token fields in place. `first`, the first event, identifies the server."""
+    if not isinstance(reply, dict):
+        return
+    nullable, had_tokens = _always_written(first), _has_tokens(reply)
+    choices = mappings(reply.get("choices"))
+    if choices and "meta_info" in names:  # with `return_meta_info`, SGLang moves them there
+        experts = mapping(choices[0].get("meta_info")).get("routed_experts")
+        if experts is not None:
+            reply["sglext"] = {"routed_experts": experts, **mapping(reply.get("sglext"))}
+    fields.strip(reply, names & {"token_ids", "prompt_token_ids", "meta_info"}, nullable)
+    fields.strip(reply.get("sglext"), names)
+    if reply.get("sglext") == {}:
+        del reply["sglext"]
+    for choice in choices:
+        fields.strip(choice, names, nullable)
+        fields.strip(choice.get(MOVED), names, names if _is_vllms(choice.get(MOVED)) else ())
+    if had_tokens and not _has_tokens(reply) and _says_nothing(reply):
+        reply.clear()
+
+
+def _always_written(first: Any) -> Container[str]:
+    """Return the fields that this server sets to null, rather than omits, if not requested.
+
+    For a stream, the server is recognized by the first event, which has the role but no token.
+    """
+    choice = next(iter(mappings(mapping(first).get("choices"))), {})
+    if "delta" in choice and not choice.get("logprobs"):
+        if "logprobs" not in choice:  # llama.cpp, LiteLLM
+            return ()
+        if "prompt_token_ids" in first:  # vLLM
+            return BROUGHT
+    if "message" in choice and "timings" in first:  # llama.cpp
+        return ()
+    return BROUGHT if _is_vllms(choice) else {"logprobs"}
+
+
+def _is_vllms(choice: Any) -> bool:
+    """Return whether the choice comes from vLLM, which adds `stop_reason`."""
+    return "stop_reason" in mapping(choice)
+
+
+def _has_tokens(event: Mapping[str, Any]) -> bool:
+    choices = mappings(event.get("choices"))
+    places = event.get("sglext"), *fields.at(choices, "logprobs"), *fields.at(choices, "token_ids")
+    return any(places)
+
+
+def _says_nothing(event: Mapping[str, Any]) -> bool:
+    """Return whether a stream event is empty apart from its tokens.
+
+    While a parser holds text back, servers send such events only to clients that request tokens.
+    """
+    choices = mappings(event.get("choices"))
+    return bool(choices or not event.get("usage")) and all(
+        "delta" in choice
+        and not choice.get("finish_reason")
+        and all(value is None for value in mapping(choice["delta"]).values())
+        for choice in choices
+    )
+
+
+def finish_reasons(reply: Any) -> list[str]:
+    choices = mappings(mapping(reply).get("choices"))
+    return [fields.finish_reason(choice.get("finish_reason")) for choice in choices]
+
+
+# -- scripted replies ------------------------------------------------------------------------------
+
+
+def reply(generation: Generation) -> dict[str, Any]:
+    """Build the chat completion body for a scripted reply."""
+    calls = [_function(*call) for call in generation.numbered_calls()]
+    message: dict[str, Any] = {"role": "assistant", "content": generation.text or None}
+    message |= {"tool_calls": calls} if calls else {}
+    return {
+        **head(generation, "chat.completion"),
+        "choices": [_choice(generation, message=message)],
+        "usage": usage(generation),
+    }
+
+
+def events(generation: Generation) -> Iterator[dict[str, Any] | str]:
+    """Yield the stream events of a scripted reply."""
+    chunk = head(generation, "chat.completion.chunk")
+    first = {"index": 0, "delta": {"role": "assistant", "content": ""}, "finish_reason": None}
+    yield chunk | {"choices": [first]}
+    calls = [{"index": n} | _function(*call) for n, call in enumerate(generation.numbered_calls())]
+    delta = ({"content": generation.text} if generation.text else {}) | {"tool_calls": calls}
+    yield chunk | {"choices": [_choice(generation, delta=delta)]}
+    yield chunk | {"choices": [], "usage": usage(generation)}
+    yield DONE
+
+
+def head(generation: Generation, kind: str) -> dict[str, Any]:
+    """Return the top-level fields of a scripted reply whose `object` is `kind`."""
+    return {
+        "id": f"chatcmpl-{generation.number}",
+        "object": kind,
+        "created": generation.number,
+        "model": generation.model,
+        "prompt_token_ids": generation.prompt_ids,
+    }
+
+
+def usage(generation: Generation) -> dict[str, int]:
+    """Return the token counts of a scripted reply."""
+    asked, generated = len(generation.prompt_ids), len(generation.ids)
+    return {
+        "prompt_tokens": asked,
+        "completion_tokens": generated,
+        "total_tokens": asked + generated,
+    }
+
+
+def _choice(generation: Generation, **message_or_delta: Any) -> dict[str, Any]:
+    """Build a scripted reply's only choice, with its tokens and the given message or delta."""
+    return {
+        "index": 0,
+        **message_or_delta,
+        "finish_reason": "tool_calls" if generation.tool_calls else "stop",
+        "logprobs": {"content": generation.chat_logprobs()},
+        "token_ids": generation.ids,
+    }
+
+
+def _function(call_id: str, name: str, arguments: str) -> dict[str, Any]:
+    """Build one entry of a message's `tool_calls`."""
+    return {
+        "id": call_id,
+        "type": "function",
+        "function": {"name": name, "arguments": arguments},
+    }
+
+
+API = ModelApi(
+    name="chat completions",
+    path="/chat/completions",
+    prompt="messages",
+    outputs=outputs,
+    fold=fold,
+    strip=strip,
+    reply=reply,
+    events=events,
+    asks=(MOST, {"logprobs": True}, {}),
+    stream_asks=(MOST | SGLEXT, SGLEXT, {"logprobs": True}, {}),
+    # Most servers reject `top_logprobs` without `logprobs`, and adding that would hide the error.
+    clashes={"top_logprobs": frozenset({"logprobs"})},
+    brought=BROUGHT | {name: frozenset({ask}) for name, ask in OF_SGLEXT.items()},
+    hint=HINT,
+    finish_reasons=finish_reasons,
+)

@@ -1,0 +1,54 @@
+"""Detects replies that omit some of their tokens but look complete.
+
+llama.cpp, and LiteLLM in streams, omit tokens that add no text. Those are all but the last token of
+a multi-token character, and the tokens that a tool-call or reasoning parser holds back.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from quiesce.participants.rollouts.json_values import mapping, mappings
+from quiesce.participants.rollouts.model_apis import fields
+
+PARSED = ("tool_calls", "reasoning_content")  # message fields that a parser fills
+HINT = (
+    "llama.cpp, and LiteLLM in streams, leave out tokens that add no text; do not stream through "
+    "LiteLLM, or put the policy server right before vLLM or SGLang"
+)
+
+
+def has_gaps(reply: Any, headers: Mapping[str, str]) -> bool:
+    """Return whether a chat or completions reply may omit tokens. Fold a stream first."""
+    top, streamed = mapping(reply), "event-stream" in headers.get("content-type", "")
+    choices = mappings(top.get("choices"))
+    if generated := mapping(top.get("timings")).get("predicted_n"):  # llama.cpp; counts one choice
+        choices = choices[:1]
+    elif streamed and "x-litellm-call-id" in headers:
+        generated = mapping(top.get("usage")).get("completion_tokens")
+    else:
+        return False
+    told = sum(_told(choice, streamed) for choice in choices)
+    # A shortfall alone proves no gap, because the tokens of a stop string are cut off with it.
+    return (not generated or told < generated) and any(
+        _may_lack(choice, streamed) for choice in choices
+    )
+
+
+def _told(choice: Mapping[str, Any], streamed: bool) -> int:
+    """Count the tokens that a choice accounts for.
+
+    llama.cpp's chat streams never include the end-of-text token. That is no gap, so it is counted.
+    """
+    ended = choice.get("finish_reason") != "length"
+    untold = streamed and ended and not (choice.get("token_ids") or choice.get("text"))
+    return len(fields.tokens_of(choice.get("logprobs"))) + untold
+
+
+def _may_lack(choice: Mapping[str, Any], streamed: bool) -> bool:
+    """Return whether a choice has non-ASCII text or parsed output, which can hide tokens."""
+    tokens, message = fields.tokens_of(choice.get("logprobs")), mapping(choice.get("message"))
+    text = fields.text(tokens, "token") + fields.text([message], "content")
+    held_back = streamed and any(map(message.get, PARSED))
+    return bool(tokens) and (held_back or not text.isascii())

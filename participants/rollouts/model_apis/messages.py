@@ -1,0 +1,134 @@
+"""Anthropic's POST /v1/messages.
+
+The API has no field for tokens. Servers that return them put them next to `content`, or inside its
+blocks as NeMo Gym does.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+from quiesce.participants.rollouts.json_values import mapping, mappings
+from quiesce.participants.rollouts.model_apis import chat, fields
+from quiesce.participants.rollouts.model_apis.api import (
+    ABORT,
+    DONE,
+    Generation,
+    ModelApi,
+    Output,
+    is_event,
+)
+
+
+def outputs(reply: Any) -> list[Output]:
+    """Return the tokens of each of NeMo Gym's blocks, or else those of the whole reply."""
+    top = mapping(reply)
+    whole = [fields.output([top], top["content"])] if "content" in top else []
+    return fields.trained_outputs(mappings(top.get("content"))) or whole
+
+
+def finish_reasons(reply: Any) -> list[str]:
+    """Return the stop reason, or ABORT if there is none.
+
+    The API has no value for an abort, so vLLM omits `stop_reason`.
+    """
+    top = mapping(reply)
+    return [fields.finish_reason(top.get("stop_reason")) or ABORT] if "content" in top else []
+
+
+def fold(events: Sequence[Any]) -> Any:
+    """Merge a stream, in which any event may carry a part of the ids and logprobs."""
+    places = [*events, *fields.at(events, "message"), *fields.at(events, "delta")]
+    blocks = fields.by_index(mappings([*events]))
+    content, reason = list(map(_block, blocks)), fields.last(places, "stop_reason")
+    return fields.whole(places) | {"content": content, "stop_reason": reason}
+
+
+def _block(pieces: list[dict[str, Any]]) -> dict[str, Any]:
+    """Merge the stream events of one content block into a complete block."""
+    begun = mapping(fields.last(pieces, "content_block"))
+    return {**begun, "text": fields.text(fields.at(pieces, "delta"), "text")}
+
+
+def strip(reply: Any, names: frozenset[str], _first: Any) -> None:
+    """Remove these fields from a reply or an event, in place."""
+    for place in (reply, mapping(reply).get("message"), mapping(reply).get("delta")):
+        fields.strip(place, names)
+
+
+# -- scripted replies ------------------------------------------------------------------------------
+
+
+def reply(generation: Generation) -> dict[str, Any]:
+    """Build the /v1/messages body for a scripted reply."""
+    calls = [
+        {"type": "tool_use", "id": f"toolu_{call_id}", "name": name, "input": json.loads(arguments)}
+        for call_id, name, arguments in generation.numbered_calls()
+    ]
+    text = [{"type": "text", "text": generation.text}] if generation.text or not calls else []
+    return _head(generation) | {
+        "content": [*text, *calls],
+        "stop_reason": "tool_use" if calls else "end_turn",
+        "token_ids": generation.ids,
+        "logprobs": {"content": generation.chat_logprobs()},
+    }
+
+
+def events(generation: Generation) -> Iterator[dict[str, Any]]:
+    """Yield events as Anthropic does: a start, a delta and a stop for each block."""
+    whole = reply(generation)
+    yield {"type": "message_start", "message": _head(generation)}
+    for index, block in enumerate(whole["content"]):
+        if block["type"] == "text":
+            begun: dict[str, Any] = {"text": ""}
+            delta = {"type": "text_delta", "text": block["text"]}
+        else:
+            arguments = json.dumps(block["input"])
+            begun = {"input": {}}
+            delta = {"type": "input_json_delta", "partial_json": arguments}
+        yield {"type": "content_block_start", "index": index, "content_block": block | begun}
+        yield {"type": "content_block_delta", "index": index, "delta": delta}
+        yield {"type": "content_block_stop", "index": index}
+    tokens = {name: whole[name] for name in ("usage", "token_ids", "logprobs")}
+    ended = {"stop_reason": whole["stop_reason"], "stop_sequence": None}
+    yield {"type": "message_delta", "delta": ended, **tokens}
+    yield {"type": "message_stop"}
+
+
+def _head(generation: Generation) -> dict[str, Any]:
+    """Return a scripted message that has no content yet, as a stream begins with."""
+    return {
+        "id": f"msg_{generation.number}",
+        "type": "message",
+        "role": "assistant",
+        "model": generation.model,
+        "content": [],
+        "stop_reason": None,
+        "stop_sequence": None,
+        "usage": {
+            "input_tokens": len(generation.prompt_ids),
+            "output_tokens": len(generation.ids),
+        },
+        "prompt_token_ids": generation.prompt_ids,
+    }
+
+
+API = ModelApi(
+    name="messages",
+    path="/messages",
+    prompt="messages",
+    outputs=outputs,
+    fold=fold,
+    strip=strip,
+    reply=reply,
+    events=events,
+    finish_reasons=finish_reasons,
+    hides_aborts=True,  # SGLang reports an abort as "end_turn"
+    asks=(chat.MOST, {}),
+    brought=chat.BROUGHT,
+    hint="few servers give token ids in this API: use one that does, or, if the agent can, have it "
+    "call /v1/chat/completions or /v1/responses of the same model",
+    is_last=is_event("message_stop", DONE),
+)

@@ -1,0 +1,263 @@
+"""Extracts the messages and token counts from a model's response.
+
+The API is recognized by the response's shape, because several APIs share a path and not every
+journal has the requests that would tell them apart.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import re
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any, TypedDict
+
+from quiesce.participants.rollouts.json_values import json_of, mapping, mappings
+from quiesce.participants.rollouts.model_apis import (
+    chat,
+    fields,
+    generate,
+    messages,
+    responses,
+    sse,
+    tgi,
+)
+from quiesce.participants.rollouts.model_apis.content import (
+    Message,
+    joined,
+    message,
+    messages_of,
+    text_of,
+    without_base64,
+)
+from quiesce.participants.rollouts.reply import Reply
+
+ASSISTANT = "assistant"
+USAGE, USAGE_BYTES = b'"usage":', 2000
+_PROMPT = (
+    *("prompt_tokens", "input_tokens"),
+    # Anthropic counts these separately
+    *("cache_read_input_tokens", "cache_creation_input_tokens"),
+)
+_GENERATED = ("completion_tokens", "output_tokens", "generated_tokens")
+# The key that identifies each API's response, and the function that reads its outputs.
+_OUTPUTS = {
+    "choices": chat.outputs,
+    "output": responses.outputs,
+    "content": messages.outputs,
+    tgi.TEXT: tgi.outputs,
+}
+
+
+class Tokens(TypedDict):
+    """Token counts. A count is None if the responses do not report it."""
+
+    prompt: int | None
+    generated: int | None
+
+
+def body_text(body: bytes) -> str:
+    """Decode a body for display, with placeholders for binary data and base64."""
+    try:
+        return without_base64(body.decode())
+    except UnicodeDecodeError:
+        return f"[{len(body):,} bytes of binary data]"
+
+
+def whole(body: bytes) -> Any:
+    """Parse a JSON response, or merge a stream into its non-streaming form. Otherwise None."""
+    if (value := json_of(body)) is not None:
+        return value
+    events = mappings([sse.data_of(event) for event in sse.cut(body)])
+    with contextlib.suppress(TypeError, KeyError):  # the `fold` functions assume some field types
+        return _folded(events)
+    return None
+
+
+def _folded(events: list[dict[str, Any]]) -> Any:
+    """Merge stream events into one response.
+
+    Each format's `fold` keeps only what training needs, so this adds the tool calls and reasoning.
+    """
+    kinds = {str(event.get("type")).partition(".")[0] for event in events}
+    names = {name for event in events for name in event}
+    if "choices" in names:
+        reply = chat.fold(events)
+        pieces = [piece for choices in fields.at(events, "choices") for piece in mappings(choices)]
+        for choice, own in zip(reply["choices"], fields.by_index(pieces), strict=True):
+            choice["message"] |= _of_deltas(fields.at(own, "delta"))
+            if not any(piece.keys() & {"delta", "text"} for piece in own):
+                del choice["message"], choice["text"]
+        return reply
+    if "response" in kinds:
+        return responses.fold(events)
+    if kinds & {"message_start", "content_block_start"}:
+        begun = mapping(fields.last(events, "message"))
+        usage = {**mapping(begun.get("usage")), **mapping(fields.last(events, "usage"))}
+        blocks = fields.by_index(event for event in events if "index" in event)
+        stop = fields.last(fields.at(events, "delta"), "stop_reason")
+        more = {"content": list(map(_block, blocks)), "usage": usage, "stop_reason": stop}
+        return messages.fold(events) | more
+    if "token" in names:
+        return tgi.fold(events)
+    return generate.fold(events) if "text" in names else None
+
+
+def _of_deltas(deltas: Sequence[Any]) -> dict[str, Any]:
+    """Merge a chat stream's deltas into the tool calls, reasoning and refusal of a message."""
+    calls = []
+    for pieces in fields.by_index(mappings(fields.joined(deltas, "tool_calls"))):
+        functions = fields.at(pieces, "function")
+        name, arguments = fields.last(functions, "name"), fields.text(functions, "arguments")
+        calls.append({"id": fields.last(pieces, "id"), "name": name, "arguments": arguments})
+    texts = ("reasoning_content", "reasoning", "refusal")
+    return {"tool_calls": calls, **{name: fields.text(deltas, name) for name in texts}}
+
+
+def _block(events: Sequence[Any]) -> dict[str, Any]:
+    """Merge the events of one content block in an Anthropic stream into that block."""
+    deltas, block = fields.at(events, "delta"), dict(mapping(fields.last(events, "content_block")))
+    for name, piece in (("text", "text"), ("thinking", "thinking"), ("input", "partial_json")):
+        if text := fields.text(deltas, piece):
+            block[name] = text
+    return block
+
+
+# -- messages ----------------------------------------------------------------------------------
+
+
+def said_in(reply: Any, body: bytes) -> list[Message]:
+    """Return one message for each choice. `reply` is `whole(body)`."""
+    top = mapping(reply)
+    if choices := mappings(top.get("choices")):
+        return list(map(_of_choice, choices))
+    if "output" in top and (items := mappings(top["output"])):
+        return [joined(ASSISTANT, [one for item in items for one in messages_of(item)])]
+    if "content" in top:
+        return [joined(ASSISTANT, messages_of({"role": ASSISTANT, "content": top["content"]}))]
+    answers = _answers(reply)
+    if answers and all(answer.keys() & {"text", "output_ids", tgi.TEXT} for answer in answers):
+        return list(map(_of_choice, answers))
+    return [message(ASSISTANT, body_text(body))]
+
+
+def _of_choice(choice: Mapping[str, Any]) -> Message:
+    """Convert one choice of a model response to an assistant message."""
+    if not choice.keys() & {"message", "text", tgi.TEXT}:
+        return message(ASSISTANT, ids_text(choice.get("token_ids") or choice.get("output_ids")))
+    said = joined(ASSISTANT, messages_of({**mapping(choice.get("message")), "role": ASSISTANT}))
+    said["text"] = said["text"] or text_of(choice.get("text") or choice.get(tgi.TEXT))
+    return said
+
+
+def ids_text(ids: Any) -> str:
+    """Return token ids as space-separated numbers, since no tokenizer is available here."""
+    return "".join(f"{number} " for number in ids) if isinstance(ids, list) else ""
+
+
+def _answers(reply: Any) -> list[dict[str, Any]]:
+    """Return a response as a list of dicts, whether it is one object or a batch."""
+    return mappings(reply if isinstance(reply, list) else [reply])
+
+
+def stop_of(reply: Any) -> str | None:
+    """Return why the model stopped, in the API's own terms."""
+    top = next(iter(_answers(reply)), {})
+    places = (*mappings(top.get("choices"))[:1], top.get("meta_info"), top.get("details"))
+    cut_short = mapping(top.get("incomplete_details")).get("reason")
+    reason = fields.last(places, "finish_reason") or top.get("stop_reason") or cut_short
+    reason = mapping(reason).get("type", reason)
+    return reason if isinstance(reason, str) else None
+
+
+# -- tokens ------------------------------------------------------------------------------------
+
+
+def tokens_in(body: bytes) -> Tokens:
+    """Return the token counts from the response's usage, or else from its token ids.
+
+    The usage is near the end of the body, so most responses need not be parsed in full.
+    """
+    at = body.rfind(USAGE)
+    if at >= 0 and b"message_start" not in body[:64]:  # Anthropic streams split the usage in two
+        rest = body[at + len(USAGE) : at + USAGE_BYTES].decode(errors="replace").lstrip()
+        with contextlib.suppress(ValueError, RecursionError):
+            counted = _counted(json.JSONDecoder().raw_decode(rest)[0])
+            if None not in counted.values():
+                return counted
+    return total(map(_of_answer, _answers(whole(body)) or [{}]))
+
+
+def _of_answer(answer: Mapping[str, Any]) -> Tokens:
+    """Return one response object's token counts, from its usage or else its token ids."""
+    counted = _counted(answer.get("usage") or answer.get("meta_info") or answer.get("details"))
+    read = next((read for name, read in _OUTPUTS.items() if name in answer), generate.outputs)
+    with contextlib.suppress(TypeError):
+        if outputs := read(answer):
+            if counted["generated"] is None:
+                counted["generated"] = _sum(None if o.ids is None else len(o.ids) for o in outputs)
+            if counted["prompt"] is None:
+                counted["prompt"] = len(outputs[0].prompt_ids or ()) or None
+    return counted
+
+
+def _counted(usage: Any) -> Tokens:
+    """Read the prompt and generated token counts from any model API's usage object."""
+    counts = {name: n for name, n in mapping(usage).items() if type(n) is int and 0 <= n < 1 << 40}
+    prompt = [counts[name] for name in _PROMPT if name in counts]
+    return Tokens(
+        prompt=counts.get("prompt_tokens", sum(prompt) if prompt else None),
+        generated=next((counts[name] for name in _GENERATED if name in counts), None),
+    )
+
+
+def total(counts: Iterable[Tokens]) -> Tokens:
+    """Add up token counts. A total is None if any term is, as a partial sum would mislead."""
+    each = list(counts)
+    return Tokens(
+        prompt=_sum(one["prompt"] for one in each), generated=_sum(one["generated"] for one in each)
+    )
+
+
+def _sum(counts: Iterable[int | None]) -> int | None:
+    """Add up the counts, or return None if any of them is None."""
+    each = list(counts)
+    return None if None in each else sum(filter(None, each))
+
+
+# --------------------------------------------------------------------------------------------------
+# Extracts tool calls, ids, text and usage from a reply of any API, streamed or not. No I/O.
+#
+# The patterns cannot match inside generated text, because JSON escapes its quotes.
+
+
+_CALLS_TOOLS = re.compile(
+    rb'"tool_calls"\s*:\s*\[\s*\{|"type"\s*:\s*"(tool_use|(function|custom_tool|local_shell)_call)"'
+)
+_ID = re.compile(rb'"(?:call_)?id"\s*:\s*"([^"\\]+)"')
+_GENERATED_COUNT = re.compile(rb'"(?:completion|output|generated)_tokens"\s*:\s*(\d{1,12})')
+_TEXT = re.compile(
+    rb'"(?:text|content|thinking|reasoning|reasoning_content|arguments|partial_json)"'
+    rb'\s*:\s*("(?:[^"\\]++|\\.)*+")'
+)
+
+
+def calls_tools(reply: Reply) -> bool:
+    """Return whether the reply succeeded and contains a tool call."""
+    return reply.good and _CALLS_TOOLS.search(reply.body) is not None
+
+
+def ids_in(reply: Reply) -> set[str]:
+    """Return the values of all `id` and `call_id` fields in the reply."""
+    return {found.decode(errors="replace") for found in _ID.findall(reply.body)}
+
+
+def text_in(reply: Reply) -> str:
+    """Return all that the model wrote, with its reasoning and the arguments of its tool calls."""
+    return "".join(json_of(found) or "" for found in _TEXT.findall(reply.body))
+
+
+def generated_tokens(reply: Reply) -> int | None:
+    """Return the count in the reply's last usage, or None if it reports no usage."""
+    counts = _GENERATED_COUNT.findall(reply.body)
+    return int(counts[-1]) if counts else None

@@ -1,0 +1,80 @@
+"""POST /generate and /generate_stream of Text Generation Inference, whose prompt is `inputs`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+from attrs import evolve
+
+from quiesce.participants.rollouts.json_values import mapping, mappings
+from quiesce.participants.rollouts.model_apis import fields
+from quiesce.participants.rollouts.model_apis.api import (
+    LOGPROB,
+    Generation,
+    ModelApi,
+    Output,
+)
+
+TEXT = "generated_text"
+
+
+def outputs(reply: Any) -> list[Output]:
+    """Return the tokens of the reply's single generation, from its `details`."""
+    details = mapping(mapping(reply).get("details"))
+    prompt_ids = fields.at(mappings(details.get("prefill")), "id")
+    tokens = {"logprobs": details.get("tokens"), "prompt_token_ids": prompt_ids}
+    return [fields.output([tokens], mapping(reply).get(TEXT))]
+
+
+def finish_reasons(reply: Any) -> list[str]:
+    return [fields.finish_reason(mapping(mapping(reply).get("details")).get("finish_reason"))]
+
+
+def fold(events: Sequence[Any]) -> Any:
+    """Merge a stream's events into the equivalent non-streamed reply."""
+    details = {**mapping(fields.last(events, "details")), "tokens": fields.at(events, "token")}
+    return {TEXT: fields.last(events, TEXT), "details": details}
+
+
+def strip(reply: Any, names: frozenset[str], _first: Any) -> None:
+    """Remove these fields from a reply or an event, in place."""
+    fields.strip(reply, names)
+
+
+def reply(generation: Generation) -> dict[str, Any]:
+    """Build TGI's /generate body for a scripted reply."""
+    tokens = [
+        {"id": number, "text": text, "logprob": LOGPROB, "special": False}
+        for number, text in zip(generation.ids, generation.tokens, strict=True)
+    ]
+    details = {"finish_reason": "eos_token", "generated_tokens": len(tokens), "prefill": []}
+    return {TEXT: generation.only_text, "details": details | {"tokens": tokens}}
+
+
+def events(generation: Generation) -> Iterator[dict[str, Any]]:
+    """Yield one stream event for each token of a scripted reply."""
+    details = reply(generation)["details"]
+    tokens = details.pop("tokens")
+    for count, token in enumerate(tokens, 1):
+        text, end = (generation.text, details) if count == len(tokens) else (None, None)
+        yield {"index": count, "token": token, TEXT: text, "details": end}
+
+
+API = ModelApi(
+    name="TGI's generate",
+    path="/generate",
+    prompt="inputs",
+    outputs=outputs,
+    fold=fold,
+    strip=strip,
+    reply=reply,
+    events=events,
+    finish_reasons=finish_reasons,
+    asks=({"parameters": {"details": True}}, {}),
+    brought={"details": frozenset({"parameters:details", "parameters:decoder_input_details"})},
+    stream_asks=({},),  # each event includes its token anyway
+    hint="TGI gives them for a request that has `parameters`",
+    is_last=lambda event: mapping(event).get(TEXT) is not None,
+)
+STREAM = evolve(API, name="TGI's generate_stream", path="/generate_stream", always_streams=True)

@@ -1,0 +1,150 @@
+"""A program's journal: its shell commands, and its model calls with requests stored as deltas."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable
+from typing import Any
+
+from attrs import asdict, evolve, frozen
+
+from quiesce.fsm.ports import strict
+from quiesce.participants.rollouts.journal import Entry, Journal, Record
+from quiesce.participants.rollouts.model_apis.requests import (
+    Request,
+    prefixes_of,
+    without_cache_marks,
+)
+from quiesce.participants.rollouts.reply import call_number
+
+SHELL = "shell"  # the `server` of entries that are shell commands
+
+
+@frozen
+class RequestDelta:
+    """A request, stored in `Entry.asked` as its difference from an earlier one.
+
+    Attributes:
+        after: The number of the earlier entry, or 0.
+        kept: How many leading items the request shares with that entry's request.
+        items: The items that follow those.
+        head: The request's `head`, or None if it equals that of the earlier request.
+        tools: The names of the request's tools.
+        nested: Whether a shell command was running, and so may have made the call.
+    """
+
+    after: int
+    kept: int
+    items: list[Any]
+    head: dict[str, Any] | None
+    tools: list[str]
+    nested: bool
+
+
+class ProgramJournal(Journal):
+    """The journal of a program.
+
+    Unlike an agent loop, a program need not repeat its calls in order, so `RecordedHistory` looks
+    them up. The constructor raises ValueError if the record's requests do not fit together.
+    """
+
+    def __init__(self, record: Record) -> None:
+        # A call without a reply is repeated as a new entry, with the same call id if that is free.
+        entries = [evolve(e, abandoned=True) if e.outcome is None else e for e in record.entries]
+        super().__init__(evolve(record, entries=tuple(entries)))
+        self.left = 0
+        answered = [call_number(e.call) for e in entries if e.call and e.outcome is not None]
+        self._calls = max(answered, default=0)
+        self._asked: dict[int, RequestDelta] = {}
+        self._prefixes: dict[int, tuple[str, ...]] = {}  # digests of the new items, by entry
+        self._first: dict[str, int] = {}  # the entry that introduced each prefix digest
+        for entry in entries:
+            if entry.call is not None:
+                where = f"the request of {entry.call}"
+                self._note(entry.number, strict.read(RequestDelta, json.loads(entry.asked), where))
+
+    def ask(self, policy: str, request: Request, *, nested: bool) -> Entry:
+        """Add an entry for a new model call."""
+        kept = len(request.items)
+        while kept and request.prefixes[kept - 1] not in self._first:
+            kept -= 1
+        after = self._first[request.prefixes[kept - 1]] if kept else 0
+        head = None if after and self.head(after) == request.head else request.head
+        items = list(map(without_cache_marks, request.items[kept:]))
+        asked = RequestDelta(after, kept, items, head, request.tools, nested)
+        entry = self.issue(policy, "POST", request.path, request.key, model=True)
+        said = asdict(asked, recurse=False)
+        entry = evolve(entry, asked=json.dumps(said, separators=(",", ":")))
+        self._put(entry)
+        self._note(entry.number, asked)
+        return entry
+
+    def _note(self, number: int, asked: RequestDelta) -> None:
+        """Index an entry's request by its prefixes, so that later requests can build on it."""
+        before = self._prefix(asked.after, asked.kept)
+        self._asked[number], self._prefixes[number] = asked, prefixes_of(asked.items, before)
+        self._first |= dict.fromkeys(self._prefixes[number], number)
+
+    def _prefix(self, number: int, count: int) -> str:
+        """Return the digest of the first `count` items, the last of which this entry introduced."""
+        if not number and not count:
+            return ""
+        at = count - self._asked[number].kept if number in self._asked else 0
+        if not 0 < at <= len(self._prefixes.get(number, ())):
+            raise ValueError(
+                f"a request goes on from item {count} of entry {number}: there is none"
+            )
+        return self._prefixes[number][at - 1]
+
+    def end(self, number: int) -> str:
+        """Return the digest of all messages in this entry's request."""
+        asked, new = self._asked[number], self._prefixes[number]
+        return new[-1] if new else self._prefix(asked.after, asked.kept)
+
+    def length(self, number: int) -> int:
+        """Return the number of items in this entry's request."""
+        return self._asked[number].kept + len(self._asked[number].items)
+
+    def extends(self, number: int, earlier: int) -> bool:
+        """Return whether this entry's request begins with all items of the earlier one."""
+        count = self.length(earlier)
+        if count > self.length(number):
+            return False
+        while self._asked[number].kept >= count:
+            number = self._asked[number].after
+        return self._prefix(number, count) == self.end(earlier)
+
+    def find(self, request: Request) -> int:
+        """Return the last entry with the same items, head and tools as this request, or 0."""
+        same = (number for number in reversed(self._asked) if self.end(number) == request.end)
+        rest = request.head, request.tools
+        return next((at for at in same if (self.head(at), self.tools(at)) == rest), 0)
+
+    def calls_after(self, number: int) -> list[int]:
+        """Return the entry numbers of the model calls that follow this entry."""
+        return [at for at in range(number + 1, self.issued + 1) if at in self._asked]
+
+    def tools(self, number: int) -> list[str]:
+        """Return the names of the tools in this entry's request."""
+        return self._asked[number].tools
+
+    def is_nested(self, number: int) -> bool:
+        """Return whether a shell command was running, and so may have made this call."""
+        return self._asked[number].nested
+
+    def head(self, number: int) -> dict[str, Any]:
+        """Return the non-message fields that the model saw, such as the system prompt."""
+        return next((a.head for a in self._ancestry(number) if a.head is not None), {})
+
+    def items(self, number: int) -> list[Any]:
+        """Return all messages of this entry's request, rebuilt from the stored deltas."""
+        items: list[Any] = []
+        for asked in reversed(list(self._ancestry(number))):
+            items[asked.kept :] = asked.items
+        return items
+
+    def _ancestry(self, number: int) -> Iterable[RequestDelta]:
+        """Yield this entry's request delta, and then each earlier one that it builds on."""
+        while number:
+            yield (asked := self._asked[number])
+            number = asked.after

@@ -1,0 +1,245 @@
+"""Converts journals to and from the JSON records stored in a snapshot.
+
+A snapshot can hold hundreds of thousands of journal entries, so the conversion has to be cheap.
+"""
+
+from __future__ import annotations
+
+import base64
+from collections.abc import Container, Mapping, Sequence
+from typing import Annotated, Any
+
+import msgspec
+from msgspec import Meta, Struct
+
+from quiesce.participants.rollouts.credentials import without_credentials
+from quiesce.participants.rollouts.deltas import Excerpt, PatchedReply, Piece, body_bytes
+from quiesce.participants.rollouts.journal import (
+    Address,
+    Beginning,
+    Entry,
+    Event,
+    Failure,
+    Fork,
+    Reads,
+    Record,
+    Resumption,
+)
+from quiesce.participants.rollouts.reply import Reply
+
+VERSION = 3
+# Version 1 did not record the order of replies. Version 2 is version 3 without excerpts.
+READABLE_VERSIONS = (2, VERSION)
+OLDER_FORM = (
+    f"this release reads journals of versions 2 to {VERSION}, and this one is of another: "
+    "restore it with the release that wrote it, or start from the trainer's checkpoint"
+)
+_Range = tuple[int, int, int]  # an `Excerpt`: the call's number, start and end
+
+
+def record_of(record: Record) -> dict[str, Any]:
+    """Return the journal as JSON-serializable data, to be written with `own_line`."""
+    begun, entries = record.beginning, record.earlier + record.entries
+    return {
+        "version": VERSION,
+        "beginning": [begun.seed, begun.at_us, begun.wall_us],
+        "entries": [_entry_record(entry, entries) for entry in record.entries],
+        "events": [(e.kind, e.number, e.issued, e.at_us, e.wall_us) for e in record.events],
+        "reads": {name: (reads.looks, reads.ticks) for name, reads in record.reads.items()},
+        "addresses": [tuple(address) for address in record.addresses],
+        **({"task": record.task} if record.task else {}),
+        **({"forks": [tuple(fork) for fork in record.forks]} if record.forks else {}),
+        **({"resumptions": list(map(tuple, record.resumptions))} if record.resumptions else {}),
+    }
+
+
+def _entry_record(entry: Entry, entries: Sequence[Entry]) -> dict[str, Any]:
+    """Serialize an entry without its default values. Its excerpts may refer to `entries`."""
+    record: dict[str, Any] = {
+        "server": entry.server,
+        "method": entry.method,
+        "route": entry.route,
+        "digest": entry.digest,
+    }
+    for name in ("call", "attempt_index", "abandoned", "no_turn", "asked"):
+        if value := getattr(entry, name):
+            record[name] = value
+    if entry.row is not None:
+        record["row"] = entry.row
+    if entry.revision is not None:
+        record["revision"] = entry.revision
+    if entry.outcome is not None:
+        record["outcome"] = _outcome_record(entry.outcome, entries)
+    if entry.request:
+        record["request"] = [
+            _piece_record(item, entries) if isinstance(item, Excerpt) else item
+            for item in entry.request
+        ]
+    return record
+
+
+def _outcome_record(outcome: Reply | Failure, entries: Sequence[Entry]) -> dict[str, Any]:
+    """Serialize a reply or failure. A reply's excerpts may refer to `entries`."""
+    if isinstance(outcome, Failure):
+        return {"error": outcome.kind, "message": outcome.message}
+    record: dict[str, Any] = {"status": outcome.status, "headers": outcome.headers}
+    try:
+        if isinstance(outcome, PatchedReply):
+            record["pieces"] = [_piece_record(piece, entries) for piece in outcome.pieces]
+        else:
+            record["body"] = outcome.body.decode()
+    except UnicodeDecodeError:
+        record["body_base64"] = base64.b64encode(outcome.body).decode()
+    return record
+
+
+def _piece_record(piece: Piece, entries: Sequence[Entry]) -> str | _Range:
+    """Serialize a piece as a byte range of another reply if possible, and otherwise as text."""
+    if isinstance(piece, bytes):
+        return piece.decode()
+    if piece.number <= len(entries) and entries[piece.number - 1].outcome is piece.reply:
+        return piece.number, piece.start, piece.end
+    return piece.read().decode()  # the journal was truncated and no longer has that reply
+
+
+def journal_of(
+    data: Any, kept: tuple[int, int] = (0, 0), earlier: tuple[Entry, ...] = ()
+) -> Record:
+    """Parse a journal that `record_of` serialized.
+
+    Args:
+        data: A complete journal, or a part that continues earlier ones.
+        kept: For a part, how many entries and events of the earlier parts precede it.
+        earlier: For a part, the entries of the earlier parts.
+
+    Raises:
+        ValueError: The data is damaged, or has a version that this release does not read.
+    """
+    if data.get("version") not in READABLE_VERSIONS:
+        raise ValueError(OLDER_FORM)
+    try:
+        saved, earlier = msgspec.convert(data, _Journal), earlier[: kept[0]]
+        seed, at_us, wall_us = saved.beginning
+        bytes.fromhex(seed)
+        entries = dict(enumerate(saved.entries, kept[0] + 1))
+        outcomes = _Outcomes(earlier, entries)
+        return Record(
+            Beginning(seed, at_us, wall_us),
+            tuple([entry.made(number, outcomes) for number, entry in entries.items()]),
+            tuple([Event(*event) for event in saved.events]),
+            {name: Reads(*reads) for name, reads in saved.reads.items()},
+            kept,
+            saved.addresses,
+            saved.task,
+            saved.forks,
+            saved.resumptions,
+            earlier,
+        )
+    except (msgspec.ValidationError, ValueError) as problem:
+        raise ValueError(f"a journal: {problem}") from None
+
+
+class _Outcomes:
+    """The outcomes of a part of a journal, with their excerpts resolved."""
+
+    def __init__(self, earlier: Sequence[Entry], entries: Mapping[int, _Entry]) -> None:
+        self._earlier, self._made = earlier, dict[int, Reply | Failure]()
+        waiting = {number: entry.outcome for number, entry in entries.items() if entry.outcome}
+        # A reply may quote the reply to a later call, if that call was answered first.
+        while waiting:
+            count = len(waiting)
+            for number, outcome in list(waiting.items()):
+                if not any(_quotes(piece, waiting) for piece in outcome.pieces or ()):
+                    self._made[number] = waiting.pop(number).made(self)
+            if len(waiting) == count:
+                raise ValueError(f"the reply to call {min(waiting)} quotes a circle of replies")
+
+    def get(self, number: int) -> Reply | Failure | None:
+        """Return the reply or failure of call `number`, or None if it has none."""
+        if 0 < number <= len(self._earlier):
+            return self._earlier[number - 1].outcome
+        return self._made.get(number)
+
+    def excerpt(self, number: int, start: int, end: int) -> Excerpt:
+        """Return a reference to bytes of a call's reply, or raise ValueError if they are gone."""
+        reply = self.get(number)
+        if not (isinstance(reply, Reply) and 0 <= start < end <= body_bytes(reply)):
+            raise ValueError(f"bytes {start} to {end} of the reply to call {number} are missing")
+        return Excerpt(number, reply, start, end)
+
+
+def _quotes(piece: str | _Range, numbers: Container[int]) -> bool:
+    """Return whether the piece refers to the reply of one of these calls."""
+    return isinstance(piece, tuple) and piece[0] in numbers
+
+
+class _Outcome(Struct, gc=False):
+    """The stored form of an outcome. It is a failure if `error` is set, and otherwise a reply."""
+
+    error: str | None = None
+    message: str | None = None
+    status: int | None = None
+    headers: tuple[tuple[str, str], ...] | None = None
+    body: str | None = None
+    body_base64: str | None = None
+    pieces: list[str | _Range] | None = None
+
+    def made(self, outcomes: _Outcomes) -> Reply | Failure:
+        """Build the `Reply` or `Failure`, resolving excerpts against `outcomes`."""
+        if self.error is not None and self.message is not None:
+            return Failure(self.error, self.message)
+        if self.status is None or self.headers is None:
+            raise ValueError("an outcome is neither a reply nor a failure")
+        if self.body is not None:
+            return Reply(self.status, self.headers, self.body.encode())
+        if self.body_base64 is not None:
+            body = base64.b64decode(self.body_base64, validate=True)
+            return Reply(self.status, self.headers, body)
+        if self.pieces is not None:
+            pieces = (
+                piece.encode() if isinstance(piece, str) else outcomes.excerpt(*piece)
+                for piece in self.pieces
+            )
+            return PatchedReply(self.status, self.headers, pieces)
+        raise ValueError("a reply has no body")
+
+
+class _Entry(Struct, gc=False):
+    """The stored form of an `Entry`. Its number is implied by its position."""
+
+    server: str
+    method: str
+    route: str
+    digest: str
+    call: Annotated[str, Meta(pattern=r"\Acall-[0-9]+\Z")] | None = None
+    attempt_index: int = 0
+    row: str | None = None
+    revision: int | None = None
+    abandoned: bool = False
+    outcome: _Outcome | None = None
+    no_turn: bool = False
+    asked: str = ""
+    request: tuple[int | str | _Range, ...] = ()
+
+    def made(self, number: int, outcomes: _Outcomes) -> Entry:
+        """Build the `Entry`, resolving its outcome and excerpts against `outcomes`."""
+        route = without_credentials(self.route)  # earlier releases stored credentials
+        request = [outcomes.excerpt(*it) if isinstance(it, tuple) else it for it in self.request]
+        return Entry(
+            number, self.server, self.method, route, self.digest, self.call, outcomes.get(number),
+            self.attempt_index, self.row, self.revision, self.abandoned, self.no_turn, self.asked,
+            tuple(request),
+        )  # fmt: skip
+
+
+class _Journal(Struct, gc=False):
+    """The schema of the data that `record_of` returns."""
+
+    beginning: tuple[str, int, int]
+    entries: list[_Entry]
+    events: list[tuple[str, int, int, int, int]]
+    reads: dict[str, tuple[int, tuple[tuple[int, int, int], ...]]]
+    addresses: tuple[Address, ...] = ()
+    task: str = ""
+    forks: tuple[Fork, ...] = ()
+    resumptions: tuple[Resumption, ...] = ()

@@ -1,0 +1,102 @@
+"""HTTP responses and the ids and digests of requests, as all servers and the replay use them."""
+
+from __future__ import annotations
+
+import functools
+import hashlib
+import json
+from collections.abc import Iterable
+
+from attrs import frozen
+
+from quiesce.participants.rollouts.json_values import json_of
+
+# Fields of a JSON body that identify the run, and so differ between the runs of one history.
+IDENTITY_FIELDS = frozenset({"_ng_rollout_id", "_ng_attempt_index"})
+_OF_THE_CONNECTION = frozenset(
+    {"connection", "content-length", "date", "keep-alive", "server", "transfer-encoding"}
+)
+# Sent with every request, because a loop's client may accept encodings that we cannot decode (W37).
+UNCOMPRESSED = {"accept-encoding": "identity"}
+MAX_DIGITS = 18  # so that a number in a header fits into 64 bits
+
+
+@frozen
+class Reply:
+    """A server's complete HTTP response.
+
+    Attributes:
+        headers: The headers, except those that describe the connection.
+        body: The decoded body, unless `headers` still has a content encoding.
+    """
+
+    status: int
+    headers: tuple[tuple[str, str], ...]
+    body: bytes
+
+    @property
+    def good(self) -> bool:
+        """Whether the status is below 400."""
+        return self.status < 400
+
+
+def headers_of(raw: Iterable[tuple[bytes, bytes]]) -> tuple[tuple[str, str], ...]:
+    """Return the headers for a `Reply`, from those of a response that httpx has read.
+
+    They are decoded as Latin-1, which preserves every byte.
+    """
+    pairs = ((name.decode("latin-1").lower(), value.decode("latin-1")) for name, value in raw)
+    return tuple(
+        (name, value)
+        for name, value in pairs
+        if name not in _OF_THE_CONNECTION and not (name == "content-encoding" and _undone(value))
+    )
+
+
+@functools.lru_cache(16)
+def _undone(codings: str) -> bool:
+    """Return whether httpx decodes this content encoding, which depends on what is installed."""
+    import httpx
+
+    known = httpx.Client(transport=httpx.BaseTransport()).headers["accept-encoding"].split(", ")
+    return any(coding.strip() in ("identity", *known) for coding in codings.lower().split(","))
+
+
+def whole_number(text: str) -> int | None:
+    """Parse a header value as a non-negative integer, or return None if it is not one."""
+    is_one = text.isascii() and text.isdigit() and len(text) <= MAX_DIGITS
+    return int(text) if is_one else None
+
+
+def body_digest(body: bytes) -> str:
+    """Return the digest of a request body, ignoring the identity fields."""
+    if may_name_the_run(body):
+        body = _without_identity(body)
+    return hashlib.sha256(body).hexdigest()
+
+
+def may_name_the_run(body: bytes, start: int = 0) -> bool:
+    """Return whether the name of an identity field is in `body[start:]`."""
+    return any(body.find(name.encode(), start) >= 0 for name in IDENTITY_FIELDS)
+
+
+def _without_identity(body: bytes) -> bytes:
+    """Return a JSON body with sorted keys, and without the rollout id and run number."""
+    data = json_of(body)
+    if not isinstance(data, dict):
+        return body
+    kept = {name: value for name, value in data.items() if name not in IDENTITY_FIELDS}
+    return json.dumps(kept, sort_keys=True).encode()
+
+
+def call_id(number: int) -> str:
+    """Return the id of the model call with this number, such as `call-3`."""
+    return f"call-{number}"
+
+
+def call_number(call_id: str) -> int:
+    """Return the number in a call id, such as 3 for `call-3`, or raise ValueError."""
+    digits = call_id.removeprefix("call-")
+    if call_id != f"call-{digits}" or not digits.isascii() or not digits.isdigit():
+        raise ValueError(f"{call_id[:80]!r} is not a model call such as 'call-3'")
+    return int(digits)

@@ -1,0 +1,1 @@
+"""`Engine` and `BlockingEngine`: periodic saves, failure limits, preemption and estimates."""

@@ -1,0 +1,1 @@
+"""What an engine tells its operator: its status, its attempts and their timelines."""

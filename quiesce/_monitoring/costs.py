@@ -1,0 +1,186 @@
+"""Tracks what failures and pauses cost a job, and carries the totals across trainer restarts."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+from collections.abc import Callable, Iterable
+from functools import partial
+from pathlib import Path
+
+from attrs import field, frozen, validators
+
+from quiesce.fsm.ports import strict
+from quiesce.fsm.ports.logs import logger
+from quiesce.fsm.ports.outcome import Aborted, NotPaused, Paused, Restored, Saved, Unresolved
+from quiesce.fsm.ports.participant import Outcome, Participant
+from quiesce.fsm.running.trace import Trace
+from quiesce.participants.controller.controller import RlController
+from quiesce.participants.controller.costs import RESTORE, Costs, Note
+from quiesce.participants.controller.participant import Controller
+from quiesce.participants.controller.recoveries import Waiting
+from quiesce.participants.local.participant import LocalRollouts
+from quiesce.storage.disk import durable
+
+log = logger("quiesce")
+
+NOTE, LOCAL_NOTE = "progress", "local_progress"  # keys in status.json
+STATUS_BYTES = 64 << 20
+MIN_INTERVAL_S, MAX_INTERVAL_S = 2.0, 60.0
+SHARE = 0.01  # the share of time that scanning a large data plane for progress may take
+
+
+@frozen
+class LocalNote:
+    """The number of recorded calls of local rollouts that `snapshot` does not contain."""
+
+    snapshot: str | None = None
+    unsaved_calls: int = field(default=0, validator=[validators.ge(0), validators.lt(2**63)])
+
+
+class CostTracker:
+    """The cost counters of one engine.
+
+    Args:
+        write: Writes the status file, which includes these counters.
+    """
+
+    def __init__(self, participants: Iterable[Participant], write: Callable[[], None]) -> None:
+        participants = tuple(participants)
+        states = (each.rl for each in participants if isinstance(each, Controller))
+        self._books = next((rl for rl in states if isinstance(rl, RlController)), None)
+        self.costs = Costs() if self._books is None else self._books.costs
+        self._local = [each for each in participants if isinstance(each, LocalRollouts)]
+        for local in self._local:
+            local.accounts.on_redone = partial(self.costs.redone, tokens=0)
+            local.accounts.on_start_over = self._count_local_start_over
+        self._write = write
+        self._following: asyncio.Task[None] | None = None
+        self._snapshot: str | None = None  # the last snapshot that was saved or restored
+        # The previous process's note, until this process has restored or saved.
+        self._inherited: LocalNote | None = None
+        # The trace of a save that still holds its rollouts, and the seconds counted for it so far.
+        self._staying: tuple[Trace, float] | None = None
+
+    def status(self) -> dict[str, object]:
+        """Return the status file's entries for costs, waiting rollouts and unsaved progress."""
+        self.count_stay()
+        return {
+            "costs": self.costs.totals(),
+            "waiting": strict.write(self.waiting()),
+            NOTE: strict.write(self.costs.note()),
+            LOCAL_NOTE: strict.write(self._local_note()),
+        }
+
+    def waiting(self) -> Waiting:
+        """Return the rollouts that a lost or unreachable server is holding up."""
+        return Waiting() if self._books is None else self._books.waiting()
+
+    def take_over(self, note: Note, local: LocalNote) -> None:
+        """Continue counting from the notes in the previous process's status file."""
+        self.costs.take_over(note)
+        self._inherited = local
+
+    def ended(self, outcome: Outcome, staying: Trace | None) -> None:
+        """Count the costs of an outcome, and start tracking progress in the background.
+
+        Args:
+            staying: The trace of the outcome's operation, if it still holds its participants.
+        """
+        self.count_stay()
+        self.costs.count("held_s", *_held(outcome))
+        if isinstance(outcome, Saved) and outcome.pause_s and staying is not None:
+            self._staying = staying, 0.0
+        if isinstance(outcome, Restored):
+            self._count_local_loss(outcome.snapshot)
+        if isinstance(outcome, Saved | Restored):
+            self._snapshot, self._inherited = outcome.snapshot, None
+        has_rollouts = self._books is not None or self._local
+        if has_rollouts and (self._following is None or self._following.done()):
+            self._following = asyncio.create_task(self._write_progress_periodically())
+
+    def count_stay(self) -> None:
+        """Count the time for which rollouts have stayed paused since a save returned."""
+        if self._staying is not None:
+            trace, counted_s = self._staying
+            phases = trace.phases()
+            held_s = phases.get("stay", 0.0) + phases.get("resume", 0.0)
+            self.costs.count("held_s", "save", held_s - counted_s)
+            self._staying = None if "resume" in phases else (trace, held_s)
+
+    def close(self) -> None:
+        """Stop the background task that writes progress to the status file."""
+        if self._following is not None:
+            self._following.cancel()
+            self._following = None
+
+    def _local_note(self) -> LocalNote:
+        """Return how many recorded calls of local rollouts the last snapshot lacks."""
+        calls = sum(each.unsaved_calls() for each in self._local)
+        return self._inherited or LocalNote(self._snapshot, calls)
+
+    def _count_local_start_over(self, cause: str, calls: int) -> None:
+        """Count a local rollout that starts over, and the calls that it must repeat."""
+        self.costs.count("start_overs", cause)
+        self.costs.redone(cause, calls, 0)
+
+    def _count_local_loss(self, restored: str | None) -> None:
+        """Count the calls of local rollouts that the restored snapshot lacks as redone.
+
+        A note that was written for a different snapshot says nothing about this one, and is
+        ignored.
+        """
+        note = self._inherited
+        if note is not None and note.unsaved_calls and note.snapshot == restored:
+            self.costs.redone(RESTORE, note.unsaved_calls, 0)
+            log.info("At least %d recorded calls are not in the snapshot.", note.unsaved_calls)
+
+    async def _write_progress_periodically(self) -> None:
+        """Write the job's progress to the status file periodically.
+
+        A crash leaves no record of how far the job had come, so it is recorded in advance (W52).
+        """
+        clock, interval_s, books = asyncio.get_running_loop().time, MIN_INTERVAL_S, self._books
+        written = self.status()
+        while True:
+            heard = None if books is None else books.bell.heard()
+            await asyncio.sleep(interval_s)
+            begun_s = clock()
+            if books is not None:
+                # The rollout pump already reports errors of the data plane.
+                with contextlib.suppress(OSError, TimeoutError):
+                    await books.see_progress()
+            if (status := self.status()) != written:
+                written = status
+                self._write()
+            interval_s = min(max(MIN_INTERVAL_S, (clock() - begun_s) / SHARE), MAX_INTERVAL_S)
+            if books and heard and not (books.ledger.sent() or self._local):
+                await heard.wait()
+
+
+def notes_in(status: Path) -> tuple[Note, LocalNote] | None:
+    """Return the cost notes in a status file, or None if they cannot be read.
+
+    The file is written without fsync, so a power cut may leave anything in it.
+    """
+    try:
+        noted = json.loads(durable.read_file(status, STATUS_BYTES))
+        note = strict.read(Note, noted[NOTE], NOTE)
+        return note, strict.read(LocalNote, noted.get(LOCAL_NOTE, {}), LOCAL_NOTE)
+    except (OSError, ValueError, LookupError, TypeError, RecursionError) as error:
+        log.debug("no costs in %s: %r", status, error)
+        return None
+
+
+def _held(outcome: Outcome) -> tuple[str, float]:
+    """Return why rollouts were paused for this outcome, and for how many seconds."""
+    if isinstance(outcome, Paused | NotPaused):
+        return "pause", outcome.pause_s
+    if isinstance(outcome, Saved):
+        return "save", outcome.pause_s
+    if isinstance(outcome, Aborted | Unresolved):
+        return "failed_save", outcome.pause_s
+    if isinstance(outcome, Restored) and outcome.snapshot is not None:
+        return RESTORE, sum(outcome.phases.values())
+    return "", 0.0

@@ -1,0 +1,1 @@
+"""Reads snapshots and archive files. It takes no lock and changes nothing."""

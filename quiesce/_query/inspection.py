@@ -1,0 +1,382 @@
+"""Inspects a snapshot without restoring it, for `quiesce show` and `quiesce verify`.
+
+Each participant's `inspect` describes its own files. Three keys of its result link the parts:
+
+- `_has`, {kind: names}, lists what the part contains.
+- `_needs`, {kind: {name: owner}}, lists what some part must contain.
+- `_live` lists the owners that are still live. If any part has this key, the needs of all other
+  owners are ignored, because a restore drops them.
+"""
+
+from __future__ import annotations
+
+import re
+import sys
+from collections import Counter
+from collections.abc import Callable, Collection, Iterator, Mapping
+from importlib import metadata
+from pathlib import Path
+from typing import Any
+
+from attrs import asdict
+
+from quiesce._monitoring.status import status_lines as status_lines  # noqa: PLC0414  released here
+from quiesce.fsm.ports.logs import counted
+from quiesce.fsm.ports.outcome import InvariantError, SnapshotRejected, left_out
+from quiesce.fsm.ports.participant import Participant
+from quiesce.fsm.ports.store import SavedPart
+from quiesce.participants.controller import restoring
+from quiesce.participants.controller.loader import Place
+from quiesce.participants.controller.participant import Controller, check_index
+from quiesce.participants.controller.restoring import ControllerState
+from quiesce.participants.controller.state import Found, Loaded
+from quiesce.participants.data_plane.participant import (
+    CAPTURE_ROW,
+    TRAINING_ROW,
+    DataPlanePart,
+    check_counts,
+)
+from quiesce.participants.gym.participant import Gym
+from quiesce.participants.gym.protocol import merge, wire
+from quiesce.participants.local.participant import LocalRollouts
+from quiesce.participants.transfer_queue.contents import inspect as transfer_queue_part
+from quiesce.storage.disk import durable
+from quiesce.storage.disk.paths import given_path
+from quiesce.storage.folder.reader import (
+    check_files,
+    described,
+    in_part,
+    opened,
+    read_manifest,
+    strays_in,
+    verify_snapshot,
+)
+from quiesce.storage.folder.root import read_identity
+from quiesce.storage.format.manifest import Manifest, check_formats, check_root
+from quiesce.storage.format.names import MANIFEST
+
+# --------------------------------------------------------------------------------------------------
+# Predicts a restore, to find parts of a snapshot that are intact but inconsistent.
+#
+# It runs the restore's own functions on what the snapshot's files record about each server.
+
+
+Parts = Mapping[str, Mapping[str, Any]]
+
+
+def rehearse(manifest: Manifest, parts: Parts) -> Mapping[str, str]:
+    """Return the rollouts that a restore would start over, with reasons. See `predict_restore`."""
+    return predict_restore(manifest, parts).started_over
+
+
+def predict_restore(manifest: Manifest, parts: Parts) -> Loaded:
+    """Return what a restore does with each rollout, as far as the snapshot alone can tell.
+
+    Args:
+        parts: The result of each participant's `inspect`. A part with a built-in name may belong to
+            a third-party participant.
+
+    Raises:
+        SnapshotRejected: A participant's `restore` would refuse. The error says which, and why.
+    """
+    rows = parts.get("data_plane", {})
+    if "_has" in rows:
+        check_counts(manifest.id, manifest.facts.get("data_plane", {}), rows)
+    who = "gym"
+    try:
+        gym = _gym(manifest, parts)
+        who = "controller"
+        check_index(manifest.facts.get(who, {}), parts.get(who, {}))
+        if (books := parts.get(who, {}).get("_books")) is not None:
+            loaded = _controller(manifest, books, gym, rows.get("_has"))
+            return loaded if gym or "gym" not in manifest.formats else Loaded()
+    except (ValueError, InvariantError) as error:
+        raise SnapshotRejected(manifest.id, who, str(error)) from error
+    return Loaded(started_over=gym.get("_restarts", {}))
+
+
+def _gym(manifest: Manifest, parts: Parts) -> dict[str, Any]:
+    """Return what the Gym servers would report after a restore, or {} if that is unknown."""
+    if (reports := parts.get("gym", {}).get("_reports")) is None:
+        return {}
+    files = [entry for entry in manifest.files if entry.path.startswith("gym/")]
+    return merge.restore_facts(reports, merge.SavedFacts.read(manifest.facts, files))
+
+
+def _controller(
+    manifest: Manifest, books: ControllerState, gym: dict[str, Any], has: Mapping[str, Any] | None
+) -> Loaded:
+    """Simulate the controller's restore, and return its result.
+
+    Args:
+        has: The keys of the saved rows, by kind. None means that the rows are stored elsewhere, and
+            are assumed to exist.
+    """
+    anchor, entries = manifest.anchor, books.ledger.entries()
+    kept = {
+        CAPTURE_ROW: [key for keys in gym.get("_rows", {}).values() for key in keys],
+        TRAINING_ROW: [entry.row_key for entry in entries],
+    }
+    rows = kept if has is None else has
+    after, loaded = restoring.resolve(
+        books,
+        Found(
+            incarnation=manifest.fence.incarnation,
+            anchor_step=None if anchor is None else anchor.step,
+            gym=gym,
+        ),
+        frozenset(rows.get(CAPTURE_ROW, ())),
+        frozenset(rows.get(TRAINING_ROW, ())),
+        servers=sorted({entry.server for entry in entries}),
+        max_start_overs=sys.maxsize,
+        rows_saved=has is not None,
+    )
+    # Only a custom loader can validate its own state, so this checks just a `ListLoader`'s.
+    if after.loader is not None and Place.is_one(after.loader):
+        drawn = Place.read(after.loader).drawn
+        restoring.balance(after.ledger, after.replay, drawn, after.forks.made)
+    return loaded
+
+
+# --------------------------------------------------------------------------------------------------
+# Inspects a snapshot without restoring it, for `quiesce show` and `quiesce verify`.
+
+
+GROUP = "quiesce.participants"  # the entry point group in which plugins register
+# The built-in participants, by part name. The data plane's files show whether TransferQueue wrote
+# them.
+OURS: dict[str, type[Participant]] = {
+    "gym": Gym,
+    "controller": Controller,
+    "data_plane": DataPlanePart,
+    "local_rollouts": LocalRollouts,
+}
+# Paths that only the built-in participants write. A third-party participant may use the same name.
+OUR_FILES = {
+    "gym": re.compile(r"gym/(agent|policy|resource)/"),
+    "controller": re.compile(r"controller/index\.json"),
+    "data_plane": re.compile(r"data_plane/(train|capture|transfer_queue)"),
+    "local_rollouts": re.compile(r"local_rollouts/schedule\.json"),
+}
+Inspect = Callable[[SavedPart], Mapping[str, Any]]
+MISSING_SHOWN = 10
+NOT_UNDERSTOOD = "no plugin here understands it"
+NOT_INSPECTED = "not inspected: its plugin could load the stray files in its folder"
+
+
+def show(snapshot: Path, key: bytes | None = None) -> dict[str, Any]:
+    """Return the manifest without its file list, and each participant's summary of its part.
+
+    Returns:
+        A dict that also has these keys. `starts_over` gives the rollouts that a restore cannot
+        continue, with the reasons that the restore would report. `not_started` lists those that had
+        not begun. `refused` is why a restore would refuse parts that are intact but inconsistent
+        with each other, or None.
+
+    Raises:
+        SnapshotRejected: The snapshot is damaged. Damage to bytes that are not read here goes
+            unnoticed.
+    """
+    snapshot = given_path(snapshot)
+    manifest = read_manifest(snapshot, key)
+    check_files(snapshot, manifest, read=())
+    head = asdict(manifest)
+    head["files"] = len(manifest.files)
+    head["size_bytes"] = sum(entry.size_bytes for entry in manifest.files)
+    strays = strays_in(snapshot, manifest)
+    parts = dict(_inspected(snapshot, manifest, strays))
+    predicted, refused = Loaded(), None
+    try:
+        predicted = _rehearsed(manifest, parts)
+    except SnapshotRejected as error:
+        refused = error.reason
+    if "_reports" in parts.get("gym", {}):
+        for name, rollout in parts["gym"]["rollouts"].items():
+            rollout["starts_over"] = predicted.started_over.get(name)
+    return {
+        **head,
+        "starts_over": dict(predicted.started_over),
+        "not_started": list(predicted.not_started),
+        "refused": refused,
+        "strays": strays,
+        "parts": {name: _public(part) for name, part in parts.items()},
+    }
+
+
+def verify(snapshot: Path, key: bytes | None = None) -> dict[str, Any]:
+    """Check a snapshot's digests, then its references, then anything else a restore would refuse.
+
+    Raises:
+        SnapshotRejected: A check failed. The error names the file or the missing name.
+    """
+    snapshot = given_path(snapshot)
+    manifest = verify_snapshot(snapshot, key)
+    if durable.exists(snapshot.parent / "root.json"):  # A copied snapshot may be outside any root.
+        check_root(manifest, read_identity(snapshot.parent))
+    strays = strays_in(snapshot, manifest)
+    parts = dict(_inspected(snapshot, manifest, strays, verified=True))
+    counts = references(manifest.id, parts, without=left_out(manifest.facts))
+    _rehearsed(manifest, parts)
+    return {
+        "id": manifest.id,
+        "files": len(manifest.files),
+        "size_bytes": sum(entry.size_bytes for entry in manifest.files),
+        "references": counts,
+        "strays": strays,
+    }
+
+
+def references(
+    snapshot: str, parts: Mapping[str, Mapping[str, Any]], *, without: Collection[str] = ()
+) -> dict[str, int]:
+    """Check that every needed name is in some part, and return how many of each kind are needed.
+
+    Args:
+        without: Owners that start over, whose names are therefore not needed.
+
+    Raises:
+        SnapshotRejected: A needed name is missing.
+    """
+    has: dict[str, set[str]] = {}
+    for part in parts.values():
+        for kind, names in part.get("_has", {}).items():
+            has.setdefault(kind, set()).update(names)
+    said = [set(part["_live"]) for part in parts.values() if "_live" in part]
+    live = set[str]().union(*said) if said else None
+    counts: dict[str, int] = {}
+    for who, part in parts.items():
+        for kind, owners in part.get("_needs", {}).items():
+            needed = {
+                name
+                for name, owner in owners.items()
+                if owner not in without and (live is None or owner in live)
+            }
+            if missing := sorted(needed - has.get(kind, set())):
+                named = ", ".join(missing[:MISSING_SHOWN])
+                unnamed = len(missing) - MISSING_SHOWN
+                more = f" and {unnamed} more" if unnamed > 0 else ""
+                raise SnapshotRejected(snapshot, who, f"names {kind} {named}{more}: not there")
+            counts[kind] = counts.get(kind, 0) + len(needed)
+    return counts
+
+
+def _inspected(
+    snapshot: Path, manifest: Manifest, strays: list[str], *, verified: bool = False
+) -> Iterator[tuple[str, Mapping[str, Any]]]:
+    """Yield the name of each part with the result of its `inspect`.
+
+    A part may contain a pickle that a plugin loads, so its checksums are verified first.
+    """
+    saved = opened(manifest, snapshot.parent)
+    try:
+        parts = {name: saved.part(name) for name in manifest.formats}
+    except ValueError as error:  # not a valid participant name
+        raise SnapshotRejected(manifest.id, MANIFEST, str(error)) from error
+    files = {name: {entry.path for entry in part.files()} for name, part in parts.items()}
+    kinds = {name: kind for name in files if (kind := kind_of(name, files[name]))}
+    known = {name: kind.format_version for name, kind in kinds.items()}
+    check_formats(manifest, known, known)
+    for name, part in parts.items():
+        inspect = inspector(name, files[name])
+        if inspect is None:
+            yield name, {"files": len(part.files()), "note": NOT_UNDERSTOOD}
+        elif in_part(strays, name) and kinds.get(name) not in OURS.values():
+            yield name, {"files": len(part.files()), "note": NOT_INSPECTED}
+        else:
+            # `transfer_queue_part` reads only its own document.
+            if not (verified or inspect is transfer_queue_part):
+                check_files(snapshot, manifest, read=part.files())
+            yield name, _told_of(manifest.id, name, inspect, part)
+
+
+def _rehearsed(manifest: Manifest, parts: Mapping[str, Mapping[str, Any]]) -> Loaded:
+    """Predict the restore from the parts that could be inspected."""
+    skipped = (NOT_UNDERSTOOD, NOT_INSPECTED)
+    understood = {k: v for k, v in parts.items() if v.get("note") not in skipped}
+    return predict_restore(manifest, understood)
+
+
+def _told_of(snapshot: str, name: str, inspect: Inspect, part: SavedPart) -> Mapping[str, Any]:
+    """Call `inspect`, and add the snapshot's id to any error, because a part does not know it."""
+    try:
+        return inspect(part)
+    except SnapshotRejected as error:
+        raise error.of(snapshot) from error
+    except Exception as error:  # a plugin's bug must not look like a bug in quiesce
+        why = f"its plugin's inspect ended with {error!r}; it is that plugin's bug"
+        raise SnapshotRejected(snapshot, f"participant {name!r}", why) from error
+
+
+def inspector(name: str, files: set[str]) -> Inspect | None:
+    """Return the built-in or plugin function that inspects a part, or None if there is none."""
+    if name == "data_plane" and any(path.endswith("/transfer_queue.json") for path in files):
+        return transfer_queue_part
+    kind = kind_of(name, files)
+    return None if kind is None else kind.inspect
+
+
+def kind_of(name: str, files: set[str]) -> type[Participant] | None:
+    """Return the built-in or plugin participant class that wrote a part, or None if unknown."""
+    if name in OURS and (not files or any(map(OUR_FILES[name].match, files))):
+        return OURS[name]
+    for entry in metadata.entry_points(group=GROUP, name=name):
+        plugin: type[Participant] = entry.load()
+        return plugin
+    return None
+
+
+def _public(part: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a part's summary without its internal keys, which start with an underscore."""
+    return {key: value for key, value in part.items() if not key.startswith("_")}
+
+
+# --------------------------------------------------------------------------------------------------
+# Formats the description of a snapshot as the lines that `quiesce show` prints.
+
+MOST_NAMED = 10
+
+
+def lines(shown: Mapping[str, Any], *, whole: bool = False) -> Iterator[str]:
+    """Format the result of `show`. With `whole`, name every rollout that starts over."""
+    fence, anchor = shown["fence"], shown["anchor"]
+    yield f"{shown['id']}  written {shown['created_at']}"
+    yield f"  by incarnation {fence['incarnation']} of root {fence['root']}"
+    yield f"  went on from {shown['parent'] or 'nothing'}"
+    yield f"  trainer checkpoint: {'none' if anchor is None else 'step ' + str(anchor['step'])}"
+    yield f"  {counted(shown['files'], 'file')}, {shown['size_bytes']} bytes"
+    if shown.get("strays"):
+        yield f"  {described(shown['strays'])}"
+    for name, part in shown["parts"].items():
+        yield f"{name} (format {shown['formats'].get(name)})"
+        for key, value in part.items():
+            yield from _indented(key, value)
+    if shown["refused"]:
+        yield f"a restore refuses it: {shown['refused']}"
+    if not_started := shown.get("not_started"):
+        yield f"not started yet: {len(not_started)}"
+    if shown["starts_over"]:
+        yield from _starting_over(shown["starts_over"], whole=whole)
+
+
+def _starting_over(reasons: Mapping[str, str], *, whole: bool) -> Iterator[str]:
+    """Yield the lines about rollouts that start over. `reasons` is keyed by rollout id."""
+    yield f"start over after a restore: {len(reasons)}"
+    if whole or len(reasons) <= MOST_NAMED:
+        yield from (f"  {rollout}: {wire.explained(reason)}" for rollout, reason in reasons.items())
+        return
+    for reason, count in Counter(reasons.values()).most_common():
+        yield f"  {count}: {wire.explained(reason)}"
+    yield "  (--all names each of them)"
+
+
+def _indented(key: str, value: Any) -> Iterator[str]:
+    """Yield an indented `key: value` line or, for a mapping, its size and a line per entry."""
+    if not isinstance(value, Mapping):
+        yield f"  {key}: {value}"
+        return
+    yield f"  {key}: {len(value)}"
+    for name, fact in value.items():
+        said = fact
+        if isinstance(fact, Mapping):
+            said = ", ".join(f"{k} {v}" for k, v in fact.items() if v is not None)
+        yield f"    {name}: {said}"

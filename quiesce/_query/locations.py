@@ -1,0 +1,271 @@
+"""Turns arguments into a root or a snapshot, and explains what is wrong when they are neither."""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import os
+import pwd
+import stat
+import tempfile
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Literal
+
+from attrs import frozen
+
+from quiesce.fsm.ports.importing import install_command
+from quiesce.fsm.ports.outcome import SnapshotRejected
+from quiesce.fsm.ports.secrets import redacted_url
+from quiesce.storage.disk import tree
+from quiesce.storage.disk.paths import given_path, is_url
+from quiesce.storage.folder.location import root_near
+from quiesce.storage.folder.maintenance import Catalog, read_catalog
+from quiesce.storage.folder.reader import read_manifest
+from quiesce.storage.folder.root import Root
+from quiesce.storage.format import names
+
+ROOT_FILE = "root.json"
+
+OK, REFUSED, USAGE, INTERRUPTED = 0, 1, 2, 130
+
+
+class Failed(Exception):
+    """An error for the user: a line that says what to do, and the command's exit code."""
+
+    def __init__(self, message: str, code: int = REFUSED) -> None:
+        super().__init__(message)
+        self.code = code
+
+
+@frozen
+class RootLocation:
+    """A root, and optionally one of its snapshots, as named on the command line.
+
+    Attributes:
+        snapshot: The snapshot's id, if one was named.
+        name: The root's path or URL, for messages.
+    """
+
+    root: Path
+    snapshot: str | None
+    name: str
+
+    def whole_root(self) -> Path:
+        """Return the root, or raise `Failed` if a single snapshot was named."""
+        if self.snapshot is not None:
+            raise Failed(f"{self.snapshot} is one snapshot: name its root, {self.name}")
+        return self.root
+
+
+def path_of(given: Path | str) -> Path:
+    """Convert a path argument, and raise `Failed` if it is a URL or is invalid.
+
+    Pass the text as typed, because `Path("")` is the current folder.
+    """
+    if is_url(str(given)) and not os.path.exists(given):
+        raise Failed(
+            f"{redacted_url(str(given))}: this command takes no URL. The engine "
+            f"prunes a bucket, and status and trace read its staging folder"
+        )
+    try:
+        return given_path(given)
+    except ValueError as error:
+        raise Failed(str(error), USAGE) from None
+
+
+def place(given: Path | str, snapshot: str | None = None) -> RootLocation:
+    """Resolve the path of a root or a snapshot. `snapshot` is an id in the root `given`.
+
+    Raises:
+        Failed: The path is neither. The message says what to pass instead.
+        OSError: The path cannot be read.
+    """
+    if snapshot is not None:
+        root = root_of(given)
+        return place(root / chosen(root, snapshot, str(root)))
+    named = path_of(given)
+    if not os.path.lexists(named):
+        named = named.parent / names.long_id(named.name)
+    path = Path(os.path.realpath(named))
+    # Only a root may be a symlink, not a snapshot (F5.2).
+    if names.is_snapshot(named.name) and named.is_symlink():
+        raise Failed(f"{given}: a link, which no restore follows; what it points at is {path}")
+    try:
+        is_folder = stat.S_ISDIR(os.stat(path).st_mode)
+    except (FileNotFoundError, NotADirectoryError):
+        raise Failed(f"{given}: {_missing(path)}") from None
+    if is_folder and names.is_snapshot(path.name):
+        return RootLocation(path.parent, path.name, str(path.parent))
+    if is_folder and _is_root(path):
+        return RootLocation(path, None, str(path))
+    raise Failed(f"{given}: {_neither(path, is_folder)}")
+
+
+def root_of(given: Path | str) -> Path:
+    """Return the root that `given` names. Raises as `place` does, and also for a snapshot."""
+    return place(given).whole_root()
+
+
+def chosen(root: Path, snapshot: str, name: str) -> str:
+    """Return the full id of a snapshot in the root, or raise `Failed` with the root's `name`."""
+    try:
+        found = names.id_of(snapshot, root)
+    except ValueError as error:
+        raise Failed(f"{error} (see quiesce list {name})") from None
+    if not os.path.lexists(root / found):
+        raise Failed(f"{found}: {_no_such_snapshot(root, name)}")
+    return found
+
+
+def surveyed(root: Path, key: bytes | None) -> Catalog:
+    """Read the root's catalog. Raises `Failed` if its lineage records are damaged, or OSError."""
+    try:
+        return read_catalog(root, key)
+    except ValueError as error:
+        raise Failed(
+            f"{root / 'lineage'} contradicts itself: {error}; restore that folder from a copy"
+        ) from error
+
+
+def explained(error: OSError) -> str:
+    """Return a message that says what happened, to which file, and what to do about it."""
+    where = f"{error.filename}: " if error.filename else ""
+    return f"{where}{error.strerror or error}{_way_out(error)}"
+
+
+def _way_out(error: OSError) -> str:
+    """Return advice to append to the message of an OS error, or "" if there is none."""
+    if error.errno in (errno.EACCES, errno.EPERM):
+        return "; " + _owner(Path(str(error.filename or "/")))
+    if error.errno in (errno.ENOSPC, errno.EDQUOT):
+        return "; make room, then do it again"
+    if error.errno == errno.EROFS:
+        return "; do it on the host that may write there"
+    if error.errno in (errno.EIO, errno.ESTALE):
+        return "; look at the disk or the mount (dmesg), then do it again"
+    return ""
+
+
+def _owner(path: Path) -> str:
+    """Describe the owner of an inaccessible path, or of its nearest parent that can be examined."""
+    for parent in (path, *path.parents):
+        with contextlib.suppress(OSError):
+            status = os.stat(parent)
+            mode = f"{stat.S_IMODE(status.st_mode):04o}"
+            whose = f"{parent} belongs to {_user(status.st_uid)} (mode {mode})"
+            return f"{whose} and you are {_user(os.geteuid())}: do it as its owner"
+    return "do it as its owner"
+
+
+def _user(uid: int) -> str:
+    """Return the name of the user with this id, or "user <uid>" if it has none."""
+    try:
+        return pwd.getpwuid(uid).pw_name
+    except KeyError:
+        return f"user {uid}"
+
+
+def _no_such_snapshot(root: Path, name: str) -> str:
+    """Return the message for an unknown snapshot id, which names the root's newest one."""
+    newest = max(filter(names.is_snapshot, os.listdir(root)), key=names.order_of, default=None)
+    there = f"the newest there is {newest}" if newest else "the root has none"
+    return f"no such snapshot; {there} (see quiesce list {name})"
+
+
+def _missing(path: Path) -> str:
+    """Return the explanation for a path that does not exist."""
+    there = next(parent for parent in path.parents if parent.is_dir())
+    if names.is_snapshot(path.name) and there == path.parent:
+        if _is_root(there):
+            return _no_such_snapshot(there, str(there))
+        return f"{there} is not a snapshot root: name the root first, then the id"
+    return f"nothing is there; {there} is: is the path right, and is its volume mounted?"
+
+
+def _neither(path: Path, is_folder: bool) -> str:
+    """Return the explanation for a path that exists but is neither a root nor a snapshot."""
+    if not is_folder and path.name == ROOT_FILE:
+        return f"a file; its root is {path.parent}"
+    for parent in path.parents:
+        if names.is_snapshot(parent.name):
+            return f"inside a snapshot; the snapshot is {parent}"
+    if not is_folder:
+        return "a file; name a snapshot root, or the folder of one snapshot"
+    if names.is_draft(path.name):
+        return "never published, and nothing to rely on; the next start of a controller sweeps it"
+    if names.is_trash(path.name):
+        return "on its way out; the next start of a controller deletes it"
+    if path.name.startswith("quarantine_"):
+        whole = path.name.removeprefix("quarantine_")
+        return f"put aside, since a restore refused it; to look at it, rename it back to {whole}"
+    other = root_near(path)
+    hint = f"; {other} is one" if other else "; name the folder that FolderStore was given"
+    return f"no snapshot root: there is neither {ROOT_FILE} nor a snapshot in it{hint}"
+
+
+def _is_root(path: Path) -> bool:
+    """Return whether a folder contains `root.json` or a snapshot."""
+    return any(name == ROOT_FILE or names.is_snapshot(name) for name in os.listdir(path))
+
+
+# --------------------------------------------------------------------------------------------------
+# Opens a root by path or by URL. A bucket is read through a temporary copy (F9.6).
+
+
+Files = Literal["none", "newest", "all"]
+
+
+@contextlib.contextmanager
+def opened_root(given: str, snapshot: str | None = None) -> Iterator[tuple[Root, str | None]]:
+    """Yield the root, without locking it, and the snapshot id if either argument names one.
+
+    Raises `Failed` or OSError.
+    """
+    if "://" not in given:
+        where = place(given, snapshot)
+        yield Root(where.root), where.snapshot
+        return
+    try:
+        from quiesce.storage.bucket.requests import Bucket
+        from quiesce.storage.bucket.root import BucketRoot
+    except ModuleNotFoundError as error:
+        why = f"needs {error.name}: {install_command('object-store')}"
+        raise Failed(f"{redacted_url(given)} {why}") from error
+    url, in_url = names.split_url(given)
+    snapshot = in_url if snapshot is None else snapshot
+    try:
+        bucket = Bucket(url)
+    except ValueError as error:
+        raise Failed(str(error)) from None
+    with tempfile.TemporaryDirectory(prefix="quiesce-") as folder:
+        root = BucketRoot(Path(folder), "private", bucket)
+        root.look()
+        yield root, None if snapshot is None else chosen(root.path, snapshot, root.name)
+
+
+@contextlib.contextmanager
+def looked_into(
+    given: str, key: bytes | None, files: Files, snapshot: str | None = None
+) -> Iterator[RootLocation]:
+    """Open a root as `opened_root` does, and download snapshots if it is a bucket.
+
+    Args:
+        files: Which snapshots to download. If one is named, "newest" and "all" download only that
+            one.
+    """
+    with opened_root(given, snapshot) as (root, named):
+        if "://" in given and files != "none":
+            for wanted in [named] if named else _wanted(root, key, files):
+                try:
+                    root.check(read_manifest(root.path / wanted, key))
+                except SnapshotRejected:
+                    # The caller reports it, unless retention has deleted it in the meantime.
+                    if not root.is_published(wanted):
+                        tree.remove_tree(root.path / wanted)
+        yield RootLocation(root.path, named, root.name)
+
+
+def _wanted(root: Root, key: bytes | None, files: Files) -> list[str]:
+    """Return the ids of the snapshots to download: all, or the one a restore would choose."""
+    return root.snapshots() if files == "all" else [*surveyed(root.path, key).eligible[:1]]

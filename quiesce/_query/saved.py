@@ -1,0 +1,325 @@
+"""Reads the rollouts of one snapshot by joining its parts. Checksums are verified on reading."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+from collections.abc import Collection, Iterator, Mapping
+from functools import partial
+from importlib.util import find_spec
+from pathlib import Path
+from typing import Any
+
+from attrs import evolve, frozen
+
+from quiesce._query import inspection
+from quiesce._query.archive_files import Warn
+from quiesce._query.inspection import predict_restore
+from quiesce.fsm.ports import strict
+from quiesce.fsm.ports.outcome import SnapshotRejected
+from quiesce.fsm.ports.store import SavedPart
+from quiesce.participants.controller.ledger import MASKED, LedgerEntry
+from quiesce.participants.controller.restoring import BEGAN_AFTER
+from quiesce.participants.data_plane.packed import unpack_row
+from quiesce.participants.data_plane.participant import INSPECTED
+from quiesce.participants.data_plane.plane import CAPTURE, TRAIN, Row
+from quiesce.participants.data_plane.records import Record, SavedRows, content_of
+from quiesce.participants.gym.protocol import placement, wire
+from quiesce.participants.gym.protocol.ends import OUTAGES, Outage
+from quiesce.participants.gym.servers.hold.chunked_records import part_in, put_together
+from quiesce.participants.gym.servers.program.saved import SAVE_POINTS
+from quiesce.participants.gym.servers.resource.request_log import (
+    NOTHING_ASKED,
+    LoggedRequests,
+    SavedLog,
+)
+from quiesce.participants.gym.servers.runs import saved as agents
+from quiesce.participants.gym.servers.runs.rollout_states import RetainedResult
+from quiesce.participants.histories.forking import ForkPoint
+from quiesce.participants.histories.found import Kind, StoredHistory, generated
+from quiesce.participants.histories.history import History, turns_of
+from quiesce.participants.local import records as local_records
+from quiesce.participants.local.catch_up import group_of
+from quiesce.participants.transfer_queue.contents import CHECKPOINT
+from quiesce.storage.folder.reader import opened, read_manifest
+from quiesce.storage.format import names
+from quiesce.storage.format.manifest import Manifest, check_formats
+
+# --------------------------------------------------------------------------------------------------
+# Reads rollouts' training rows and token-capture rows from a snapshot's data plane part.
+
+
+def training_rows(plane: SavedPart) -> Iterator[tuple[str, Row]]:
+    """Yield each rollout's id with its packed training row."""
+    return ((record.key, content_of(record)[1]) for record in _records(plane, TRAIN))
+
+
+def capture_rows(plane: SavedPart, keys: Collection[str]) -> dict[str, Row]:
+    """Return the token-capture rows that exist for these keys."""
+    records = _records(plane, CAPTURE) if keys else ()
+    return {it.key: unpack_row(content_of(it)[1]) for it in records if it.key in keys}
+
+
+def pickled_capture_rows(plane: SavedPart, keys: Collection[str]) -> dict[str, Row]:
+    """Return token-capture rows from TransferQueue's own pickled checkpoint.
+
+    The result is empty if there is no such checkpoint, or TransferQueue is not installed.
+    """
+    has_checkpoint = any(f"/{CHECKPOINT}/" in entry.path for entry in plane.files())
+    if not (keys and has_checkpoint and find_spec("transfer_queue")):
+        return {}
+    from quiesce.participants.transfer_queue.checkpoint import rows_in
+
+    return rows_in(plane, CAPTURE, keys)
+
+
+def with_training_row(found: StoredHistory, row: Row) -> StoredHistory:
+    """Add what a training row says about a rollout. A trainer's own rows may lack any column."""
+    history, turns = found.history, row.get("turns")
+    if history.result is None and history.error is None:
+        cause = next((cause for cause in OUTAGES if cause == row.get(MASKED)), None)
+        error = None if cause is None else str(Outage(cause, "its row is masked"))
+        history = evolve(history, finished=True, result=_result(row), error=error)
+    turns = turns if type(turns) is int else found.turns
+    parent = row["parent"] if isinstance(row.get("parent"), str) else found.parent
+    return evolve(found, history=history, turns=turns, tokens=generated(row), parent=parent)
+
+
+def _result(row: Row) -> Any:
+    """Return the result stored in a training row, or else only its reward, or else None."""
+    with contextlib.suppress(KeyError, TypeError, ValueError):
+        return json.loads(row["result"])
+    return {"reward": row["reward"]} if "reward" in row else None
+
+
+def _records(plane: SavedPart, partition: str) -> Iterator[Record]:
+    """Yield the saved records of one data plane partition, if the snapshot has it."""
+    saved = SavedRows(plane, INSPECTED)
+    if saved.has(partition):
+        yield from saved.records(partition)
+
+
+# --------------------------------------------------------------------------------------------------
+# Reads the folders of Gym servers in a snapshot.
+
+
+@frozen
+class Server:
+    """One server's files in a snapshot."""
+
+    gym: SavedPart
+    kind: str
+    name: str
+
+    def read(self, records: str) -> Iterator[Any]:
+        """Iterate over this server's saved records of one kind, such as "sessions"."""
+        return self.gym.records(f"{self.kind}/{self.name}/{records}")
+
+
+def servers_with(gym: SavedPart, kind: str, records: str) -> list[Server]:
+    """Return the servers of this kind that saved such records. Others may be third-party ones."""
+    files = (placement.read_path(entry.path) for entry in gym.files())
+    found = {name for its, name, file in files if (its, names.records_in(file)) == (kind, records)}
+    return [Server(gym, kind, name) for name in sorted(found)]
+
+
+def sessions_of(server: Server) -> Iterator[dict[str, Any]]:
+    """Yield each session in the form of one line of sessions.jsonl, with its parts joined.
+
+    Raises:
+        ValueError: A record is invalid.
+    """
+
+    def parts() -> Iterator[tuple[str, int, dict[str, Any], LoggedRequests]]:
+        """Yield each saved piece of a session as (rollout id, number, line, requests)."""
+        for record in server.read("sessions"):
+            line, number, (asked, events) = part_in(record, 2)
+            log = line.get("requests")
+            log = NOTHING_ASKED if log is None else strict.read(SavedLog, log, "a session")
+            yield line["rollout_id"], number, line, LoggedRequests.of(log, (asked, events))
+
+    for line, saved in put_together(parts()):
+        yield line | {"requests": strict.write(saved.whole.saved())}
+
+
+# --------------------------------------------------------------------------------------------------
+# Reads the rollouts of one snapshot by joining its parts. Checksums are verified on reading.
+
+
+def rollouts_in(
+    snapshot: Path, key: bytes | None, warn: Warn, *, forkable: bool
+) -> list[StoredHistory]:
+    """Return all rollouts in a snapshot.
+
+    Args:
+        forkable: Also load their token-capture rows and sessions.
+
+    Raises:
+        SnapshotRejected: The snapshot cannot be used.
+        OSError: Reading failed.
+    """
+    manifest = read_manifest(snapshot, key)
+    try:
+        return _Snapshot(manifest, snapshot.parent, forkable).rollouts(warn)
+    except SnapshotRejected as error:
+        raise error.of(manifest.id) from error
+    except ValueError as error:
+        raise SnapshotRejected(manifest.id, "its rollouts", str(error)) from error
+
+
+class _Snapshot:
+    """Collects a snapshot's rollouts. Each `_add_` method merges in one source of information."""
+
+    def __init__(self, manifest: Manifest, root: Path, forkable: bool) -> None:
+        self._manifest, self._forkable = manifest, forkable
+        self._parts = _our_parts(manifest, root)
+        self._new = partial(
+            StoredHistory, source=manifest.id, incarnation=manifest.fence.incarnation
+        )
+        self._found: dict[str, StoredHistory] = {}
+        self._row_keys: dict[str, tuple[str, ...]] = {}  # each rollout's token-capture row keys
+        self._programs = set[str]()  # agent servers that run programs
+
+    def rollouts(self, warn: Warn) -> list[StoredHistory]:
+        """Return the snapshot's rollouts, each merged from all parts that mention it."""
+        parts = self._parts
+        told = {name: _inspected(name, part) for name, part in parts.items()}
+        if "gym" in parts:
+            self._add_agents(parts["gym"])
+        if (books := told.get("controller", {}).get("_books")) is not None:
+            for entry in books.ledger.entries():
+                self._add_entry(entry, books.forks.points.get(entry.group))
+        self._add_start_overs(told, warn)
+        if "data_plane" in parts:
+            self._add_rows(parts["data_plane"])
+        if "gym" in parts and self._forkable:
+            self._add_sessions(parts["gym"])
+        played = self._local(parts["local_rollouts"]) if "local_rollouts" in parts else ()
+        return [*self._found.values(), *played]
+
+    def _add_agents(self, gym: SavedPart) -> None:
+        """Add the running and finished rollouts that the agent servers saved."""
+        self._programs = {server.name for server in servers_with(gym, "agent", SAVE_POINTS)}
+        for server in servers_with(gym, "agent", "journals"):
+            new = partial(self._new, kind=self._kind(server.name))
+            known, _ = agents.checked(server.read)
+            for name, saved in known.items():
+                if isinstance(saved, RetainedResult):
+                    history = History.of_reply(saved.reply)
+                    turns = None if saved.reply.journal else saved.reply.turns
+                    self._found[name] = new(history=history, state="finished", turns=turns)
+                    self._row_keys[name] = saved.reply.rows
+                else:
+                    journal = saved.record()
+                    history = History(rollout_id=name, run=saved.run.attempt_index, journal=journal)
+                    self._found[name] = new(history=history, state="running")
+                    self._row_keys[name] = tuple(e.row for e in turns_of(journal) if e.row)
+                self._change(name, agent=placement.service_of(server.name))
+
+    def _kind(self, server: str) -> Kind:
+        """Return whether the named agent server runs programs or agent loops."""
+        return "program" if server in self._programs else "loop"
+
+    def _add_entry(self, entry: LedgerEntry, fork: ForkPoint | None) -> None:
+        """Merge in the controller's record of a rollout, adding the rollout if it is new."""
+        found = self._found.get(entry.rollout_id)
+        if found is None or found.history.run < entry.lineage:  # that history was discarded
+            self._row_keys.pop(entry.rollout_id, None)
+            finished = entry.held or entry.state == "trained"
+            history = History(
+                rollout_id=entry.rollout_id, run=entry.attempt_index, finished=finished
+            )
+            found = self._new(
+                history=history, kind=self._kind(entry.server),
+                state="running" if entry.state == "dispatched" else "reserved",
+            )  # fmt: skip
+        if entry.state not in ("reserved", "dispatched"):
+            found = evolve(found, state=entry.state)
+        if entry.reason not in ("", BEGAN_AFTER) and (
+            entry.begins_anew or entry.state == "dropped"
+        ):
+            found = evolve(found, reason=wire.explained(entry.reason))
+        self._found[entry.rollout_id] = evolve(found, parent=None if fork is None else fork.parent)
+        self._change(
+            entry.rollout_id, prompt=entry.prompt, agent=placement.service_of(entry.server) or None
+        )
+
+    def _add_start_overs(self, told: Mapping[str, Mapping[str, Any]], warn: Warn) -> None:
+        """Mark the rollouts that a restore would start over, or that had not started."""
+        try:
+            predicted = predict_restore(self._manifest, told)
+        except SnapshotRejected as error:
+            warn(f"a restore refuses {self._manifest.id}: {error.reason}")
+            return
+        for name in predicted.not_started:
+            self._found[name] = evolve(self._found[name], state="reserved")
+        for name, reason in predicted.started_over.items():
+            found = self._found.get(name) or self._new(
+                history=History(rollout_id=name), state="running"
+            )
+            self._found[name] = evolve(found, state="starts_over", reason=wire.explained(reason))
+
+    def _add_rows(self, plane: SavedPart) -> None:
+        """Merge in the rollouts' training rows and per-call token rows from the data plane."""
+        for name, row in training_rows(plane):
+            if name in self._found:
+                self._found[name] = with_training_row(self._found[name], row)
+        wanted = {
+            name: keys
+            for name, keys in self._row_keys.items()
+            if self._forkable or self._found[name].state == "finished"
+        }
+        needed = {key for keys in wanted.values() for key in keys}
+        captured = capture_rows(plane, needed)
+        if self._forkable:  # plain inspection must never unpickle anything
+            captured |= pickled_capture_rows(plane, needed)
+        for name, keys in wanted.items():
+            its = {key: captured[key] for key in keys if key in captured}
+            if its and self._found[name].history.finished:
+                self._found[name] = evolve(self._found[name], tokens=generated(*its.values()))
+            if self._forkable:
+                self._change(name, rows=its)
+
+    def _add_sessions(self, gym: SavedPart) -> None:
+        """Attach each saved tool session to its rollout's history."""
+        for server in servers_with(gym, "resource", "sessions"):
+            for line in sessions_of(server):
+                if found := self._found.get(line["rollout_id"]):
+                    sessions = {**found.history.sessions, placement.service_of(server.name): line}
+                    self._change(line["rollout_id"], sessions=sessions)
+
+    def _change(self, name: str, **of_history: Any) -> None:
+        """Replace the given fields in the history of the rollout `name`."""
+        found = self._found[name]
+        self._found[name] = evolve(found, history=evolve(found.history, **of_history))
+
+    def _local(self, part: SavedPart) -> Iterator[StoredHistory]:
+        """Yield the local rollouts. Their replies are pickles, so they are only counted."""
+        stored, schedule = local_records.read(part)
+        ended = set(schedule.finished)
+        for played in stored.histories.values():
+            finished, claimed = played.name in ended, group_of(played.name) in schedule.consumed
+            yield self._new(
+                history=History(rollout_id=played.name, finished=finished),
+                state="claimed" if claimed else "finished" if finished else "running",
+                kind="local", turns=len(played.calls),
+            )  # fmt: skip
+
+
+def _our_parts(manifest: Manifest, root: Path) -> dict[str, SavedPart]:
+    """Return the parts that built-in participants wrote, since a plugin might unpickle its part."""
+    saved = opened(manifest, root)
+    parts = {name: saved.part(name) for name in inspection.OURS if name in manifest.formats}
+    ours = {
+        name: part
+        for name, part in parts.items()
+        if any(inspection.OUR_FILES[name].match(entry.path) for entry in part.files())
+    }
+    check_formats(manifest, {name: inspection.OURS[name].format_version for name in ours}, ours)
+    return ours
+
+
+def _inspected(name: str, part: SavedPart) -> Mapping[str, Any]:
+    """Return the result of a snapshot part's `inspect` function, or {} if it has none."""
+    inspect = inspection.inspector(name, {entry.path for entry in part.files()})
+    return {} if inspect is None else inspect(part)

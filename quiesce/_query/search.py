@@ -1,0 +1,341 @@
+"""Searches snapshots and archive files for rollouts, and picks the newest run of each."""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from fnmatch import fnmatchcase
+from itertools import islice
+from pathlib import Path
+from typing import Any
+
+from attrs import evolve, field, frozen
+
+from quiesce._monitoring.status import trainer_has_stopped
+from quiesce._query import archive_files
+from quiesce._query.archive_files import KeptLine, Warn
+from quiesce._query.locations import Failed, looked_into, path_of, surveyed
+from quiesce._query.saved import rollouts_in
+from quiesce.fsm.ports.logs import logger
+from quiesce.fsm.ports.outcome import SnapshotRejected
+from quiesce.participants.histories.archive import FOLDER
+from quiesce.participants.histories.archive_format import Depth
+from quiesce.participants.histories.conversation import conversation, tokens
+from quiesce.participants.histories.found import Head, StoredHistory, names_of
+from quiesce.participants.histories.history import NO_JOURNAL, History
+from quiesce.participants.rollouts.model_apis.content import value_of
+from quiesce.storage.disk.paths import is_root
+from quiesce.storage.folder.key import key_of
+
+log = logger("quiesce.rollouts")
+
+TRIES = 5  # retention may delete the newest snapshot while it is being read
+MAX_WARNINGS = 10
+_NUMBER = re.compile(r"[0-9]+")
+
+
+@frozen
+class Run:
+    """One run of a rollout, as found in the snapshot, in an archive file, or in both."""
+
+    head: Head
+    saved: StoredHistory | None = None
+    kept: KeptLine | None = None
+
+    @property
+    def age(self) -> tuple[int, int, bool]:
+        """A sort key that is greater for newer runs.
+
+        The incarnation comes first, because run numbers repeat after restoring an older snapshot.
+        """
+        return self.head.incarnation, self.head.run, self.kept is not None
+
+
+class Search:
+    """The rollouts found at one location. For archived ones, only file positions stay in memory.
+
+    Args:
+        root: A snapshot root or its URL, a snapshot's folder, or an archive folder or file.
+        forkable: Also load token-capture rows and sessions.
+
+    Raises:
+        Failed: There is nothing to read. The message says what to pass instead.
+        SnapshotRejected: The snapshot cannot be used.
+        OSError: Reading failed.
+    """
+
+    def __init__(
+        self, root: Path | str, snapshot: str | None, key: bytes | None, warn: Warn,
+        *, forkable: bool = False,
+    ) -> None:  # fmt: skip
+        self._say, self._warnings, self._forkable = warn, 0, forkable
+        self.snapshot: str | None = None
+        self.saved: list[StoredHistory] = []
+        self.trainer_stopped = False
+        self._one_snapshot = False  # if set, archived runs that the snapshot lacks are omitted
+        self.files = [] if snapshot is not None else _kept_files_at(str(root))
+        if not self.files:
+            self._read_root(str(root), snapshot, key)
+
+    def _warn(self, problem: str) -> None:
+        """Report a problem, unless MAX_WARNINGS have already been reported."""
+        self._warnings += 1
+        if self._warnings <= MAX_WARNINGS:
+            self._say(problem)
+        elif self._warnings == MAX_WARNINGS + 1:
+            self._say("more is skipped, and not named")
+
+    def _read_root(self, root: str, snapshot: str | None, key: bytes | None) -> None:
+        """Load a snapshot's rollouts and list the archive files, retrying if it is pruned."""
+        for _ in range(TRIES):
+            with looked_into(root, key, "newest", snapshot) as where:
+                self._one_snapshot = where.snapshot is not None
+                self.snapshot = where.snapshot or surveyed(where.root, key).newest
+                try:
+                    if self.snapshot is not None:
+                        folder = where.root / self.snapshot
+                        self.saved = rollouts_in(folder, key, self._warn, forkable=self._forkable)
+                except SnapshotRejected:
+                    if os.path.lexists(folder):
+                        raise
+                    continue
+                self.files = archive_files.files_in(where.root / FOLDER)
+                self.trainer_stopped = trainer_has_stopped(where.root)
+                if self.snapshot is None and not self.files:
+                    raise Failed(
+                        f"{where.name} has no snapshot on the current line, and no kept rollouts: "
+                        f"see quiesce list {where.name}"
+                    )
+                return
+        raise Failed(f"{self.snapshot} was deleted while it was read, as were others: try again")
+
+    def runs(self, *, every: bool = False) -> list[Run]:
+        """Return the newest run of each rollout, in natural order of ids (`p2` before `p10`).
+
+        Args:
+            every: Also return earlier runs, which failed or were undone by a restore.
+        """
+        runs = sorted(self._runs(), key=lambda run: (_in_order(run.head.rollout_id), run.age))
+        return runs if every else list({run.head.rollout_id: run for run in runs}.values())
+
+    def load(self, run: Run, *, brief: bool = False) -> StoredHistory | None:
+        """Load a run, or return None if it is only archived and its line is damaged or deleted.
+
+        Args:
+            brief: Load only the summary figures, which is many times faster than the journal.
+        """
+        depth: Depth = "figures" if brief else "rows" if self._forkable else "journal"
+        kept, saved = run.kept and archive_files.load(run.kept, self._warn, depth), run.saved
+        if kept and saved:
+            return evolve(
+                kept, history=evolve(kept.history, sessions=saved.history.sessions),
+                state=saved.state, reason=saved.reason, incarnation=saved.incarnation,
+            )  # fmt: skip
+        return kept or saved
+
+    def newest(self) -> Iterator[StoredHistory]:
+        """Iterate over the newest run of each rollout, skipping those that cannot be loaded."""
+        return filter(None, map(self.load, self.runs()))
+
+    def one(self, name: str) -> StoredHistory | None:
+        """Load the newest run that has this name, in one of the forms that `names_of` returns."""
+        alike = (run for run in self._runs() if name.startswith(run.head.rollout_id))
+        runs = sorted((run for run in alike if name in names_of(run.head)), key=lambda run: run.age)
+        return self.load(runs[-1]) if runs else None
+
+    def _runs(self) -> Iterator[Run]:
+        """Yield the archived runs in the order they ended, and then the snapshot's runs."""
+        saved = {run.head.rollout_id: run for run in (Run(f.head, f) for f in self.saved)}
+        for file in self.files:
+            for line in archive_files.lines_in(file, self._warn):
+                known = saved.get(line.head.rollout_id)
+                other: KeptLine | None = line
+                if known is not None and _is_line_of(line, known):
+                    saved[line.head.rollout_id], other = evolve(known, kept=line), known.kept
+                if other is not None and not self._one_snapshot:
+                    yield Run(other.head, kept=other)
+        yield from saved.values()
+
+
+def _in_order(name: str) -> str:
+    """Return a sort key that orders the numbers within names by value."""
+    return _NUMBER.sub(lambda digits: f"{len(digits[0]):03d}{digits[0]}", name)
+
+
+def _is_line_of(line: KeptLine, run: Run) -> bool:
+    """Return whether an archived line is the same finished run that the snapshot has.
+
+    The snapshot usually has such a run without its journal.
+    """
+    finished = run.saved is not None and run.saved.history.finished
+    earlier = line.head.incarnation <= run.head.incarnation
+    return finished and earlier and line.head.run == run.head.run
+
+
+def _kept_files_at(given: str) -> list[Path]:
+    """Return the archive files if `given` is an archive folder or file, and otherwise none.
+
+    Raises:
+        Failed: It is one, but has no readable rollouts.
+    """
+    if "://" in given or is_root(path := path_of(given)):
+        return []
+    if path.is_file() and path.suffix == ".jsonl":
+        problems = list[str]()
+        if next(archive_files.lines_in(path, problems.append), None) is None and problems:
+            raise Failed(f"{given} has no kept rollout that this release can read ({problems[0]})")
+        return [path]
+    files = archive_files.files_in(path)
+    if not files and path.name == FOLDER and path.is_dir():
+        raise Failed(f"{given} has no kept rollouts yet")
+    return files
+
+
+def read(
+    root: Path | str,
+    *,
+    snapshot: str | None = None,
+    key: bytes | Path | str | None = None,
+    forkable: bool = False,
+    rollout_id: str | None = None,
+) -> Iterator[History]:
+    """Iterate over the newest history of each saved rollout. It is safe while the job runs.
+
+    Args:
+        root: A snapshot root or its URL, a snapshot's folder, or a folder or file of archived
+            rollouts. For a root, it reads the snapshot that `restore()` would choose and the
+            rollouts archived in `ROOT/rollouts`.
+        snapshot: Read only the rollouts of this snapshot.
+        key: The key of a signed root, as for `FolderStore`.
+        forkable: Also load `History.rows` and `History.sessions`, which forks need.
+        rollout_id: Read only this rollout, if it exists.
+
+    Returns:
+        The histories, ordered by rollout id.
+
+    Raises:
+        ValueError: There is nothing to read.
+        SnapshotRejected: The snapshot cannot be used.
+        OSError: Reading failed.
+    """
+    try:
+        search = Search(root, snapshot, key_of(key), log.warning, forkable=forkable)
+    except Failed as error:
+        raise ValueError(str(error)) from None
+    wanted = search.newest() if rollout_id is None else [search.one(rollout_id)]
+    return (found.history for found in wanted if found)
+
+
+# --------------------------------------------------------------------------------------------------
+# Filters and sorts rollouts, with one history in memory at a time.
+
+
+def facts_of(found: StoredHistory) -> dict[str, Any]:
+    """Return a JSON summary of a rollout, without its conversation.
+
+    Its `tokens` field counts only the tokens that the model generated.
+    """
+    history = found.history
+    return {
+        "id": history.rollout_id,
+        "run": history.run,
+        "incarnation": found.incarnation,
+        "kind": found.kind,
+        "agent": history.agent,
+        "state": found.state,
+        "end": history.end,
+        **{name: number(found) for name, number in NUMBERS.items()},
+        "prompt": history.prompt,
+        "parent": history.parent or found.parent,
+        "task": value_of(history.journal.task) if history.journal.task else None,
+        "error": history.error,
+        "reason": found.reason,
+        "source": found.source,
+    }
+
+
+def _turns(found: StoredHistory) -> int | None:
+    """Return a rollout's number of turns, or None if it is unknown."""
+    return found.turns if found.history.journal == NO_JOURNAL else found.history.turns
+
+
+def _tokens(found: StoredHistory) -> int | None:
+    """Return a rollout's number of generated tokens, or None if it is unknown."""
+    if found.tokens is not None or found.history.journal == NO_JOURNAL:
+        return found.tokens
+    return tokens(found.history)["generated"]
+
+
+NUMBERS: Mapping[str, Callable[[StoredHistory], float | None]] = {
+    "turns": _turns,
+    "tokens": _tokens,
+    "reward": lambda found: found.reward,
+}
+
+
+@frozen(kw_only=True)
+class Selection:
+    """Filters and a sort order for rollouts.
+
+    Attributes:
+        ranges: Inclusive bounds, keyed by a name in `NUMBERS`.
+        sort: "id", or a name in `NUMBERS`. Rollouts that lack that number come last.
+    """
+
+    glob: str | None = None
+    states: Collection[str] = ()
+    ends: Collection[str] = ()
+    ranges: Mapping[str, tuple[float, float]] = field(factory=dict)
+    text: str | None = None
+    sort: str = "id"
+    descending: bool = False
+    limit: int | None = None
+
+    def of(self, runs: Sequence[Run], search: Search) -> Iterator[StoredHistory]:
+        """Yield the selected rollouts in order. `runs` must be sorted by id."""
+        if self.sort == "id":
+            matching = self._matching(reversed(runs) if self.descending else runs, search)
+            chosen = (run for run, _ in matching)
+        else:
+            number, sign = NUMBERS[self.sort], -1 if self.descending else 1
+            ranked = [(number(found), run) for run, found in self._matching(runs, search)]
+            ranked.sort(key=lambda one: (one[0] is None, sign * (one[0] or 0)))
+            chosen = (run for _, run in ranked)
+        return islice(filter(None, map(search.load, chosen)), self.limit)
+
+    def _matching(self, runs: Iterable[Run], search: Search) -> Iterator[tuple[Run, StoredHistory]]:
+        """Yield each run that passes all filters, with its loaded history."""
+        for run in runs:
+            if self.glob is None or any(fnmatchcase(n, self.glob) for n in names_of(run.head)):
+                found = search.load(run, brief=self.text is None)
+                if found is not None and self._matches(found):
+                    yield run, found
+
+    def _matches(self, found: StoredHistory) -> bool:
+        """Return whether a rollout passes the filters on state, end, numbers and text."""
+        if self.states and found.state not in self.states:
+            return False
+        if self.ends and found.history.end not in self.ends:
+            return False
+        for name, (least, most) in self.ranges.items():
+            if (number := NUMBERS[name](found)) is None or not least <= number <= most:
+                return False
+        return self.text is None or _mentions(found, self.text.casefold())
+
+
+def _mentions(found: StoredHistory, text: str) -> bool:
+    """Return whether a rollout's task, result or conversation has this case-folded text."""
+    said = conversation(found.history)
+    turns = [[turn["messages"], turn["reply"], turn["calls"]] for turn in said["turns"]]
+    places = [said["task"], said["result"], said["error"], said["setup"], turns]
+    return any(text in words.casefold() for words in _texts(places))
+
+
+def _texts(value: Any) -> Iterator[str]:
+    """Yield the strings in a JSON value, except keys, which most conversations have in common."""
+    if isinstance(value, dict | list):
+        for member in value.values() if isinstance(value, dict) else value:
+            yield from _texts(member)
+    elif isinstance(value, str):
+        yield value

@@ -1,1 +1,0 @@
-"""Finds rollouts in snapshots and archive files. It takes no lock and changes nothing."""
