@@ -191,15 +191,13 @@ def test_rows_name_only_rows_above_them() -> None:
 
 
 def test_every_folder_has_a_row_and_is_installed() -> None:
-    """Auto-discovery refuses this layout, so a forgotten package would be missing in the wheel."""
-    packages = (REPOSITORY / "pyproject.toml").read_text()
+    """The build finds only what is in quiesce/, or is linked from there."""
     for top in TOPS:
         for path, _ in sources(top):
             folder = path.rpartition("/")[0]
             assert folder in TOPS or below(folder, tuple(MAY_IMPORT)), path
-            dotted = folder.replace("/", ".")
-            name = dotted if top == "quiesce" else f"quiesce.{dotted}"
-            assert f'"{name}",' in packages, f"{name} is not in [tool.setuptools] packages"
+            packaged = REPOSITORY / (folder if top == "quiesce" else f"quiesce/{folder}")
+            assert packaged.samefile(REPOSITORY / folder)
 
 
 @pytest.mark.parametrize("package", PLACES)
