@@ -24,7 +24,6 @@ hooks:
 
 exclude_docs: |
   /hooks/
-  /requirements.txt
 
 not_in_nav: |
   /repository/

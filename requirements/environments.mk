@@ -1,0 +1,98 @@
+# How the Makefile builds environments. Each target is a stamp file in its environment.
+include requirements/npm.mk
+
+# A lock is complete, so nothing is resolved, and what it leaves out on purpose stays out.
+INSTALL = $(BIN)/uv pip install --quiet --python $(@D)/bin/python --no-deps
+NPM_INSTALL = npm install --prefix $(@D) --ignore-scripts --no-audit --no-fund --loglevel error \
+	--save-exact
+VENV_PYTHON = $(PYTHON)
+CREATE = $(BIN)/uv venv --quiet --clear --python '$(VENV_PYTHON)' $(@D)
+
+# Builds .venv-NAME from the lock of the group NAME. AFTER_NAME holds any further commands.
+.venv-%/ready: requirements/%.txt pyproject.toml .venv/bin/uv
+	$(CREATE)
+	$(INSTALL) -r $<
+	$(if $(NPM_$*),$(NPM_INSTALL) $(NPM_$*))
+	$(AFTER_$*)
+	touch $@
+
+# The main environment.
+
+.venv/bin/uv:
+	$(PYTHON) -m venv .venv
+	$(BIN)/pip install --quiet --upgrade pip uv
+
+# uv compiles no bytecode. Importing the demo's modules compiles just those, which is much faster
+# than --compile-bytecode.
+.venv/test: requirements/test.txt pyproject.toml .venv/bin/uv
+	$(INSTALL) -r $<
+	$(BIN)/python -c 'import quiesce.cli, quiesce.demo.supervisor, quiesce.demo.trainer, uvicorn'
+	touch $@
+
+# pip installs torch, because it finds a local CPU build where there is one.
+.venv/demo: requirements/full.txt .venv/test
+	$(BIN)/pip install --quiet $(TORCH)
+	$(INSTALL) -r $<
+	$(BIN)/python -c 'import quiesce.transfer_queue, ray.dashboard.agent, ray.dashboard.head'
+	touch $@
+
+# The lowest and the newest versions, on the oldest and the newest Python that pyenv or PATH has.
+# They are resolved again for each run, because what is newest changes without pyproject.toml.
+
+PYTHONS = $(or $(strip $(foreach v,3.11 3.12 3.13,$(shell \
+	ls -v "$$(pyenv root 2>/dev/null)"/versions/$v.*[0-9]/bin/python$v 2>/dev/null \
+	|| python$v -c 'import sys; print(sys.executable)' 2>/dev/null))),$(PYTHON))
+
+.PHONY: .venv-lowest/test .venv-newest/test
+.venv-lowest/test: .venv/bin/uv
+	$(BIN)/uv venv --quiet --clear --python $(firstword $(PYTHONS)) $(@D)
+	$(BIN)/uv pip install --quiet --python $(@D) --resolution lowest-direct -e '.[dev]'
+
+# The lowest versions need wheels for this Python too. They are pinned first: a resolver that is
+# asked for wheels would pass over those without one.
+.venv-newest/test: .venv/bin/uv
+	$(BIN)/uv venv --quiet --clear --python $(lastword $(PYTHONS)) $(@D)
+	$(BIN)/uv pip compile --quiet --python $(@D) --resolution lowest-direct pyproject.toml \
+		--extra dev --extra ray --extra otel -o $(@D)/lowest.txt
+	$(BIN)/uv pip install --quiet --python $(@D) --dry-run --only-binary :all: -r $(@D)/lowest.txt
+	$(BIN)/uv pip install --quiet --python $(@D) -e '.[dev]'
+
+# Environments with torch. pip is slow to install it, so they begin as hard links to one base.
+
+WITH_TORCH := bench trainers trl vllm
+$(WITH_TORCH:%=.venv-%/ready): CREATE = rm -rf $(@D) && cp -al .venv-torch $(@D)
+$(WITH_TORCH:%=.venv-%/ready): .venv-torch/torch.txt
+
+.venv-torch/torch.txt:
+	$(PYTHON) -m venv --clear $(@D)
+	$(@D)/bin/pip install --quiet $(TORCH)
+	$(@D)/bin/pip freeze | grep ^torch== > $@
+
+# Another name for their stamps.
+$(WITH_TORCH:%=.venv-%/done): %/done: %/ready
+	touch $@
+
+# What single environments need besides.
+
+$(GYM_VENV)/ready: VENV_PYTHON = $(GYM_PYTHON)
+
+# vLLM's xgrammar requires triton, which the CPU build of torch does not bring.
+define AFTER_vllm
+$(INSTALL) 'triton==3.9.0; sys_platform == "linux" and platform_machine == "x86_64"'
+$(@D)/bin/python examples/trl/model.py $(@D)/model --small
+endef
+.venv-vllm/ready: examples/trl/model.py
+
+.venv-vllm/sglang: requirements/sglang.txt .venv-vllm/ready
+	$(INSTALL) -r $<
+	touch $@
+
+# Sandboxes see this environment read-only, so its bytecode is compiled here.
+AFTER_programs = LITELLM_LOCAL_MODEL_COST_MAP=True MSWEA_SILENT_STARTUP=1 MSWEA_GLOBAL_CONFIG_DIR=$(@D) \
+	$(@D)/bin/python -c 'import minisweagent.run.mini, minisweagent.models.litellm_model'
+.venv-programs/ready: VENV_PYTHON = $(BIN)/python
+.venv-programs/ready .venv-stores/ready: requirements/npm.mk
+
+.venv-programs/all: .venv-programs/ready
+	$(NPM_INSTALL) $(NPM_HARNESSES)
+	touch $@

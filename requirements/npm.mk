@@ -1,0 +1,5 @@
+# NPM_NAME is what the Makefile installs from npm into .venv-NAME.
+NPM_programs := @mariozechner/pi-coding-agent@0.73.1
+NPM_stores := azurite@3.37.0
+# Added to .venv-programs by HARNESSES=all.
+NPM_HARNESSES := @openai/codex@0.177.3 @anthropic-ai/claude-code@2.1.358 opencode-ai@1.19.5
