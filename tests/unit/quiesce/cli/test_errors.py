@@ -16,7 +16,7 @@ import pytest
 from quiesce import cli
 from quiesce._query.locations import explained
 from quiesce.cli import demo, main
-from quiesce.cli.command import age_s, files, size
+from quiesce.cli.command import age_s, size
 from quiesce.fsm.checking.explore import Check
 from tests.folders import root_with
 
