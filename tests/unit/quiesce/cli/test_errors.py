@@ -18,6 +18,7 @@ from quiesce._query.locations import explained
 from quiesce.cli import demo, main
 from quiesce.cli.command import age_s, size
 from quiesce.fsm.checking.explore import Check
+from quiesce.fsm.ports.logs import counted
 from tests.folders import root_with
 
 ON_ROOTS = ("list", "ls", "show", "verify", "status", "prune")
@@ -126,7 +127,7 @@ def test_why_not_of_an_unknown_id(unknown: str, root: Path, told: Told) -> None:
 
 
 def test_one_file_is_singular() -> None:
-    assert [files(count) for count in (0, 1, 2)] == ["0 files", "1 file", "2 files"]
+    assert [counted(n, "file") for n in (0, 1, 2)] == ["0 files", "1 file", "2 files"]
 
 
 def test_a_snapshot_that_is_a_link(root: Path, told: Told) -> None:
