@@ -103,7 +103,7 @@ mutants: .venv/test ## Remove each safeguard, and expect its test to fail
 # Tests that start Ray share one worker, because two at once would be slow to start.
 slow: .venv/demo ## Test with real Ray, TransferQueue and a model, and run the model checker
 	$(BIN)/pytest tests/unit/participants/transfer_queue/test_columns.py $(ARGS)
-	$(BIN)/pytest tests/unit/quiesce/finding -k transfer_queues $(ARGS)
+	$(BIN)/pytest tests/unit/quiesce/_query -k transfer_queues $(ARGS)
 	$(BIN)/pytest -n 2 --dist loadgroup -m slow $(ARGS)
 
 SOAK_S ?= 7200

@@ -89,7 +89,7 @@ NEAR_DEPENDENCIES = (
     "tests/unit/participants/gym/protocol/",  # msgspec, cattrs
     "tests/unit/participants/replay/patches/",  # aiohttp, httpx, asyncio
     "tests/unit/participants/replay/test_collector.py",  # Python's garbage collector
-    "tests/unit/quiesce/cli/test_tracing.py",  # OpenTelemetry
+    "tests/unit/quiesce/cli/test_trace.py",  # OpenTelemetry
     "tests/unit/storage/bucket/",  # obstore, botocore
     "tests/unit/storage/format/",  # msgspec, cattrs
 )

@@ -9,7 +9,7 @@ OPERATION = "fsm/running/operation.py"
 HEAP = "fsm/running/gc_control.py"
 STRICT = "fsm/ports/strict.py"
 OF_ENGINE = "tests/model/test_engine.py"
-OF_EMBEDDING = "tests/unit/quiesce/test_engine.py"
+OF_EMBEDDING = "tests/unit/quiesce/_engine/test_engine.py"
 OF_HEAP = "tests/unit/fsm/running/test_gc_control.py"
 OF_STRICT = "tests/unit/fsm/ports/test_strict.py"
 

@@ -8,7 +8,7 @@ SERVERS = "participants/gym/servers"
 FORKING = "participants/histories/forking.py"
 FORKS = "tests/branches/test_forks.py::test_"
 BACK = "tests/branches/test_going_back.py::test_"
-EXCERPTS = "tests/unit/participants/replay/test_excerpts.py::test_"
+EXCERPTS = "tests/unit/participants/rollouts/test_deltas.py::test_"
 RECORDED = "tests/branches/test_recording.py::test_"
 
 # fmt: off

@@ -5,7 +5,7 @@ from __future__ import annotations
 from tests.mutants.safeguard import Safeguard
 
 ENGINE = "fsm/running/engine.py"
-OF_SAVE = "tests/unit/quiesce/test_save_before.py"
+OF_SAVE = "tests/unit/quiesce/_engine/test_save_before.py"
 OF_JOB = "tests/http_faults/test_save_before.py"
 IN_TIME = f"{OF_SAVE}::test_it_is_over_in_time_whatever_hangs"
 RESERVE = f"{OF_SAVE}::test_stragglers_leave_the_time_that_writing_needs"

@@ -7,7 +7,7 @@ from tests.mutants.safeguard import Safeguard
 CONTROLLER = "participants/controller"
 SERVERS = "participants/gym/servers"
 OF_ENDS = f"tests/unit/{SERVERS}/agent/test_ends.py"
-OF_COSTS = "tests/unit/quiesce/test_costs.py"
+OF_COSTS = "tests/unit/quiesce/_monitoring/test_costs.py"
 OF_OUTAGES = f"tests/unit/{CONTROLLER}/test_outages.py"
 
 # fmt: off

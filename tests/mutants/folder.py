@@ -22,7 +22,7 @@ OF_RESTORING = "tests/unit/storage/folder/test_restoring.py"
 OF_TRASH = "tests/unit/storage/folder/test_trash.py"
 OF_RENAME_BACK = "tests/unit/storage/folder/test_rename_back.py"
 OF_ACCESS = "tests/unit/storage/folder/test_access.py"
-OF_PRUNING = "tests/unit/quiesce/cli/test_pruning.py"
+OF_PRUNING = "tests/unit/quiesce/cli/test_prune.py"
 OF_RELEASED = "tests/released/test_roots.py"
 
 # fmt: off

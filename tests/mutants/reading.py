@@ -46,5 +46,5 @@ ROWS = (
               "tests/http_faults/test_jobs.py::test_a_server_that_dies_before_it_is_held_costs_nobody_else_the_snapshot"),
     Safeguard("quiesce/_engine/failures.py", "in OUR_REASONS and not refused", "in OUR_REASONS",
               "S9: a server's disk never ends the trainer",
-              "tests/unit/quiesce/test_engine.py::test_a_servers_full_disk_never_ends_the_trainer"),
+              "tests/unit/quiesce/_engine/test_engine.py::test_a_servers_full_disk_never_ends_the_trainer"),
 )

@@ -5,7 +5,7 @@ from __future__ import annotations
 from tests.mutants.safeguard import Safeguard
 
 OF_FOLDER = "tests/unit/storage/folder"
-OF_SIGNING = "tests/unit/quiesce/cli/test_signing.py"
+OF_SIGNING = "tests/unit/quiesce/cli/test_sign.py"
 
 # fmt: off
 ROWS = (

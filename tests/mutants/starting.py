@@ -17,6 +17,6 @@ ROWS = (
               "tests/http_faults/test_jobs.py::test_two_controllers_on_a_root_and_its_copy"),
     Safeguard("fsm/running/restore_steps.py", 'check_choice("if_none", self.if_none, IfNone)',
               "pass", "R2: a misspelt choice does not start from nothing",
-              "tests/unit/quiesce/test_start.py"
+              "tests/unit/quiesce/_engine/test_start.py"
               "::test_a_misspelt_choice_of_restore_changes_nothing"),
 )

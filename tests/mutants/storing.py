@@ -60,7 +60,7 @@ ROWS = (
               "test_a_disk_that_hangs_keeps_no_process_from_ending"),
     Safeguard("quiesce/_monitoring/watch.py", "self._last.join(HANGS_S)", "self._last.join()",
               "S6: the event loop never waits for a disk that hangs",
-              "tests/unit/quiesce/test_watch.py::"
+              "tests/unit/quiesce/_monitoring/test_watch.py::"
               "test_a_disk_that_hangs_stops_neither_saves_nor_the_event_loop"),
     Safeguard(PART, "[*files, *folders]", "files",
               "F1.1: a part's writer fsyncs its own directories",
@@ -70,7 +70,7 @@ ROWS = (
               f"{OF_PART}::test_a_part_is_not_finished_after_an_fsync_that_failed_meanwhile"),
     Safeguard("quiesce/_monitoring/watch.py", 'b"\\n" + line if torn else line', "line",
               "S9: a torn line of the history costs no other",
-              "tests/unit/quiesce/test_watch.py::test_a_line_that_a_power_cut_tore_costs_no_other"),
+              "tests/unit/quiesce/_monitoring/test_watch.py::test_a_line_that_a_power_cut_tore_costs_no_other"),
     Safeguard(LOG, "map(ne, known, map(versions.get, news, repeat(_GONE)))",
               "(one is _UNKNOWN for one in known)",
               "F8.1: what changed since the last snapshot is written anew",

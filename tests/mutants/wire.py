@@ -18,7 +18,7 @@ OF_STREAMS = "tests/unit/participants/gym/servers/policy/test_streams.py"
 OF_POLICY = "tests/unit/participants/gym/servers/policy/test_transparent.py"
 OF_MCP = "tests/unit/participants/gym/servers/resource/test_subscriptions.py"
 OF_LOOPS = "tests/unit/participants/replay/test_shapes_of_loops.py"
-OF_VERSIONS = "tests/unit/participants/replay/test_versions.py"
+OF_VERSIONS = "tests/unit/participants/rollouts/test_records.py"
 OF_STEPS = "tests/unit/participants/replay/test_steps.py"
 
 # fmt: off

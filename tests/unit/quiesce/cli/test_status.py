@@ -18,7 +18,7 @@ from quiesce import Config, Engine, Fault, FolderStore, MemoryParticipant, Snaps
 from quiesce.cli import main
 from quiesce.participants.testing.virtual_time import run
 from tests.docs import nights
-from tests.unit.quiesce.test_watch import engine, written
+from tests.unit.quiesce._monitoring.test_watch import engine, written
 
 IDLE = "no save or restore in progress\n"
 

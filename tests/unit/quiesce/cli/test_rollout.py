@@ -24,7 +24,7 @@ from quiesce.participants.rollouts.journal import GIVEN, Fork
 from quiesce.participants.rollouts.reply import Reply
 from tests.security.test_text import HARMFUL, harmful_in
 from tests.unit.participants.histories.told import history_of, model_call, says, tool_call
-from tests.unit.quiesce.cli.test_tracing import BROWSER
+from tests.unit.quiesce.cli.test_trace import BROWSER
 
 Show = Callable[..., str]
 FILE = "".join(f"line {number} of the file\n" for number in range(1, 31))
