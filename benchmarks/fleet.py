@@ -22,7 +22,7 @@ import httpx
 from attrs import frozen
 
 from quiesce._engine.planning import scattered
-from quiesce.participants.gym.client.actor import NemoGymActor
+from quiesce.participants.gym.client.actor import GymCoordinator
 from quiesce.participants.gym.client.client import GymServer
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.servers.agent.server import AgentServer
@@ -188,7 +188,7 @@ class Fleet:
         apps = {"policy": self.policy.app, "tools": self.resource.app}
         apps |= {name: agent.app for name, agent in self.agents.items()}
         servers = [GymServer(kind_of(name), name, f"http://{name}") for name in apps]
-        self.actors = [NemoGymActor(servers, TOKEN, transport=ByHost(apps))]
+        self.actors = [GymCoordinator(servers, TOKEN, transport=ByHost(apps))]
         self.names = [f"p{n}_g0" for n in range(size.rollouts)]
         self._runs: list[asyncio.Task[Any]] = []
 

@@ -17,7 +17,7 @@ from attrs import asdict
 from benchmarks.fleet import AT_ONCE, Size, kind_of, run_request
 from benchmarks.served import TURN, Job
 from quiesce.demo.processes import Group, free_ports
-from quiesce.participants.gym.client.actor import NemoGymActor
+from quiesce.participants.gym.client.actor import GymCoordinator
 from quiesce.participants.gym.client.client import GymServer
 
 UP_S = 120.0  # for all servers, on a busy machine
@@ -30,7 +30,7 @@ class Processes:
         self.job, self.size, self._group = job, Size(**job.size), group
         self.names = [f"p{n}_g0" for n in range(self.size.rollouts)]
         servers = [GymServer(kind_of(name), name, job.url(name)) for name in job.ports]
-        self.actors = [NemoGymActor(servers, job.token, run_token=job.token)]
+        self.actors = [GymCoordinator(servers, job.token, run_token=job.token)]
         self._http = httpx.AsyncClient(timeout=None)
         self._runs: list[asyncio.Task[Any]] = []
 

@@ -25,7 +25,7 @@ from benchmarks import program_agent
 from benchmarks.fleet import TOKEN, Model, Rows
 from benchmarks.program_agent import Task
 from benchmarks.saves import Job
-from quiesce.gym import GymServer, NemoGymActor, PolicyServer, ProgramServer, RunRequest
+from quiesce.gym import GymCoordinator, GymServer, PolicyServer, ProgramServer, RunRequest
 from quiesce.participants.rollouts.model_apis import chat
 from quiesce.participants.rollouts.model_apis.api import Generation, ToolCall
 from quiesce.participants.rollouts.reply import call_id
@@ -184,7 +184,7 @@ class Programs:
         )  # fmt: skip
         servers = [GymServer(kind, kind, f"http://{kind}") for kind in ("agent", "policy")]
         network = ByHost({"agent": self.server.app, "policy": policy.app})
-        self.actors = [NemoGymActor(servers, TOKEN, transport=network)]
+        self.actors = [GymCoordinator(servers, TOKEN, transport=network)]
         self._runs: list[asyncio.Task[Any]] = []
 
     def begin(self, task: Task, saved_turns: int = 0) -> None:

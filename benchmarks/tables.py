@@ -90,7 +90,7 @@ LAYOUTS = {
     "processes": Layout(
         "Pause by agent servers, one process per server",
         "Medians in ms, after 1% of the rollouts took a turn. `trainer`, `servers` and `busiest` "
-        "are CPU time during the pause: in the trainer with its `NemoGymActor`, in all servers "
+        "are CPU time during the pause: in the trainer with its `GymCoordinator`, in all servers "
         "together and in the busiest server.",
         ("agent servers", "pause", *PHASES, "unpaused", "trainer", "servers", "busiest", "floor"),
     ),

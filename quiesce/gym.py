@@ -1,12 +1,14 @@
 """The agent, policy and resource servers that run rollouts, and the participant that saves them.
 
-`Gym`, `GymServer` and `NemoGymActor` are used in the trainer. The servers need the extra `server`.
+`Gym`, `GymServer` and `GymCoordinator` run in the trainer. The servers need the extra `server`.
+`NemoGymActor` and `checkpointed` are older names of `GymCoordinator` and
+`checkpointed_nemo_server`.
 """
 
 from typing import TYPE_CHECKING, Any
 
 from quiesce.fsm.ports.importing import missing_extra
-from quiesce.participants.gym.client.actor import NemoGymActor, start_actor
+from quiesce.participants.gym.client.actor import GymCoordinator, NemoGymActor, start_actor
 from quiesce.participants.gym.client.client import GymServer
 from quiesce.participants.gym.participant import Gym
 from quiesce.participants.gym.protocol.ends import Outage
@@ -14,7 +16,10 @@ from quiesce.participants.gym.protocol.wire import RunReply, RunRequest
 
 if TYPE_CHECKING:
     from quiesce.participants.gym.servers.agent.server import AgentServer
-    from quiesce.participants.gym.servers.nemo import checkpointed
+    from quiesce.participants.gym.servers.nemo.wrapping import (
+        checkpointed,
+        checkpointed_nemo_server,
+    )
     from quiesce.participants.gym.servers.policy.model_servers import PauseRoutes
     from quiesce.participants.gym.servers.policy.server import PolicyServer
     from quiesce.participants.gym.servers.policy.sink import HttpSink, receiving
@@ -28,6 +33,7 @@ __all__ = [
     "AgentServer",
     "Finished",
     "Gym",
+    "GymCoordinator",
     "GymServer",
     "HttpSink",
     "NemoGymActor",
@@ -41,6 +47,7 @@ __all__ = [
     "SessionCodec",
     "StepFailed",
     "checkpointed",
+    "checkpointed_nemo_server",
     "receiving",
     "serve",
     "start_actor",
@@ -57,7 +64,8 @@ _SERVERS = {
     "ResourceServer": "participants.gym.servers.resource.server",
     "SessionCodec": "participants.gym.servers.resource.sessions",
     "StepFailed": "participants.replay.steps",
-    "checkpointed": "participants.gym.servers.nemo",
+    "checkpointed": "participants.gym.servers.nemo.wrapping",
+    "checkpointed_nemo_server": "participants.gym.servers.nemo.wrapping",
     "receiving": "participants.gym.servers.policy.sink",
     "serve": "participants.gym.servers.serve",
     "step": "participants.replay.steps",

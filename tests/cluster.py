@@ -20,7 +20,7 @@ from quiesce.participants.controller.pumps import RolloutPump
 from quiesce.participants.data_plane.barrier import AsyncBarrier
 from quiesce.participants.data_plane.memory import MemoryDataPlane
 from quiesce.participants.data_plane.participant import DataPlanePart
-from quiesce.participants.gym.client.actor import NemoGymActor
+from quiesce.participants.gym.client.actor import GymCoordinator
 from quiesce.participants.gym.client.client import GymServer
 from quiesce.participants.gym.participant import Gym
 from quiesce.participants.gym.protocol import wire
@@ -99,7 +99,7 @@ class Cluster:
         for name, server in self.servers.items():
             self.network.apps[_host(name)] = InProcess(server.app)
         listed = [GymServer(kind, name, f"http://{_host(name)}") for name, kind in kinds.items()]
-        self.actor = NemoGymActor(listed, TOKEN, run_token=TOKEN, transport=self.network)
+        self.actor = GymCoordinator(listed, TOKEN, run_token=TOKEN, transport=self.network)
         barrier = AsyncBarrier()
         prompts = [{"turns": TURNS, "say": f"prompt {n}"} for n in range(GROUPS)]
         self.rl = RlController(

@@ -12,7 +12,7 @@ from attrs import define, field
 from quiesce.fsm.ports.outcome import Anchor
 from quiesce.fsm.ports.participant import Attempt, Restore
 from quiesce.fsm.ports.store import Fence, FileEntry
-from quiesce.participants.gym.client.actor import NemoGymActor
+from quiesce.participants.gym.client.actor import GymCoordinator
 from quiesce.participants.gym.protocol import wire
 from tests.scripted_gym import RUN_TOKEN, TOKEN, ScriptedGym
 
@@ -33,9 +33,9 @@ def five_servers() -> ScriptedGym:
     )
 
 
-def actor_of(gym: ScriptedGym, wire_to: httpx.AsyncBaseTransport | None = None) -> NemoGymActor:
+def actor_of(gym: ScriptedGym, wire_to: httpx.AsyncBaseTransport | None = None) -> GymCoordinator:
     """wire_to: what its messages go through, in place of the Gym itself."""
-    return NemoGymActor(
+    return GymCoordinator(
         gym.servers,
         TOKEN,
         run_token=RUN_TOKEN,

@@ -13,7 +13,7 @@ import pytest
 
 from quiesce import Config, Engine, FolderStore, Refused, Saved
 from quiesce.controller import DataPlanePart, MemoryDataPlane
-from quiesce.gym import Gym, GymServer, NemoGymActor, PolicyServer, ProgramServer, RunRequest
+from quiesce.gym import Gym, GymCoordinator, GymServer, PolicyServer, ProgramServer, RunRequest
 from quiesce.participants.gym.protocol import placement
 from quiesce.participants.rollouts.model_apis.api import ToolCall
 from quiesce.participants.testing.in_process import ByHost, InProcess
@@ -198,7 +198,7 @@ class World:
         hosts = {f"{at}.gym": one for at, one in enumerate([policy, *self.servers.values()])}
         listed = [GymServer(one.kind, one.name, f"http://{host}") for host, one in hosts.items()]
         network = ByHost({host: server.app for host, server in hosts.items()})
-        self.actor = NemoGymActor(listed, TOKEN, transport=network)
+        self.actor = GymCoordinator(listed, TOKEN, transport=network)
         parts = [Gym([self.actor]), *[DataPlanePart(plane)] * rows]
         self.engine = Engine(config or Config(drain="none"), self.store, parts)
 

@@ -1,6 +1,6 @@
 """Serves an agent of this folder, or the shop:
 
-    export QUIESCE_TOKEN=...  # the same for all servers, and the trainer's NemoGymActor
+    export QUIESCE_TOKEN=...  # the same for all servers, and the trainer's GymCoordinator
     python serve.py shop 8103 SNAPSHOTS
     python serve.py openai_sdk:chat 8102 SNAPSHOTS http://127.0.0.1:8101 http://127.0.0.1:8103
 

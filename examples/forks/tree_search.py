@@ -25,9 +25,9 @@ from quiesce.demo.scripted import Scripted
 from quiesce.demo.servers import MOVES, play
 from quiesce.gym import (
     AgentServer,
+    GymCoordinator,
     GymServer,
     HttpSink,
-    NemoGymActor,
     PolicyServer,
     ResourceServer,
     receiving,
@@ -107,7 +107,7 @@ def run_server(name, ports, root, token):
 async def trainer(ports, token, options):
     kinds = {"policy": "policy", "agent": "agent", "tools": "resource"}
     servers = [GymServer(kinds[name], name, f"http://127.0.0.1:{ports[name]}") for name in kinds]
-    gym, plane = NemoGymActor(servers, token), MemoryDataPlane()
+    gym, plane = GymCoordinator(servers, token), MemoryDataPlane()
     patient = httpx.AsyncHTTPTransport(retries=8)  # the model may still be starting
     async with receiving(plane, token, ports["rows"]), httpx.AsyncClient(transport=patient) as http:
 

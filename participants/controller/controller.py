@@ -115,7 +115,7 @@ class RlController:
     Args:
         plane: The data plane for capture rows and training rows.
         barrier: The barrier that the engine also has.
-        gym: A `NemoGymActor` that reaches the servers.
+        gym: A `GymCoordinator` that reaches the servers.
         loader: Supplies the prompts.
         servers: The agent servers, by default all that `gym` has. The members of a group are spread
             over them in turn.
@@ -252,7 +252,7 @@ class RlController:
             limit_s: The longest time to wait.
 
         Returns:
-            False if the time ran out or the Gym actor failed.
+            False if the time ran out or the coordinator failed.
         """
         if not hasattr(self.gym, "recover"):
             return True

@@ -116,7 +116,7 @@ class DispatchGate:
 
 
 class GymCalls(Protocol):
-    """The `NemoGymActor` methods that the controller needs. They raise Refused or Unavailable."""
+    """The `GymCoordinator` methods that the controller needs. They raise Refused or Unavailable."""
 
     async def agents(self) -> Sequence[str]:
         """Return the names of the agent servers."""

@@ -46,7 +46,7 @@ def event_of(reason: str) -> str:
 class RecoverySteps:
     """Decides what happens to a run that got no result, and carries that out.
 
-    A Gym actor without a `recover` method reports nothing about its servers. Its runs are then
+    A coordinator without a `recover` method reports nothing about its servers. Its runs are then
     recovered on the same server, without the snapshot.
     """
 
@@ -57,7 +57,7 @@ class RecoverySteps:
 
     @property
     def informed(self) -> bool:
-        """Whether the Gym actor can report the health of its servers."""
+        """Whether the coordinator can report the health of its servers."""
         return self._gym is not None
 
     async def recall(self, entry: LedgerEntry, reason: str, *, excused: bool) -> str:

@@ -154,7 +154,7 @@ class StepRollouts:
     Args:
         plane: The data plane for capture rows and training rows.
         barrier: The barrier that the engine also has.
-        gym: A `NemoGymActor` that reaches the servers.
+        gym: A `GymCoordinator` that reaches the servers.
         group_size: The number of rollouts for each task.
         concurrency: The most rollouts in flight.
         max_start_overs: As for `RlController`.

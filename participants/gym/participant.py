@@ -1,4 +1,4 @@
-"""The Gym participant, which turns the engine's hooks into calls to NemoGym actors."""
+"""The Gym participant, which turns the engine's hooks into calls to coordinators."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ from quiesce.fsm.ports.store import Fence, FileEntry, SavedPart
 from quiesce.fsm.tables import hold
 from quiesce.participants.data_plane.participant import CAPTURE_ROW, INSPECTED
 from quiesce.participants.gym.client import topology
-from quiesce.participants.gym.client.actor import NemoGymActor
+from quiesce.participants.gym.client.actor import GymCoordinator
 from quiesce.participants.gym.client.client import Timing, past_failures, to_their_ends, together
 from quiesce.participants.gym.client.ray_handle import in_reach
 from quiesce.participants.gym.protocol import merge, placement, weights, wire
@@ -65,8 +65,8 @@ class Gym(Participant):
     A snapshot can be restored onto a different number of replicas (R10).
 
     Args:
-        actors: `NemoGymActor`s or their Ray handles. All replicas of a service must belong to one
-            actor, and server names must be unique across actors.
+        actors: `GymCoordinator`s or their Ray handles. All replicas of a service must belong to one
+            actor, and server names must be unique across coordinators.
         discover_timeout_s: How long the servers may take to report their capabilities.
     """
 
@@ -78,7 +78,7 @@ class Gym(Participant):
         self, actors: Sequence[Any], *, discover_timeout_s: float = DISCOVER_TIMEOUT_S
     ) -> None:
         if not actors:
-            raise ValueError("Gym needs at least one NemoGym actor")
+            raise ValueError("Gym needs at least one coordinator")
         self._actors = {
             f"gym actor {number}": in_reach(actor) for number, actor in enumerate(actors)
         }
@@ -183,7 +183,7 @@ class Gym(Participant):
             attempt.note(report.files)
             self._files += report.files
 
-    # Tell the actors to recover lost servers from the new snapshot from now on.
+    # Tell the coordinators to recover lost servers from the new snapshot from now on.
     async def after_publish(self, attempt: Attempt) -> None:
         incarnation = attempt.fence.incarnation
         newest = Recall(incarnation=incarnation, snapshot=attempt.snapshot_id, files=self._files)
@@ -228,7 +228,7 @@ class Gym(Participant):
             await self._announce(pause, paused=False)
 
     async def _announce(self, context: Attempt | Restore, *, paused: bool) -> None:
-        """Record the current state of the weights, and have the actors send it from now on."""
+        """Record the current state of the weights, and have it sent with all later requests."""
         state = await self._weights.add(context, self._versions, paused=paused)
         await self._each(lambda at: at.announce_weights(state), offers="announce_weights")
 
@@ -500,20 +500,24 @@ class Gym(Participant):
         """
         return part(saved)
 
-    # -- the actors ----------------------------------------------------------------------------
+    # -- the coordinators
+    # ----------------------------------------------------------------------------
 
     async def _ask(
         self,
         attempt: Attempt | Restore | None,
-        call: Callable[[NemoGymActor], Coroutine[Any, Any, dict[str, Any]]],
+        call: Callable[[GymCoordinator], Coroutine[Any, Any, dict[str, Any]]],
     ) -> dict[str, Any]:
-        """Call all actors and merge their results by server. A failure cancels the rest."""
+        """Call all coordinators and merge their results by server. A failure cancels the rest."""
         async with self._watching(attempt), meanwhile(self._name_silent(attempt)):
             answers = await together({name: call(actor) for name, actor in self._actors.items()})
         merged: dict[str, Any] = {}
         for answer in answers.values():
             if twice := placement.services(merged).keys() & placement.services(answer).keys():
-                detail = f"two actors have {min(twice)!r}: rename one, or list all of it with one"
+                detail = (
+                    f"Two coordinators list the service {min(twice)!r}. Rename one of the "
+                    "services, or give all its replicas to one coordinator."
+                )
                 raise Refused("duplicate_server", detail)
             merged |= answer
         return merged
@@ -536,7 +540,7 @@ class Gym(Participant):
                     found.append(problem)
                     step.reschedule(0.0)
                 except Refused:
-                    return  # The step itself reports an actor that is gone.
+                    return  # The step itself reports a coordinator that is gone.
 
         try:
             async with asyncio.timeout(None) as step, meanwhile(watch()):
@@ -547,9 +551,9 @@ class Gym(Participant):
             raise found[0] from None
 
     async def _each(
-        self, call: Callable[[NemoGymActor], Coroutine[Any, Any, T]], offers: str = "take_over"
+        self, call: Callable[[GymCoordinator], Coroutine[Any, Any, T]], offers: str = "take_over"
     ) -> list[T]:
-        """Call every actor that has the method `offers`, which a substitute for one may lack."""
+        """Call every coordinator that has the method `offers`, which a substitute may lack."""
         calls = {name: call(it) for name, it in self._actors.items() if hasattr(it, offers)}
         return [*(await together(calls)).values()]
 
@@ -565,13 +569,13 @@ class Gym(Participant):
     async def _let_go(
         self,
         attempt: Attempt | Restore,
-        call: Callable[[NemoGymActor], Coroutine[Any, Any, tuple[Timing, ...]]],
+        call: Callable[[GymCoordinator], Coroutine[Any, Any, tuple[Timing, ...]]],
     ) -> None:
-        """Resume the servers through every actor, then raise `NotReleased` if any actor failed."""
+        """Have every coordinator release its servers, then raise `NotReleased` if any failed."""
         self._saving = None
 
-        async def let_go(actor: NemoGymActor) -> None:
-            """Resume one actor's servers, and record its slowest calls in the trace."""
+        async def let_go(actor: GymCoordinator) -> None:
+            """Resume one coordinator's servers, and record its slowest calls in the trace."""
             for slow in await call(actor):
                 attempt.called(**asdict(slow))
 

@@ -19,7 +19,7 @@ TIMEOUT_S = 60.0
 
 
 class Forks(Protocol):
-    """The methods of the NemoGym actor that forking uses. They raise `Refused` or `Unavailable`."""
+    """The methods of the coordinator that forking uses. They raise `Refused` or `Unavailable`."""
 
     async def lookup(self, rollout_id: str, timeout_s: float) -> Copy:
         """Return a copy of a rollout's journal, or of its result if it has finished."""

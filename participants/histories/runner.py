@@ -34,7 +34,7 @@ class Runner:
     them. Rollouts that you start inside `Engine.paused` run while all others are held.
 
     Args:
-        gym: A `NemoGymActor` or its Ray handle.
+        gym: A `GymCoordinator` or its Ray handle.
         plane: The data plane where the policy servers put token-capture rows.
         agent: The agent that runs the rollouts, if the job has several.
         incarnation: Pass `RlController.incarnation` if the servers belong to a job that has

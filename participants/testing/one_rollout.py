@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from quiesce.fsm.ports.store import Fence
-from quiesce.participants.gym.client.actor import NemoGymActor
+from quiesce.participants.gym.client.actor import GymCoordinator
 from quiesce.participants.gym.client.client import GymClient, GymServer
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.servers.runs.server import RunServer
@@ -40,7 +40,7 @@ class OneRollout:
         ]
         network = ByHost({host: server.app for host, server in hosts.items()})
         self.client = GymClient(listed, TOKEN, transport=network)
-        self.actor = NemoGymActor(listed, TOKEN, transport=network)
+        self.actor = GymCoordinator(listed, TOKEN, transport=network)
 
     def run(self, number: int, **expected: Any) -> asyncio.Task[wire.RunReply]:
         """Start run `number` of the rollout. The task raises Refused if it cannot be continued."""

@@ -1,4 +1,4 @@
-"""The demo's trainer process: data plane, NemoGym actor, controller, engine and pumps.
+"""The demo's trainer process: data plane, coordinator, controller, engine and pumps.
 
     python -m quiesce.demo.trainer SPEC
 
@@ -47,7 +47,7 @@ from quiesce.participants.controller.pumps import RolloutPump
 from quiesce.participants.controller.training_rows import digest, owned
 from quiesce.participants.data_plane.barrier import AsyncBarrier
 from quiesce.participants.data_plane.plane import CAPTURE, TRAIN, DataPlane
-from quiesce.participants.gym.client.actor import NemoGymActor, start_actor
+from quiesce.participants.gym.client.actor import GymCoordinator, start_actor
 from quiesce.participants.gym.client.client import GymServer
 from quiesce.participants.gym.client.ray_handle import in_reach
 from quiesce.participants.gym.participant import Gym
@@ -333,7 +333,7 @@ def learn(step: int, rows: Mapping[str, Mapping[str, Any]], before: Anchor) -> d
 
 
 # --------------------------------------------------------------------------------------------------
-# The demo's trainer process: data plane, NemoGym actor, controller, engine and pumps.
+# The demo's trainer process: data plane, coordinator, controller, engine and pumps.
 
 
 @frozen
@@ -514,14 +514,14 @@ def _servers(spec: Spec) -> list[GymServer]:
 
 
 def _of_the_actor(spec: Spec) -> dict[str, Any]:
-    """Return the keyword arguments for the `NemoGymActor`."""
+    """Return the keyword arguments for the `GymCoordinator`."""
     sooner = {"lost_after_s": LOST_AFTER_S} if spec.options.lose else {}
     return {"run_token": spec.run_token, **sooner}
 
 
 @asynccontextmanager
 async def transfer_queue(spec: Spec) -> AsyncIterator[Plane]:
-    """Start a local Ray with the real TransferQueue, and the NemoGym actor as a Ray actor."""
+    """Start a local Ray with the real TransferQueue, and the coordinator as a Ray actor."""
     import ray
 
     from quiesce.participants.transfer_queue.cluster import start
@@ -549,7 +549,7 @@ async def memory(spec: Spec) -> AsyncIterator[Plane]:
 
     plane = MemoryDataPlane()
     port = spec.ports["sink"]
-    actor = NemoGymActor(_servers(spec), spec.token, **_of_the_actor(spec))
+    actor = GymCoordinator(_servers(spec), spec.token, **_of_the_actor(spec))
     async with receiving(plane, spec.token, port) as url:
         yield Plane(plane, DataPlanePart(plane), f"memory:{url}", actor)
 

@@ -28,7 +28,7 @@ from quiesce.fsm.ports.logs import logger
 from quiesce.jobs.errors import JobError
 from quiesce.jobs.servers import TRAINER, Context, Servers, ServerSpec, redirected
 from quiesce.participants.data_plane.plane import CaptureSink
-from quiesce.participants.gym.client.actor import NemoGymActor
+from quiesce.participants.gym.client.actor import GymCoordinator
 from quiesce.participants.gym.client.client import GymServer
 from quiesce.participants.gym.client.connections import Connections
 from quiesce.participants.gym.servers.http.listening import UNIX, serving
@@ -90,7 +90,7 @@ async def local_servers(
             GymServer(spec.kind, spec.name, _url_of(spec.name), sockets.path_of(spec.name))
             for spec in specs
         ]
-        gym = NemoGymActor(servers, token, run_token=token)
+        gym = GymCoordinator(servers, token, run_token=token)
         stack.push_async_callback(gym.close)
         yield Servers(gym, partial(supervisor.start, gym))
 
@@ -108,7 +108,7 @@ class _SupervisorProcess:
         self._process: subprocess.Popen[bytes] | None = None
         self._watching: asyncio.Task[None] | None = None
 
-    async def start(self, gym: NemoGymActor) -> None:
+    async def start(self, gym: GymCoordinator) -> None:
         """Start the supervisor, and wait until all servers are up. Raises JobError."""
         await self._spawn()
         report = asyncio.create_task(self._report())

@@ -22,7 +22,7 @@ from quiesce.fsm.ports.secrets import bearer, redacted_url
 from quiesce.jobs.agents import Agent, CommandAgent, loop_of, program_options
 from quiesce.jobs.serializing import Serializer, loads
 from quiesce.jobs.tools import Tool, Tools, app_of, named_tools
-from quiesce.participants.gym.client.actor import NemoGymActor
+from quiesce.participants.gym.client.actor import GymCoordinator
 from quiesce.participants.gym.client.connections import Connections
 from quiesce.participants.gym.client.urls import base_url
 from quiesce.participants.gym.protocol import wire
@@ -201,7 +201,7 @@ class Servers:
             Raises JobError if one cannot start.
     """
 
-    gym: NemoGymActor
+    gym: GymCoordinator
     start: Callable[[], Awaitable[None]]
 
 

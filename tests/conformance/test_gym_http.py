@@ -12,7 +12,7 @@ import pytest
 
 from quiesce.fsm.ports.participant import Attempt, Restore
 from quiesce.participants.data_plane.memory import MemoryDataPlane
-from quiesce.participants.gym.client.actor import NemoGymActor
+from quiesce.participants.gym.client.actor import GymCoordinator
 from quiesce.participants.gym.client.client import GymServer
 from quiesce.participants.gym.participant import Gym
 from quiesce.participants.gym.protocol import wire
@@ -56,9 +56,9 @@ class ServedGym(Gym):
         self.counters.append(counter := Counter())
         return ResourceServer(name, counter.app, codec=counter, root=self.root, token=TOKEN)
 
-    def new_actor(self) -> NemoGymActor:
+    def new_actor(self) -> GymCoordinator:
         urls = self.ports.urls
-        return NemoGymActor(
+        return GymCoordinator(
             [GymServer(k, name, urls[name]) for name, k in self.kinds.items()], TOKEN
         )
 

@@ -71,7 +71,7 @@ def test_no_place_of_the_storage_is_forgotten() -> None:
 
 @pytest.mark.tries("trainer killed")
 def test_the_trainer_is_killed(jobs: Jobs, sample: Sample, tried: Tried) -> None:
-    """Its controller and NemoGym actor with it. The servers live on with their holds and runs."""
+    """Its controller and coordinator with it. The servers live on with their holds and runs."""
     job = jobs()
     for place in sample(matrix.OF_A_TRAINER, 10):
         job.places["trainer"].wait_for(place)

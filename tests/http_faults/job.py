@@ -20,7 +20,7 @@ from quiesce.participants.data_plane.barrier import AsyncBarrier
 from quiesce.participants.data_plane.memory import MemoryDataPlane
 from quiesce.participants.data_plane.participant import DataPlanePart
 from quiesce.participants.data_plane.plane import TRAIN
-from quiesce.participants.gym.client.actor import NemoGymActor
+from quiesce.participants.gym.client.actor import GymCoordinator
 from quiesce.participants.gym.client.client import GymServer
 from quiesce.participants.gym.participant import Gym
 from quiesce.participants.gym.protocol import wire
@@ -47,7 +47,7 @@ CONFIG = Config(
     lease_s=6,
     renew_every_s=2,
 )
-Servers = Mapping[str, wire.Kind]  # those of one NemoGym actor, by name
+Servers = Mapping[str, wire.Kind]  # those of one coordinator, by name
 ONE_ACTOR: tuple[Servers, ...] = (
     {"agent.0": "agent", "agent.1": "agent", "policy": "policy", "tools": "resource"},
 )
@@ -214,9 +214,9 @@ class Trainer:
 
 
 class Actors:
-    """What the controller asks of several NemoGym actors: each has agent servers of its own."""
+    """What the controller asks of several coordinators: each has agent servers of its own."""
 
-    def __init__(self, actors: Sequence[NemoGymActor]) -> None:
+    def __init__(self, actors: Sequence[GymCoordinator]) -> None:
         self._actors = actors
 
     async def agents(self) -> Sequence[str]:
@@ -237,9 +237,9 @@ class Actors:
             await actor.retire(*told, **named)
 
 
-def _actor(servers: Servers, network: Network) -> NemoGymActor:
+def _actor(servers: Servers, network: Network) -> GymCoordinator:
     listed = [GymServer(kind, name, url_of(name)) for name, kind in servers.items()]
-    return NemoGymActor(listed, TOKEN, run_token=TOKEN, transport=network)
+    return GymCoordinator(listed, TOKEN, run_token=TOKEN, transport=network)
 
 
 def _slow(app: Any) -> Any:

@@ -24,7 +24,7 @@ from quiesce.fsm.ports.outcome import Aborted, AbortReason, Refused, RestoreFail
 from quiesce.fsm.ports.participant import Attempt, Facts, Participant, Restore
 from quiesce.fsm.running.engine import SnapshotEngine
 from quiesce.participants.data_plane.memory import MemoryDataPlane
-from quiesce.participants.gym.client.actor import NemoGymActor
+from quiesce.participants.gym.client.actor import GymCoordinator
 from quiesce.participants.gym.client.client import GymServer
 from quiesce.participants.gym.participant import Gym
 from quiesce.participants.gym.protocol import wire
@@ -128,7 +128,7 @@ class World:
         """A fresh trainer process; the servers live on."""
         urls = self.ports.urls
         servers = [GymServer(kind, name, urls[name]) for name, kind in NAMES.items()]
-        self.actor = NemoGymActor(servers, TOKEN)
+        self.actor = GymCoordinator(servers, TOKEN)
         self.store = FolderStore(self.root)
         self.controller = LastToDrain(self.upstream)
         participants = [Gym([self.actor]), self.controller]

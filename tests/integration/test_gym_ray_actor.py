@@ -1,4 +1,4 @@
-"""The NemoGym actor as a real Ray actor, against scripted servers over real sockets."""
+"""The coordinator as a real Ray actor, against scripted servers over real sockets."""
 
 from __future__ import annotations
 

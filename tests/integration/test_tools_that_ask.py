@@ -24,7 +24,7 @@ from quiesce.fsm.ports.outcome import Saved
 from quiesce.fsm.ports.participant import Attempt, Facts, Participant
 from quiesce.fsm.running.engine import SnapshotEngine
 from quiesce.participants.data_plane.memory import MemoryDataPlane
-from quiesce.participants.gym.client.actor import NemoGymActor
+from quiesce.participants.gym.client.actor import GymCoordinator
 from quiesce.participants.gym.client.client import GymServer
 from quiesce.participants.gym.participant import Gym
 from quiesce.participants.gym.servers.agent.server import AgentServer
@@ -140,7 +140,7 @@ def test_a_save_begins_while_a_tool_asks(tmp_path: Path, way: str) -> None:
             ).app,
         }
         servers = [GymServer(kind, name, ports.urls[name]) for name, kind in kinds.items()]  # type: ignore[arg-type]
-        actor = NemoGymActor(servers, TOKEN)
+        actor = GymCoordinator(servers, TOKEN)
         config = EngineConfig(prepare_timeout_s=20.0)
         engine = SnapshotEngine(config, FolderStore(root), [Gym([actor]), Controller(tool)])
         async with served(apps, ports):

@@ -26,7 +26,7 @@ from quiesce.participants.data_plane.barrier import AsyncBarrier
 from quiesce.participants.data_plane.memory import MemoryDataPlane
 from quiesce.participants.data_plane.participant import DataPlanePart
 from quiesce.participants.data_plane.plane import DataPlane
-from quiesce.participants.gym.client.actor import NemoGymActor
+from quiesce.participants.gym.client.actor import GymCoordinator
 from quiesce.participants.gym.client.client import GymServer
 from quiesce.participants.gym.client.ray_handle import in_reach
 from quiesce.participants.gym.participant import Gym
@@ -193,7 +193,7 @@ def main(arguments: list[str]) -> None:
     name, folder = arguments
     job, places = begin(name, folder)
     if name == "trainer":
-        plane, actor = MemoryDataPlane(), NemoGymActor(servers(job), TOKEN, run_token=TOKEN)
+        plane, actor = MemoryDataPlane(), GymCoordinator(servers(job), TOKEN, run_token=TOKEN)
         asyncio.run(live(job, places, plane, DataPlanePart(plane), actor))
     elif name == "model":
         serve(model, "127.0.0.1", job.ports[name])

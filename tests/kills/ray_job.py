@@ -13,7 +13,7 @@ from tests.kills.on_ray import ADDRESS, QUEUE
 
 # What is in each one's command line, and whom nobody can use any more without it.
 VICTIMS: dict[str, tuple[str, tuple[str, ...]]] = {
-    "NemoGym actor": ("ray::NemoGymActor", ()),
+    "coordinator": ("ray::GymCoordinator", ()),
     "TransferQueue's controller": ("ray::TransferQueueController", ("queue",)),
     "TransferQueue's storage unit": ("ray::SimpleStorageUnit", ("queue",)),
     "raylet": ("/raylet/raylet ", ("queue", "ray")),

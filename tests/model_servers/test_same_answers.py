@@ -13,7 +13,7 @@ from contextlib import AsyncExitStack, aclosing
 import pytest
 from attrs import evolve, frozen
 
-from quiesce.gym import AgentServer, GymServer, NemoGymActor, PolicyServer, RunRequest
+from quiesce.gym import AgentServer, GymCoordinator, GymServer, PolicyServer, RunRequest
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.servers.http.listening import serving
 from tests.gym_world import TOKEN, Rows
@@ -154,7 +154,7 @@ async def test_a_loop_on_an_agent_server_hears_the_same(ways, server, tmp_path, 
         rollout_id="loop", attempt_index=0, incarnation=1, lineage=0, expect="fresh", task={}
     )
     async with aclosing(agent), serving(agent.app, 0) as url:
-        gym = NemoGymActor([GymServer("agent", "agent", url)], TOKEN)
+        gym = GymCoordinator([GymServer("agent", "agent", url)], TOKEN)
         reply = await gym.run_rollout("agent", request)
         await gym.close()
     assert reply.error is None

@@ -32,7 +32,7 @@ from quiesce.demo.nemo.env import STOCK
 from quiesce.demo.processes import free_ports
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.servers.http import limits
-from quiesce.participants.gym.servers.nemo import checkpointed, wrapping
+from quiesce.participants.gym.servers.nemo import checkpointed_nemo_server, wrapping
 from quiesce.participants.gym.servers.nemo.sessions import Dictionaries
 from quiesce.participants.gym.servers.nemo.wrapping import CAPTURE, ROOT, TOKEN
 from tests.gym_world import drain, fence, prepare, send
@@ -75,7 +75,7 @@ def test_a_cookie_of_the_stock_server_is_good_for_the_checkpointed_one() -> None
         stock = served(StatefulCounterResourcesServer)
         await stock.post("/seed_session", json={"initial_count": 3})
         (cookie,) = stock.cookies.jar
-        ours = served(checkpointed(StatefulCounterResourcesServer))
+        ours = served(checkpointed_nemo_server(StatefulCounterResourcesServer))
         ours.cookies = stock.cookies
         await count(ours)
         (again,) = ours.cookies.jar
@@ -89,7 +89,7 @@ def test_a_tool_call_that_is_sent_twice_counts_once() -> None:
     """Stock agents send a call again when its connection broke; its first answer may be lost."""
 
     async def main() -> None:
-        tools = served(checkpointed(StatefulCounterResourcesServer))
+        tools = served(checkpointed_nemo_server(StatefulCounterResourcesServer))
         for request in ("0.1", "0.1", "0.2"):
             await count(tools, request)
         assert await counted(tools) == 2
@@ -99,13 +99,13 @@ def test_a_tool_call_that_is_sent_twice_counts_once() -> None:
 
 def test_more_workers_are_refused_when_the_server_starts() -> None:
     with pytest.raises(ValueError, match="num_workers is 2"):
-        served(checkpointed(StatefulCounterResourcesServer), num_workers=2)
+        served(checkpointed_nemo_server(StatefulCounterResourcesServer), num_workers=2)
 
 
 def test_what_the_environment_lacks_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv(TOKEN)
     with pytest.raises(ValueError, match=f"needs {TOKEN} in its environment"):
-        served(checkpointed(StatefulCounterResourcesServer))
+        served(checkpointed_nemo_server(StatefulCounterResourcesServer))
 
 
 class Table:
@@ -140,10 +140,10 @@ def test_blackjack_is_known_and_a_subclass_of_it_is_not(
         class Mine(BlackjackEnv):  # type: ignore[misc]
             pass
 
-        served(checkpointed(BlackjackEnv))
+        served(checkpointed_nemo_server(BlackjackEnv))
         assert not caplog.records
-        served(checkpointed(Mine))
-        assert "nobody said how its sessions are saved" in caplog.text
+        served(checkpointed_nemo_server(Mine))
+        assert "its `sessions`" in caplog.text
 
     asyncio.run(main())
 
@@ -151,7 +151,7 @@ def test_blackjack_is_known_and_a_subclass_of_it_is_not(
 def test_a_judge_that_is_the_policy_answers_while_a_turn_has_to_end() -> None:
     async def main() -> None:
         upstream = {"openai_base_url": "http://x", "openai_api_key": "x", "openai_model": "x"}
-        model = served(checkpointed(SimpleModelServer), **upstream)
+        model = served(checkpointed_nemo_server(SimpleModelServer), **upstream)
         model.headers["authorization"] = "Bearer secret"
         assert (await send(model, "prepare", prepare(fence(1)))).is_success
         judged = await model.post("/v1/responses", json={"input": 1})
@@ -187,7 +187,7 @@ def test_an_edited_workplace_assistant_goes_on_with_all_its_state(monkeypatch, p
         return (await tools.post(f"{prefix}/{tool}", json={}, headers=headers)).json()
 
     async def main() -> None:
-        old, new = served(checkpointed(stock)), served(checkpointed(stock))
+        old, new = served(checkpointed_nemo_server(stock)), served(checkpointed_nemo_server(stock))
         old_codec, new_codec = (call.args[2] for call in made.call_args_list)
         await ask(old, "seed_session", "1")
         assert await ask(old, "email_search_emails", "2") == {"output": 1}
@@ -204,7 +204,7 @@ def test_an_environment_server_is_refused_with_what_to_do() -> None:
 
     agent = {"type": "responses_api_agents", "name": "agent"}
     with pytest.raises(TypeError, match="leave it unwrapped, wrap its agent"):
-        served(checkpointed(LegacyAgentEnvironmentServer), agent_server=agent)
+        served(checkpointed_nemo_server(LegacyAgentEnvironmentServer), agent_server=agent)
 
 
 def test_a_running_server_limits_the_heads_of_requests(tmp_path: Path) -> None:

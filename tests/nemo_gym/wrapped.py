@@ -22,7 +22,7 @@ from nemo_gym.server_utils import SimpleServer
 from starlette.testclient import TestClient
 
 from quiesce.participants.gym.protocol import wire
-from quiesce.participants.gym.servers.nemo import checkpointed
+from quiesce.participants.gym.servers.nemo import checkpointed_nemo_server
 from quiesce.participants.gym.servers.nemo.wrapping import CAPTURE, ROOT, TOKEN
 from quiesce.participants.gym.servers.policy.server import PolicyServer
 
@@ -49,7 +49,7 @@ def _is_server(found: Any) -> bool:
 
 
 def _wrapped(stock: Any) -> Any:
-    made = checkpointed(stock, sessions="replay")
+    made = checkpointed_nemo_server(stock, sessions="replay")
     setup = made.setup_webserver
 
     def setup_webserver(self: Any) -> Any:

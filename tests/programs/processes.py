@@ -16,9 +16,9 @@ from quiesce.demo.spec import write_whole
 from quiesce.gym import (
     Finished,
     Gym,
+    GymCoordinator,
     GymServer,
     HttpSink,
-    NemoGymActor,
     PolicyServer,
     ProgramServer,
     receiving,
@@ -80,7 +80,11 @@ async def save_when_asked(job: JobFolder, engine: Engine) -> None:
 async def train(job: JobFolder) -> None:
     """Leaves the rollout's training row, and the capture rows that are not in it."""
     servers = [GymServer(kind, kind, job.url(kind)) for kind in ("agent", "policy")]
-    gym, plane, barrier = NemoGymActor(servers, TOKEN), controller.MemoryDataPlane(), AsyncBarrier()
+    gym, plane, barrier = (
+        GymCoordinator(servers, TOKEN),
+        controller.MemoryDataPlane(),
+        AsyncBarrier(),
+    )
     loader = controller.ListLoader([{"task": "Repair calc.py."}])
     rl = controller.RlController(plane, barrier, gym, loader, group_size=1, max_start_overs=1)
     participants = [Gym([gym]), controller.DataPlanePart(plane), controller.Controller(rl)]

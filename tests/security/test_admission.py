@@ -11,7 +11,7 @@ from typing import Any
 import httpx
 import pytest
 
-from quiesce.participants.gym.client.actor import NemoGymActor
+from quiesce.participants.gym.client.actor import GymCoordinator
 from quiesce.participants.gym.client.client import GymServer
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.servers.http.listening import listening, tell_without_token
@@ -121,7 +121,7 @@ def test_a_unix_socket_needs_no_token(tmp_path, capsys):
             GymServer("resource", "tools", "http://tools", str(path)),
             GymServer("policy", "p", "http://p", str(path)),
         ]
-        actor = NemoGymActor(listed, token=None)
+        actor = GymCoordinator(listed, token=None)
         try:
             said = await actor._client.capabilities(listed[0], 5.0)
             assert said.name == "tools"

@@ -10,7 +10,7 @@ import pytest
 
 from quiesce.fsm.ports import strict
 from quiesce.fsm.ports.outcome import Refused
-from quiesce.participants.gym.client.actor import NemoGymActor
+from quiesce.participants.gym.client.actor import GymCoordinator
 from quiesce.participants.gym.client.client import GymServer
 from quiesce.participants.gym.servers.agent.server import AgentServer
 from quiesce.participants.gym.servers.http.asgi import is_loopback
@@ -142,7 +142,7 @@ def test_the_actor_sends_it_with_run_and_nowhere_else(tmp_path, run_token):
         return await app.handle_async_request(request)
 
     async def main() -> Any:
-        actor = NemoGymActor(
+        actor = GymCoordinator(
             [GymServer("agent", "a0", "http://a0")],
             TOKEN,
             run_token=run_token,

@@ -33,12 +33,12 @@ from quiesce.demo.supervisor import Supervisor
 from quiesce.fsm.ports.secrets import environment, redacted
 from quiesce.gym import (
     AgentServer,
+    GymCoordinator,
     GymServer,
     HttpSink,
-    NemoGymActor,
     PolicyServer,
     ResourceServer,
-    checkpointed,
+    checkpointed_nemo_server,
     receiving,
     serve,
     start_actor,
@@ -74,8 +74,8 @@ def from_environment(name: str) -> Callable[[str], Any]:
 
 AGENT: Any = ("a", play, {"policy": "http://p"}, "root")
 TAKE_A_TOKEN: dict[str, tuple[str, Callable[[str], Any]]] = {
-    "NemoGymActor": ("token", lambda token: NemoGymActor([], token)),
-    "NemoGymActor, runs": ("run_token", lambda token: NemoGymActor([], None, run_token=token)),
+    "GymCoordinator": ("token", lambda token: GymCoordinator([], token)),
+    "GymCoordinator, runs": ("run_token", lambda token: GymCoordinator([], None, run_token=token)),
     "GymClient": ("token", lambda token: GymClient([], token)),
     "start_actor": ("token", lambda token: start_actor([], token)),
     "start_actor, runs": ("run_token", lambda token: start_actor([], None, run_token=token)),
@@ -331,7 +331,7 @@ def test_a_server_beside_other_work_leaves_the_environment_alone(monkeypatch):
 
 @pytest.mark.tries("a secret in the environment of what a tool starts")
 def test_what_a_stock_server_starts_does_not_find_our_secrets(monkeypatch, tmp_path, tried):
-    """Not even in its own setup; `checkpointed` finds them, for each server of the process."""
+    """Not even in its own setup; the wrapper finds them, for each server of the process."""
     with_secrets(monkeypatch)
     monkeypatch.setenv("QUIESCE_ROOT", str(tmp_path))
     package = ModuleType("nemo_gym")
@@ -345,7 +345,7 @@ def test_what_a_stock_server_starts_does_not_find_our_secrets(monkeypatch, tmp_p
         def run_webserver(cls) -> tuple[str, list[Settings]]:
             return seen_by_a_child(), [Settings.read(), Settings.read()]
 
-    child, settings = checkpointed(Stock, sessions=()).run_webserver()
+    child, settings = checkpointed_nemo_server(Stock, sessions=()).run_webserver()
     assert SECRET not in child
     assert settings == [Settings(tmp_path, SECRET, SECRET, None)] * 2
     assert environment()["QUIESCE_TOKEN"] == SECRET

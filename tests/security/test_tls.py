@@ -22,7 +22,7 @@ from cryptography.hazmat.primitives import serialization as pem
 from starlette.responses import PlainTextResponse
 
 from quiesce.fsm.ports.outcome import Refused
-from quiesce.gym import GymServer, HttpSink, NemoGymActor, PolicyServer, ResourceServer
+from quiesce.gym import GymCoordinator, GymServer, HttpSink, PolicyServer, ResourceServer
 from quiesce.participants.gym.client import tls
 from quiesce.participants.gym.client.connections import Connections
 from quiesce.participants.gym.servers.policy.sink import receiver
@@ -95,7 +95,7 @@ DONE = PlainTextResponse("done")
 
 async def actor(url: str, root: Path) -> None:
     tools = GymServer("resource", "tools", url)
-    made = NemoGymActor([tools], TOKEN)
+    made = GymCoordinator([tools], TOKEN)
     assert (await made._client.capabilities(tools, 60.0)).name == "tools"
     await made.close()
 
@@ -225,7 +225,7 @@ def test_wrong_files_are_refused_at_the_start(tmp_path, ca, environment):
     for cert, authorities, said in cases:
         environment(cert, authorities)
         with pytest.raises(ValueError, match=said):
-            NemoGymActor([GymServer("resource", "tools", "https://tools")], TOKEN)
+            GymCoordinator([GymServer("resource", "tools", "https://tools")], TOKEN)
         if cert is not None:
             with pytest.raises(SystemExit, match=said):
                 serve(DONE, "127.0.0.1")

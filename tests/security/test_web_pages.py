@@ -20,7 +20,7 @@ from starlette.requests import Request
 from starlette.responses import PlainTextResponse
 from starlette.routing import Route
 
-from quiesce.gym import checkpointed, receiving
+from quiesce.gym import checkpointed_nemo_server, receiving
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.servers import serve as serving
 from quiesce.participants.gym.servers.agent.server import AgentServer
@@ -82,7 +82,7 @@ class App:
 
 
 class Stock:
-    """What `checkpointed` needs of a server of NeMo Gym."""
+    """What `checkpointed_nemo_server` needs of a server of NeMo Gym."""
 
     def __init__(self, inner: App, host: str) -> None:
         self.inner = inner
@@ -112,7 +112,7 @@ def served(tmp_path, monkeypatch, inner) -> Any:
 
     def stock(module: str, host: str, names: Any, **how: Any) -> Any:
         kind = type("Stock", (Stock,), {"__module__": module})
-        return checkpointed(kind, names=names, **how)(inner, host).setup_webserver()
+        return checkpointed_nemo_server(kind, names=names, **how)(inner, host).setup_webserver()
 
     def make(kind: str, names: Any = (), *, host: str = "10.0.0.5") -> Any:
         to = httpx.ASGITransport(inner)

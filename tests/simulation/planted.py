@@ -9,7 +9,7 @@ from quiesce.participants.controller import restoring, training_rows
 from quiesce.participants.controller.cleanup import Reconciler
 from quiesce.participants.controller.controller import RlController
 from quiesce.participants.controller.recovery_steps import RecoverySteps
-from quiesce.participants.gym.client.actor import NemoGymActor
+from quiesce.participants.gym.client.actor import GymCoordinator
 from quiesce.participants.gym.client.health import Health
 from quiesce.participants.gym.client.retire_queue import RetireQueue
 from quiesce.participants.gym.servers.policy.updates import Updates
@@ -29,7 +29,7 @@ BUGS = {
         (RlController.check_recovered, "self._missed - before", "()"),
     ],
     "a healthy server was held": [(Health.check, "await together(", "return dict(")],
-    "no last snapshot": [(NemoGymActor.look, "await self._presence.look(timeout_s, 0.0)", "()")],
+    "no last snapshot": [(GymCoordinator.look, "await self._presence.look(timeout_s, 0.0)", "()")],
     "left behind": [
         (RetireQueue.tell, "in at_home.items()", "in ()"),
         (Reconciler.run_if_due, "has_ended or not due_in_s", "False"),

@@ -9,7 +9,7 @@ from attrs import define, field
 
 from quiesce import Anchor, AsyncBarrier, Config, Engine, FolderStore, PauseFailed, Refused
 from quiesce.controller import Controller, DataPlanePart, ListLoader, RlController, RolloutPump
-from quiesce.gym import Gym, GymServer, NemoGymActor
+from quiesce.gym import Gym, GymCoordinator, GymServer
 from tests.http_faults.network import url_of
 from tests.http_faults.processes import Process
 from tests.simulation.cases import Setup
@@ -75,7 +75,7 @@ class Trainer:
         self.anchor, self.is_ready, self.working = FIRST, False, None
         servers = [GymServer(KINDS[it.split("/")[0]], it, url_of(it)) for it in setup.servers]
         lost_after_s, lease_s = (20, 15) if setup.is_impatient else (60, 60)
-        self.actor = NemoGymActor(
+        self.actor = GymCoordinator(
             servers, TOKEN, run_token=TOKEN, transport=cluster.wire, lost_after_s=lost_after_s
         )
         self.plane, barrier, loader = cluster.new_plane(), AsyncBarrier(), tasks_of(setup)

@@ -11,7 +11,7 @@ import pytest
 
 from quiesce import Config, Engine, FolderStore, PauseFailed
 from quiesce.controller import MemoryDataPlane
-from quiesce.gym import AgentServer, Gym, GymServer, NemoGymActor, PolicyServer
+from quiesce.gym import AgentServer, Gym, GymCoordinator, GymServer, PolicyServer
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.testing.in_process import ByHost
 from quiesce.rollouts import Runner
@@ -95,7 +95,7 @@ async def job(root, upstream, **options):
     )
     listed = [GymServer(name, name, f"http://{name}") for name in ("agent", "policy")]
     hosts = ByHost({"agent": agent.app, "policy": policy.app})
-    actor = NemoGymActor(listed, TOKEN, run_token=TOKEN, transport=hosts)
+    actor = GymCoordinator(listed, TOKEN, run_token=TOKEN, transport=hosts)
     engine = Engine(Config(), FolderStore(root), [Gym([actor])])
     await engine.restore(if_none="start")
     runner = Runner(actor, plane, incarnation=engine.store.incarnation)

@@ -1,1 +1,1 @@
-"""The trainer's client for Gym servers: the actor, connections, fan-out."""
+"""The trainer's client for Gym servers: the coordinator, connections, fan-out."""

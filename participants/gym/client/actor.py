@@ -1,8 +1,8 @@
-"""The NemoGym actor, through which the trainer makes all HTTP requests to Gym servers.
+"""The coordinator, through which the trainer makes all HTTP requests to Gym servers.
 
 The class runs in process or as a Ray actor (`start_actor`), so its methods are coroutines that take
 and return plain attrs data. The order between kinds of server comes only from `wire.STOP_ORDER` and
-`wire.OPEN_ORDER` (S5). A job may have several actors, each with its own servers.
+`wire.OPEN_ORDER` (S5). A job may have several coordinators, each with its own servers.
 """
 
 from __future__ import annotations
@@ -81,7 +81,7 @@ class HeldServers:
 
 
 # --------------------------------------------------------------------------------------------------
-# The NemoGym actor, through which the trainer makes all HTTP requests to Gym servers.
+# The coordinator, through which the trainer makes all HTTP requests to Gym servers.
 
 
 M = TypeVar("M", bound=wire.Control)
@@ -100,7 +100,7 @@ LET_GO = frozenset({wire.STALE_FENCE, wire.LEASE_EXPIRED, wire.FOREIGN_ROOT})
 OFFER_TIMEOUT_S = 60.0
 
 
-class NemoGymActor:
+class GymCoordinator:
     """The trainer's client for a set of Gym servers. It needs neither NeMo Gym nor Ray.
 
     Pass it to `Gym` and to the controller. Its methods raise `Refused` if a server declines and
@@ -345,9 +345,10 @@ class NemoGymActor:
         return await self._in_order(message, stage)
 
     async def take_over(self, fence: Fence) -> tuple[str, ...]:
-        """Adopt the holds of a restore that another actor staged, and return the servers' names.
+        """Adopt a restore that another coordinator staged, and return the servers' names.
 
-        This actor can then renew and release them. The actor that staged them needs no such call.
+        This coordinator can then renew and release their holds. The one that staged needs no such
+        call.
         """
         for name in self._client.servers:
             self._held_servers.add(fence, name)
@@ -652,7 +653,7 @@ class NemoGymActor:
     async def if_diverged(self, choice: IfDiverged) -> None:
         """Set what runs do if their replay diverges, as chosen for the last restore.
 
-        The actor stores the choice, so that it applies with any controller.
+        The coordinator stores the choice, so that it applies with any controller.
         """
         self._goes_back = choice == "go_back"
 
@@ -716,8 +717,8 @@ class NemoGymActor:
     async def stand_ins(self, names: Sequence[str], timeout_s: float) -> dict[str, list[str]]:
         """Return the healthy replicas that could replace each of these servers.
 
-        Servers of other actors are ignored. If every server has a replacement, none of them counts
-        as a replacement for others until `stay` is called.
+        Servers of other coordinators are ignored. If every server has a replacement, none of them
+        counts as a replacement for others until `stay` is called.
         """
         await self._presence.look(timeout_s, self._presence.lost_after_s)
         ours = filter(self._client.servers.__contains__, names)
@@ -731,7 +732,7 @@ class NemoGymActor:
         self._presence.departing.difference_update(names)
 
     async def leave(self, names: Sequence[str]) -> None:
-        """Continue without these servers until they restart. Those of other actors are ignored."""
+        """Continue without these servers until they restart. Unknown names are ignored."""
         await self._recalling.leave([name for name in names if name in self._client.servers])
 
     # -- forks (specs/branch.md) -----------------------------------------------------------------
@@ -851,6 +852,9 @@ class NemoGymActor:
         return [refusal for refusal in refusals.values() if refusal.code != wire.NO_ROUTE]
 
 
+NemoGymActor = GymCoordinator  # the name in 0.1.0, which programs and pickles may use
+
+
 def countdown(timeout_s: float) -> LeftS:
     """Return a function that gives the seconds left until a deadline that several calls share."""
     now_s = asyncio.get_running_loop().time
@@ -866,22 +870,22 @@ def start_actor(
     run_token: str | None = None,
     lost_after_s: float = LOST_AFTER_S,
 ) -> Any:
-    """Start a `NemoGymActor` as a Ray actor, and return its handle.
+    """Start a `GymCoordinator` as a Ray actor, and return its handle.
 
-    By default Ray does not restart it, because a new actor would not know which servers are held.
-    It accepts 10,000 concurrent calls and reserves no CPU.
+    By default Ray does not restart it, because a new coordinator would not know which servers are
+    held. It accepts 10,000 concurrent calls and reserves no CPU.
 
     Args:
-        servers: As for `NemoGymActor`.
-        token: As for `NemoGymActor`.
+        servers: As for `GymCoordinator`.
+        token: As for `GymCoordinator`.
         options: Ray actor options that override these defaults.
-        run_token: As for `NemoGymActor`.
-        lost_after_s: As for `NemoGymActor`.
+        run_token: As for `GymCoordinator`.
+        lost_after_s: As for `GymCoordinator`.
     """
     import ray
 
     for name, given in (("token", token), ("run_token", run_token)):
         bearer(given, name)  # fail here, and not later in the actor's process
     ours = {"max_restarts": 0, "max_task_retries": 0, "max_concurrency": 10_000, "num_cpus": 0}
-    actor = ray.remote(NemoGymActor).options(**(ours | dict(options or {})))
+    actor = ray.remote(GymCoordinator).options(**(ours | dict(options or {})))
     return actor.remote(servers, token, run_token=run_token, lost_after_s=lost_after_s)

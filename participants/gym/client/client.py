@@ -394,9 +394,9 @@ def _refusal(status: int, body: Any, server: GymServer, route: str) -> Refused:
     if status == httpx.codes.NOT_FOUND:
         return Refused(
             "no_route",
-            f"{server} has no route {route}, so it is no checkpoint participant: serve it with "
-            "quiesce's agent, policy or resource server, or take it off the actor's list; behind "
-            "an ingress it may not be up yet",
+            f"{server} has no route {route}, so it cannot take part in snapshots. Serve it with "
+            "quiesce's agent, policy or resource server, or remove it from the coordinator's "
+            "list. If it is behind an ingress, it may not be up yet.",
         )
     return Unavailable(f"{server} answered {route} with HTTP {status}. Read its log")
 

@@ -23,7 +23,7 @@ log = logger("quiesce.gym")
 
 
 class Presence:
-    """The actor's view of whether each server is alive.
+    """The coordinator's view of whether each server is alive.
 
     Attributes:
         lost: The replicas that the job continues without.

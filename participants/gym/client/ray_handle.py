@@ -7,14 +7,14 @@ from functools import partial
 from typing import Any, cast
 
 from quiesce.fsm.ports.outcome import Unavailable
-from quiesce.participants.gym.client.actor import NemoGymActor
+from quiesce.participants.gym.client.actor import GymCoordinator
 
 
-def in_reach(actor: Any) -> NemoGymActor:
+def in_reach(actor: Any) -> GymCoordinator:
     """Return a local actor unchanged, or wrap a Ray handle so that it behaves like one."""
     if not hasattr(actor.prepare_checkpoint, "remote"):
-        return cast("NemoGymActor", actor)
-    return cast("NemoGymActor", _RemoteActor(actor))
+        return cast("GymCoordinator", actor)
+    return cast("GymCoordinator", _RemoteActor(actor))
 
 
 class _RemoteActor:
@@ -41,4 +41,4 @@ async def _answer(method: Any, *args: Any, **options: Any) -> Any:
     except exceptions.RayTaskError as failure:
         raise failure.cause from failure
     except exceptions.RayError as failure:
-        raise Unavailable(f"the NemoGym actor is away ({failure}): start it again") from failure
+        raise Unavailable(f"the coordinator is away ({failure}): start it again") from failure

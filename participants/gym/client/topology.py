@@ -54,7 +54,7 @@ def _unlike(found: Mapping[str, wire.Capabilities]) -> Iterable[str]:
 def _unknown_replicas(
     servers: Mapping[str, GymServer], found: Mapping[str, wire.Capabilities]
 ) -> Iterable[str]:
-    """Yield a problem for each agent that calls other replicas than the actor lists.
+    """Yield a problem for each agent that calls other replicas than the coordinator lists.
 
     Both must pass the same replicas to `placement.home`.
     """

@@ -45,7 +45,7 @@ class Recall:
 
 @frozen
 class Outlook:
-    """What the actor knows about the health of its servers.
+    """What the coordinator knows about the health of its servers.
 
     Attributes:
         lost: The servers that were declared lost.

@@ -1,8 +1,8 @@
-"""The messages between the NemoGym actor and the Gym servers (specs/wire.md).
+"""The messages between the coordinator and the Gym servers (specs/wire.md).
 
 This module holds only data. Times are sent as durations in seconds, never as timestamps, because
-the clocks of hosts differ (H3). Both the servers and the actor import this module, so it imports
-neither of them.
+the clocks of hosts differ (H3). Both the servers and the coordinator import this module, so it
+imports neither of them.
 """
 
 from __future__ import annotations
@@ -73,7 +73,7 @@ GENERATION_ABORTED, GENERATION_FAILED = "generation_aborted", "generation_failed
 # These are reasons for a rollout to start over, rather than errors of a control request.
 NOT_PARKED, RESTART_ONLY, TWO_OWNERS = "not_parked", "restart_only", "two_owners"
 SERVER_LOST, SERVER_AWAY = "server_lost", "server_away"  # the run may be recovered
-GIVEN_UP = "given_up"  # raised by the actor when it has declared an agent server lost
+GIVEN_UP = "given_up"  # raised by the coordinator when it has declared an agent server lost
 UNAUTHORIZED, BAD_REQUEST, BAD_STATE = "unauthorized", "bad_request", "invalid_checkpoint_state"
 BAD_ANSWER = "bad_answer"  # raised in the trainer for a response that it cannot use
 IO_ERROR = "io_error"  # 500: the disk failed, or the capture sink did

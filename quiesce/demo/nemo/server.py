@@ -26,7 +26,7 @@ from quiesce.demo.servers import TOKEN, sink_at
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.servers.http import limits
 from quiesce.participants.gym.servers.http.asgi import App, body_of, buffered
-from quiesce.participants.gym.servers.nemo import checkpointed, sessions_of
+from quiesce.participants.gym.servers.nemo import checkpointed_nemo_server, sessions_of
 from quiesce.participants.gym.servers.nemo.inventory import RESTART_ONLY
 
 # --------------------------------------------------------------------------------------------------
@@ -100,12 +100,12 @@ def main(arguments: list[str] | None = None) -> None:
     stock = getattr(importlib.import_module(module), name)
     server_utils.initialize_ray = lambda: None
     if given.sink:
-        server = checkpointed(stock, sink=sink_at(given.sink, os.environ[TOKEN]))
+        server = checkpointed_nemo_server(stock, sink=sink_at(given.sink, os.environ[TOKEN]))
     elif given.effects:
         sessions = RESTART_ONLY if given.restart_only else sessions_of(stock)
-        server = checkpointed(witnessed(stock, given.effects), sessions=sessions)
+        server = checkpointed_nemo_server(witnessed(stock, given.effects), sessions=sessions)
     else:
-        server = checkpointed(stock)
+        server = checkpointed_nemo_server(stock)
     server.run_webserver()
 
 

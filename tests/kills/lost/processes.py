@@ -32,9 +32,9 @@ from quiesce.demo.trainer import BOOTSTRAP, Anchors, TrainPump, log_to_stderr
 from quiesce.gym import (
     AgentServer,
     Gym,
+    GymCoordinator,
     GymServer,
     HttpSink,
-    NemoGymActor,
     PolicyServer,
     ProgramServer,
     ResourceServer,
@@ -261,7 +261,7 @@ async def train(job: Folder) -> None:
     """One life. It leaves the ledger's totals, and whatever is left that should not be."""
     plane, barrier = MemoryDataPlane(), AsyncBarrier()
     servers = [GymServer(kind, name, job.url(name)) for name, kind in job.servers.items()]
-    actor = NemoGymActor(servers, TOKEN, run_token=TOKEN, lost_after_s=job.lost_after_s)
+    actor = GymCoordinator(servers, TOKEN, run_token=TOKEN, lost_after_s=job.lost_after_s)
     prompts = ListLoader([{"prompt": number} for number in range(PROMPTS)])
     rl = Books(plane, barrier, actor, prompts, group_size=GROUP)
     rl.job, learning = job, TrainPump(rl, Anchors(job.anchors), groups_per_step=1)

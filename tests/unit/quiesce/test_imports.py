@@ -58,3 +58,8 @@ def test_an_unknown_name_is_an_attribute_error() -> None:
 def test_the_wrong_checkpointed_points_to_the_right_one(methods: tuple[str, ...]) -> None:
     with pytest.raises(TypeError, match=r"use quiesce\.local\.checkpointed"):
         quiesce.gym.checkpointed(*methods)
+
+
+def test_the_older_names_in_gym_are_aliases() -> None:
+    assert quiesce.gym.NemoGymActor is quiesce.gym.GymCoordinator
+    assert quiesce.gym.checkpointed is quiesce.gym.checkpointed_nemo_server

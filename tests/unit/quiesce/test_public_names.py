@@ -27,9 +27,9 @@ PUBLIC = {
         "TRAIN Trajectory Watched check_row trajectories trajectory packed_batch padded_batch"
     ),
     "quiesce.gym": (
-        "AgentServer Finished Gym GymServer HttpSink NemoGymActor PolicyServer ProgramServer "
+        "AgentServer Finished Gym GymServer HttpSink GymCoordinator PolicyServer ProgramServer "
         "ResourceServer RunReply RunRequest SessionCodec StepFailed checkpointed receiving serve "
-        "start_actor step PauseRoutes Outage"
+        "start_actor step PauseRoutes Outage NemoGymActor checkpointed_nemo_server"
     ),
     "quiesce.local": "LocalJob LocalRollouts Provenance checkpointed play recorded",
     "quiesce.object_store": "BucketStore",

@@ -185,7 +185,8 @@ def _is_framework(module: str) -> bool:
 # How the sessions of NeMo Gym's own resources servers are saved, by server name.
 #
 # A name selects only the method. Users edit these servers, so the state itself is found by
-# inspection. An unlisted server is "restart_only", unless `checkpointed` is told otherwise.
+# inspection. An unlisted server is "restart_only", unless `checkpointed_nemo_server` is told
+# otherwise.
 
 
 # Alternatively, a tuple names the dictionaries that are keyed by session id. `()` means stateless.

@@ -57,7 +57,7 @@ def expecting_no_state(app: App, inventory: Inventory) -> App:
             inventory.warn_once(
                 inventory.strays(),
                 "changes between calls, and nothing of this server is saved. If rollouts depend "
-                "on it, give `checkpointed` other `sessions` or a `codec`",
+                "on it, give `checkpointed_nemo_server` other `sessions` or a `codec`",
             )
 
     return watched
@@ -143,7 +143,7 @@ class Dictionaries:
             self.inventory.warn_once(
                 self.inventory.holding(session_id).keys() - self._names,
                 "has entries by session id, and is not saved. If rollouts depend on it, add its "
-                "name to the `sessions` of `checkpointed`",
+                "name to the `sessions` of `checkpointed_nemo_server`",
             )
         values = {
             name: None if isinstance(held, MutableSet) else held[session_id]
@@ -171,10 +171,11 @@ class Dictionaries:
     def _refuse_strays(self) -> None:
         """Raise ValueError if collections changed outside sessions. Warn if numbers did."""
         if strays := self.inventory.strays():
+            names = "`, `".join(strays)
             raise ValueError(
-                f"cannot tell which session owns what changed in `{'`, `'.join(strays)}`. Keep it "
-                "in a dictionary by session id; or give `checkpointed` the names of all that must "
-                'be saved as `sessions`, `sessions="replay"`, or a `codec`'
+                f"Cannot tell which session owns what changed in `{names}`. Keep it in a "
+                "dictionary by session id. Or give `checkpointed_nemo_server` the names of all "
+                'that must be saved as `sessions`, `sessions="replay"`, or a `codec`.'
             )
         self.inventory.warn_once(
             self.inventory.counters(),

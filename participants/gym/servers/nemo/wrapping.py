@@ -121,7 +121,7 @@ class Settings:
         if missing := [name for name in (ROOT, TOKEN) if not given.get(name)]:
             raise ValueError(
                 f"a checkpointed server needs {' and '.join(missing)} in its environment: the "
-                "folder of snapshots, and the token that the trainer's NemoGymActor has"
+                "folder of snapshots, and the token that the trainer's GymCoordinator has"
             )
         run_token, capture = (given.get(name) or None for name in (RUN_TOKEN, CAPTURE))
         for name in (TOKEN, RUN_TOKEN):
@@ -146,8 +146,8 @@ def _needs_a_class(function: Callable[P, S]) -> Callable[P, S]:
         """Call the function, or raise TypeError if its first argument is not a class."""
         if args and not isinstance(args[0], type):
             raise TypeError(
-                f"quiesce.gym.checkpointed takes a NeMo Gym server class, not {args[0]!r:.80}. "
-                "To record the methods of a local environment, use quiesce.local.checkpointed."
+                f"checkpointed_nemo_server takes a NeMo Gym server class, not {args[0]!r:.80}. To "
+                "record the methods of a local environment, use quiesce.local.checkpointed."
             )
         return function(*args, **kwargs)
 
@@ -155,7 +155,7 @@ def _needs_a_class(function: Callable[P, S]) -> Callable[P, S]:
 
 
 @_needs_a_class
-def checkpointed(
+def checkpointed_nemo_server(
     stock: type[S],
     *,
     sessions: Sessions | Iterable[str] | None = None,
@@ -228,6 +228,9 @@ def checkpointed(
     metaclass: Any = type(stock)
     subclass: type[S] = metaclass(stock.__name__, (stock,), own | kept)
     return subclass
+
+
+checkpointed = checkpointed_nemo_server  # the name in 0.1.0, which programs and pickles may use
 
 
 def _checked(sessions: Iterable[str]) -> str | tuple[str, ...]:
@@ -337,7 +340,7 @@ def _model(server: Any, app: App, settings: Settings, sink: CaptureSink | None) 
         if settings.capture is None:
             raise ValueError(
                 f"{server.config.name}: where do token-capture rows go? Set {CAPTURE} to the URL "
-                "of the trainer's quiesce.gym.receiving, or give `checkpointed` a sink"
+                "of the trainer's quiesce.gym.receiving, or give `checkpointed_nemo_server` a sink"
             )
         sink = HttpSink(settings.capture, settings.token)
     # Add no capture fields. The stock server's configuration decides whether it returns token ids,
@@ -355,8 +358,8 @@ def resource_server(
     """Return a `ResourceServer` that wraps the app of a stock resources server.
 
     Args:
-        saves: The `sessions` argument of `checkpointed`.
-        codec: The `codec` argument of `checkpointed`.
+        saves: The `sessions` argument of `checkpointed_nemo_server`.
+        codec: The `codec` argument of `checkpointed_nemo_server`.
         fastapi: The app that has the routes, if `app` is only a wrapper around it.
     """
     name, fastapi = server.config.name, fastapi or app
@@ -372,8 +375,9 @@ def resource_server(
         return around(sessions, sessions)
     if saves == RESTART_ONLY:
         log.warning(
-            "%s: nobody said how its sessions are saved, so that its rollouts start over after a "
-            'crash: give `checkpointed` its `sessions`, such as "dictionaries" or "replay"',
+            "%s does not declare how its sessions are saved, so its rollouts start over after a "
+            'crash. Give `checkpointed_nemo_server` its `sessions`, such as "dictionaries" or '
+            '"replay".',
             name,
         )
     mode: Any = saves

@@ -50,7 +50,7 @@ R = TypeVar("R", bound=Run)
 Mode = Literal["export", "restart_only"]
 NO_RUN_TOKEN = (
     "POST /run has no token, so that only this host may start rollouts: give the agent server and "
-    "the NeMo Gym actor a run_token"
+    "the coordinator a run_token"
 )
 RESUMED_AS = {"continuation": "restored", "recovery": "recovered"}  # by `RunRequest.expect`
 MAX_CLOSED = 65_536  # how many ended rollouts are remembered

@@ -20,7 +20,7 @@ from quiesce.participants.controller.restoring import GAVE_UP
 from quiesce.participants.data_plane.barrier import AsyncBarrier
 from quiesce.participants.data_plane.memory import MemoryDataPlane
 from quiesce.participants.data_plane.plane import TRAIN
-from quiesce.participants.gym.client.actor import NemoGymActor
+from quiesce.participants.gym.client.actor import GymCoordinator
 from quiesce.participants.gym.client.client import GymServer
 from tests.waiting import hung_up, settle
 
@@ -117,7 +117,7 @@ async def job(server: Server, **options: Any) -> AsyncIterator[RlController]:
     """Three prompts, one rollout each, over HTTP."""
     listener = await asyncio.start_server(server.handle, "127.0.0.1", 0)
     url = f"http://127.0.0.1:{listener.sockets[0].getsockname()[1]}"
-    gym, tasks = NemoGymActor([GymServer("agent", "a0", url)], None), [{"n": n} for n in range(3)]
+    gym, tasks = GymCoordinator([GymServer("agent", "a0", url)], None), [{"n": n} for n in range(3)]
     plane, barrier = MemoryDataPlane(), AsyncBarrier()
     rl = RlController(plane, barrier, gym, ListLoader(tasks), group_size=1, **options)
     rl.open_dispatch(frozenset())

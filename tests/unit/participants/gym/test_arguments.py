@@ -14,9 +14,9 @@ from quiesce import Config, Engine, FolderStore, MemoryStore, RestoreFailed, Sav
 from quiesce.gym import (
     AgentServer,
     Gym,
+    GymCoordinator,
     GymServer,
     HttpSink,
-    NemoGymActor,
     PolicyServer,
     ResourceServer,
 )
@@ -118,7 +118,7 @@ def test_a_misspelt_choice_is_rejected(make, argument, typed, meant):
 @asynccontextmanager
 async def job(server, store):
     transport = httpx.ASGITransport(server.app)
-    actor = NemoGymActor([GymServer("policy", "policy", URL)], TOKEN, transport=transport)
+    actor = GymCoordinator([GymServer("policy", "policy", URL)], TOKEN, transport=transport)
     engine = Engine(Config(), store, [Gym([actor])])
     try:
         yield engine

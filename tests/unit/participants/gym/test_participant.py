@@ -189,7 +189,7 @@ async def test_an_abort_reports_the_silent_of_every_actor() -> None:
 
 async def test_a_server_of_two_actors_is_refused() -> None:
     gym = five_servers()
-    with pytest.raises(Refused, match="two actors have 'a0'"):
+    with pytest.raises(Refused, match="service 'a0'"):
         await Gym([actor_of(gym), actor_of(gym)]).describe()
 
 

@@ -14,7 +14,7 @@ from starlette.responses import JSONResponse, Response
 
 from quiesce import Config, FolderStore, PauseFailed, Refused, Saved
 from quiesce.fsm.running.engine import SnapshotEngine
-from quiesce.gym import Gym, GymServer, NemoGymActor, PolicyServer
+from quiesce.gym import Gym, GymCoordinator, GymServer, PolicyServer
 from quiesce.participants.gym.protocol import weights, wire
 from quiesce.participants.gym.servers.policy.model_servers import PauseRoutes
 from quiesce.participants.testing.in_process import ByHost, InProcess
@@ -85,7 +85,7 @@ class Job(World):
         super().__init__(root, loop, self.model, {"pause_routes": routes})
         self.network = ByHost({kind: server.app for kind, server in self.servers.items()})
         listed = [GymServer(kind, at.name, f"http://{kind}") for kind, at in self.servers.items()]
-        self.actor = NemoGymActor(listed, TOKEN, transport=self.network)
+        self.actor = GymCoordinator(listed, TOKEN, transport=self.network)
         self.engine = SnapshotEngine(CONFIG, FolderStore(root), [Gym([self.actor])])
 
     async def in_a_generation(self, turns: int = 2) -> asyncio.Task[httpx.Response]:

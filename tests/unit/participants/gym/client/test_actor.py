@@ -1,4 +1,4 @@
-"""NemoGymActor against scripted servers: orders, who is told, deadlines, releases past failures."""
+"""GymCoordinator against scripted servers: order, deadlines, and releases despite failures."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from attrs import evolve
 from quiesce.fsm.ports.outcome import NotReleased, Refused, Unavailable
 from quiesce.fsm.ports.store import Fence
 from quiesce.fsm.tables import hold
-from quiesce.participants.gym.client.actor import NemoGymActor
+from quiesce.participants.gym.client.actor import GymCoordinator
 from quiesce.participants.gym.protocol import merge, wire
 from quiesce.participants.testing.virtual_time import VirtualTimeLoop
 from tests.gym_support import (
@@ -103,7 +103,7 @@ async def test_every_problem_is_named_at_once() -> None:
 async def test_a_held_process_is_not_asked_again_what_it_can_do() -> None:
     """A13. One that was started anew after it was asked, and before the hold, may be another."""
 
-    async def asked(actor: NemoGymActor, gym: ScriptedGym, held: Fence | None) -> set[str]:
+    async def asked(actor: GymCoordinator, gym: ScriptedGym, held: Fence | None) -> set[str]:
         gym.log.clear()
         found = await actor.discover_checkpoint_capabilities(5.0, held)
         assert {name: capabilities.kind for name, capabilities in found.items()} == KINDS

@@ -69,7 +69,7 @@ async def test_an_error_body_is_a_refusal_that_names_the_server() -> None:
 @pytest.mark.parametrize(
     ("status", "content", "kind", "words"),
     [
-        (404, b"Not Found", Refused, "no checkpoint participant"),
+        (404, b"Not Found", Refused, "has no route"),
         (500, b"Internal Server Error", Unavailable, "HTTP 500"),
         (502, b'{"error": "text"}', Unavailable, "HTTP 502"),
         (200, b"<html>", Refused, "expected a mapping"),

@@ -7,7 +7,7 @@ from collections import Counter
 import pytest
 
 from quiesce.participants.gym.client import topology
-from quiesce.participants.gym.client.actor import NemoGymActor
+from quiesce.participants.gym.client.actor import GymCoordinator
 from quiesce.participants.gym.client.client import GymServer
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.protocol.placement import home, share
@@ -67,7 +67,7 @@ def test_names_that_do_not_fit_are_refused_at_once(
     servers: list[tuple[wire.Kind, str]], why: str
 ) -> None:
     with pytest.raises(ValueError, match=why):
-        NemoGymActor([GymServer(kind, name, "http://x") for kind, name in servers], TOKEN)
+        GymCoordinator([GymServer(kind, name, "http://x") for kind, name in servers], TOKEN)
 
 
 # -- do servers fit together? ----------------------------------------------------------------------

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from quiesce.fsm.ports.outcome import Refused
-from quiesce.participants.gym.client.actor import NemoGymActor
+from quiesce.participants.gym.client.actor import GymCoordinator
 from quiesce.participants.gym.client.client import GymServer
 from quiesce.participants.gym.protocol import offload, wire
 from quiesce.participants.gym.protocol.deltas import TrackedDict
@@ -37,7 +37,7 @@ class Job:
             hosts[kind] = server.app
         listed = [GymServer(kind, server.name, f"http://{kind}")
                   for kind, server in self.world.servers.items()]  # fmt: skip
-        self.actor = NemoGymActor(listed, TOKEN, transport=ByHost(hosts))
+        self.actor = GymCoordinator(listed, TOKEN, transport=ByHost(hosts))
 
     async def play_until(self, calls: int) -> None:
         """Rollouts move until the model was asked so often; then it answers nobody."""

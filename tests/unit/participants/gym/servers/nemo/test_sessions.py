@@ -16,7 +16,7 @@ import httpx
 import pytest
 
 from quiesce.participants.gym.protocol import wire
-from quiesce.participants.gym.servers.nemo import checkpointed, sessions_of
+from quiesce.participants.gym.servers.nemo import checkpointed_nemo_server, sessions_of
 from quiesce.participants.gym.servers.nemo.inventory import Places
 from quiesce.participants.gym.servers.nemo.sessions import Dictionaries, report_sessions
 from quiesce.participants.gym.servers.nemo.wrapping import Settings, resource_server
@@ -227,7 +227,7 @@ async def test_one_walk_serves_all_sessions_of_a_pause(start: Start, monkeypatch
 
 def test_a_name_in_place_of_a_way_is_refused() -> None:
     with pytest.raises(ValueError, match=re.escape("write sessions=('boards',)")):
-        checkpointed(object, sessions="boards")
+        checkpointed_nemo_server(object, sessions="boards")
 
 
 def test_a_session_refers_to_the_new_server_on_every_python() -> None:
