@@ -21,7 +21,7 @@ from typing import Any
 import httpx
 from attrs import frozen
 
-from quiesce._engine.planning import scattered
+from quiesce._engine.planning import lognormal_factor
 from quiesce.participants.gym.client.actor import GymCoordinator
 from quiesce.participants.gym.client.client import GymServer
 from quiesce.participants.gym.protocol import wire
@@ -97,7 +97,7 @@ class Model(httpx.AsyncBaseTransport):
             self._came.set()
             await self._waiting.setdefault(name, asyncio.Event()).wait()
         if self._delay_s:
-            factor = scattered(random.Random(f"{name} {turn}")) if self._scattered else 1.0
+            factor = lognormal_factor(random.Random(f"{name} {turn}")) if self._scattered else 1.0
             await asyncio.sleep(self._delay_s * factor)
         tokens = [{"token": "token_id:7", "logprob": -0.5}]
         choice = {"message": {"content": self._text}, "logprobs": {"content": tokens}}

@@ -14,8 +14,8 @@ from benchmarks.fleet import Fleet, Size, turns_taken_s
 from benchmarks.saves import Job
 from benchmarks.tables import Table
 from quiesce import Attempt, Participant, Saved
-from quiesce._engine.planning import Job as Planned
-from quiesce._engine.planning import waited_s
+from quiesce._engine.planning import Workload as Planned
+from quiesce._engine.planning import mean_pause_delay_s
 
 SIZE = Size(16, turns=30, call_s=0.3, scattered=True)
 CUT_S = 0.15  # longer than noise: a pause of which a call is not much longer
@@ -38,7 +38,9 @@ async def intervals(intervals_s: Sequence[float]) -> list[Table]:
         took_s, saves = await _run(interval_s)
         pause_s = statistics.mean(save.pause_s for save in saves)
         lost_s = (took_s - without_s) / len(saves)
-        planned_s = waited_s(Planned(SIZE.call_s, SIZE.turns, mtbf_s=1.0, pause_s=pause_s))
+        planned_s = mean_pause_delay_s(
+            Planned(SIZE.call_s, SIZE.turns, mtbf_s=1.0, pause_s=pause_s)
+        )
         period_s = took_s / len(saves)
         shares = (lost_s / period_s * 100, planned_s / period_s * 100)
         times = (pause_s * 1e3, lost_s * 1e3, planned_s * 1e3)

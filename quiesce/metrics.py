@@ -16,7 +16,7 @@ from collections.abc import Iterator
 
 from quiesce._engine.blocking import BlockingEngine
 from quiesce._engine.engine import Engine
-from quiesce._monitoring.watch import described
+from quiesce._monitoring.watch import outcome_to_json
 from quiesce.fsm.ports.importing import missing_extra
 from quiesce.fsm.ports.outcome import (
     Aborted,
@@ -114,7 +114,7 @@ class Metrics:
 
     def _ended(self, outcome: Outcome) -> None:
         """Update the metrics with the outcome of a save, pause or restore."""
-        said = described(outcome)
+        said = outcome_to_json(outcome)
         self._attempts.labels(said["outcome"], said.get("reason", "")).inc()
         if isinstance(outcome, Saved | Aborted | Unresolved | Restored):
             for step, seconds in outcome.phases.items():

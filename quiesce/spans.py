@@ -13,8 +13,8 @@ import time
 
 from quiesce._engine.blocking import BlockingEngine
 from quiesce._engine.engine import Engine
-from quiesce._monitoring.timeline import Span, read, recorded
-from quiesce._monitoring.watch import described
+from quiesce._monitoring.timeline import TimelineSpan, spans_from_json, spans_to_json
+from quiesce._monitoring.watch import outcome_to_json
 from quiesce.fsm.ports.importing import missing_extra
 from quiesce.fsm.ports.outcome import Skipped
 from quiesce.fsm.ports.participant import Outcome
@@ -44,16 +44,16 @@ class Spans:
         happened = self._engine.last_trace
         if happened is None or isinstance(outcome, Skipped):
             return
-        spans, now_ns = read(recorded(happened)), time.time_ns()
+        spans, now_ns = spans_from_json(spans_to_json(happened)), time.time_ns()
         begun_ns = now_ns - _to_nanoseconds(max((span.end_s for span in spans), default=0.0))
         whole = self._tracer.start_span(f"quiesce {happened.table}", start_time=begun_ns)
-        for key, value in described(outcome).items():
+        for key, value in outcome_to_json(outcome).items():
             if isinstance(value, str | int | float) or (key == "not_held" and value):
                 whole.set_attribute(f"quiesce.{key}", value)
         self._below(trace.set_span_in_context(whole), begun_ns, spans)
         whole.end(now_ns)
 
-    def _below(self, whole: Context, begun_ns: int, spans: list[Span]) -> None:
+    def _below(self, whole: Context, begun_ns: int, spans: list[TimelineSpan]) -> None:
         """Emit each span as a child of the span that its caller was in when it began."""
         doing: dict[str, tuple[float, Context]] = {}
         for span in spans:

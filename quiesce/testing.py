@@ -61,7 +61,7 @@ __all__ = [
     "check_sessions",
     "replay",
 ]
-_OF_SERVERS = {
+_LAZY_NAMES = {
     "LoopReport": "participants.testing.loop_check",
     "ProgramReport": "participants.testing.program_check",
     "ToolCall": "participants.testing.loop_check",
@@ -76,10 +76,10 @@ _OF_SERVERS = {
 
 def __getattr__(name: str) -> Any:
     """Import the checks on first use, because only they need the extra `server`."""
-    if name not in _OF_SERVERS:
+    if name not in _LAZY_NAMES:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     try:
-        module = importlib.import_module(f"quiesce.{_OF_SERVERS[name]}")
+        module = importlib.import_module(f"quiesce.{_LAZY_NAMES[name]}")
     except ModuleNotFoundError as error:
         raise missing_extra(name, "testing,server", error) from error
     return getattr(module, name)

@@ -52,7 +52,7 @@ def filled(text: str) -> str:
 def messages() -> str:
     lines = ["| message | event | taken while | a repeat |", "| --- | --- | --- | --- |"]
     for name, message in MESSAGES.items():
-        states = ", ".join(state for state in HOLD.states if state in message.taken_in)
+        states = ", ".join(state for state in HOLD.states if state in message.accepted_in)
         repeat = "gets the recorded answer" if message.recorded else "is done again"
         lines.append(f"| `{name}` | {message.event} | {states} | {repeat} |")
     return "\n".join(lines) + "\n"

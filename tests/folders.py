@@ -8,7 +8,7 @@ from typing import Any
 
 from quiesce.fsm.ports.outcome import Anchor
 from quiesce.fsm.ports.store import Draft, Publication, SavedSnapshot, Store
-from quiesce.storage.folder.reader import opened, read_manifest
+from quiesce.storage.folder.reader import open_snapshot, read_manifest
 from quiesce.storage.folder.store import FolderStore
 from quiesce.storage.parts.part import PartFolder
 
@@ -120,7 +120,7 @@ async def went_back(root: Path, snapshot: str | None, saves: int = 1) -> list[st
     """The next incarnation, gone back to that snapshot (None: from nothing); what it saved."""
     store = FolderStore(root)
     await store.open()
-    before = None if snapshot is None else opened(read_manifest(root / snapshot), root)
+    before = None if snapshot is None else open_snapshot(read_manifest(root / snapshot), root)
     if before is not None:
         await store.begin_restore(before)
     await store.restored(before)

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from quiesce.fsm.tables.save import OK
-from quiesce.fsm.tables.table import State, Table
+from quiesce.fsm.tables.table import StateTable, TableState
 
 
-def way(table: Table) -> list[State]:
+def way(table: StateTable) -> list[TableState]:
     """The states of a run in which everything goes well, but for its end."""
     states, state = [], table.states[table.initial]
     while not state.terminal:

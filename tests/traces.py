@@ -10,18 +10,18 @@ import itertools
 from collections.abc import Iterator
 from typing import Any
 
-from quiesce.fsm.ports.participant import hook_of
+from quiesce.fsm.ports.participant import overridden_hook
 from quiesce.fsm.running.machine import IllegalEvent, Machine
 from quiesce.fsm.running.operation import Operation
-from quiesce.fsm.running.trace import Event, Trace
-from quiesce.fsm.tables.table import PARKED, Table
+from quiesce.fsm.running.trace import Trace, TraceEvent
+from quiesce.fsm.tables.table import PARKED, StateTable
 
 TELLING = ("pause", "prepare", "fence")
 RELEASES = ("resume", "rollback")
 STOPPING = ("pause", "prepare", "drain", "commit", "cut", "fence")
 
 
-def problems(table: Table, trace: Trace, operation: Operation | None) -> list[str]:
+def problems(table: StateTable, trace: Trace, operation: Operation | None) -> list[str]:
     """What a finished attempt did against its table or its rules, in words."""
     found = list(_illegal_rows(table, trace))
     if operation is not None and not found:
@@ -37,7 +37,7 @@ def problems(table: Table, trace: Trace, operation: Operation | None) -> list[st
 class Call:
     """One hook that ended: who, which, and from when to when."""
 
-    def __init__(self, event: Event) -> None:
+    def __init__(self, event: TraceEvent) -> None:
         self.who, self.hook = event.what.rsplit(".", 1)
         self.ended_s = event.at_s
         # Differences of floats: what began at one instant must not look as if it had not.
@@ -47,7 +47,7 @@ class Call:
         return f"{self.who}.{self.hook}"
 
 
-def _illegal_rows(table: Table, trace: Trace) -> Iterator[str]:
+def _illegal_rows(table: StateTable, trace: Trace) -> Iterator[str]:
     machine = Machine(table)
     for row in trace.rows():
         event = row.split(" --", 1)[1].split("--> ", 1)[0]
@@ -63,7 +63,7 @@ def _illegal_rows(table: Table, trace: Trace) -> Iterator[str]:
         yield f"the attempt ended in {machine.state!r}, which is not terminal"
 
 
-def _last_state(table: Table, trace: Trace) -> str:
+def _last_state(table: StateTable, trace: Trace) -> str:
     rows = trace.rows()
     return rows[-1].rsplit(" ", 1)[1] if rows else table.initial
 
@@ -74,7 +74,7 @@ def _not_released(calls: list[Call], operation: Operation) -> Iterator[str]:
     released = {call.who: call.began_s for call in calls if call.hook in RELEASES}
     for participant in participants:
         told = [call for call in calls if call.who == participant.name and call.hook in TELLING]
-        if not told or hook_of(participant, "resume") is None:
+        if not told or overridden_hook(participant, "resume") is None:
             continue
         if released.get(participant.name, -1.0) < told[-1].began_s:
             yield f"{told[-1]} was called, and no release after it"

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from quiesce.fsm.tables.table import STAY, Table
+from quiesce.fsm.tables.table import STAY, StateTable
 
 
-def mermaid(table: Table) -> str:
+def mermaid(table: StateTable) -> str:
     """Return the table as a Mermaid `stateDiagram-v2`.
 
     Transitions to the same state are omitted. Events with the same source and target share an
@@ -27,7 +27,7 @@ def mermaid(table: Table) -> str:
     return "\n".join(lines) + "\n"
 
 
-def markdown(table: Table) -> str:
+def markdown(table: StateTable) -> str:
     """Return the table as Markdown, with a line per state and a column per event.
 
     `=` means that the state stays the same. An empty cell is an error that changes nothing.

@@ -16,11 +16,11 @@ from typing import Generic, Protocol, TypeVar
 
 from attrs import define, field, frozen
 
-from quiesce.fsm.checking.model.hand_over import HandOver
-from quiesce.fsm.checking.model.protocol import Protocol as Servers
-from quiesce.fsm.checking.model.recovery import FAULTS, Recovery
-from quiesce.fsm.checking.model.rollout import Rollout
-from quiesce.fsm.checking.model.run import Run
+from quiesce.fsm.checking.model.hand_over import SplitRestoreModel
+from quiesce.fsm.checking.model.protocol import ProtocolModel as Servers
+from quiesce.fsm.checking.model.recovery import FAULTS, RecoveryModel
+from quiesce.fsm.checking.model.rollout import RolloutModel
+from quiesce.fsm.checking.model.run import RunModel
 from quiesce.fsm.checking.model.world import RESTORE_PROGRAMS, SAVE_PROGRAMS
 from quiesce.fsm.tables.hold import HOLD
 from quiesce.fsm.tables.pause import PAUSE
@@ -28,7 +28,7 @@ from quiesce.fsm.tables.recover import RECOVER
 from quiesce.fsm.tables.restore import RESTORE, RESTORES
 from quiesce.fsm.tables.run import RUN
 from quiesce.fsm.tables.save import HOLD_LOST, SAVES
-from quiesce.fsm.tables.table import Row, State, Table
+from quiesce.fsm.tables.table import Row, StateTable, TableState
 
 W = TypeVar("W")
 TABLES = (*SAVES, PAUSE, RESTORE)  # the operations that run in a single process
@@ -37,7 +37,7 @@ SIZES = ((4, 1), (2, 2))  # servers, faults
 ROLLOUT_FAULTS, RUN_FAULTS = 3, 2
 
 
-def _states_before_renewals(table: Table) -> Iterable[State]:
+def _states_before_renewals(table: StateTable) -> Iterable[TableState]:
     programs = {**SAVE_PROGRAMS, **RESTORE_PROGRAMS}
     return takewhile(lambda state: "start renewal" not in programs[state.step or ""], table.lines)
 
@@ -76,7 +76,7 @@ class Model(Protocol[W]):
 
 
 @frozen
-class Result:
+class ExplorationResult:
     """The result of exploring one model.
 
     Attributes:
@@ -186,7 +186,7 @@ class _Search(Generic[W]):
         return tuple(lines)
 
 
-def explore(model: Model[W]) -> Result:
+def explore(model: Model[W]) -> ExplorationResult:
     """Visit every world of the model, stopping at the first broken rule."""
     begun_s = time.perf_counter()
     search = _Search(model)
@@ -195,7 +195,7 @@ def explore(model: Model[W]) -> Result:
     seconds = time.perf_counter() - begun_s
     story = search.story(number) if problem else ()
     size = (model.participants, model.faults, len(search.parents), search.edges, seconds)
-    return Result(model.name, *size, problem, story, outcomes)
+    return ExplorationResult(model.name, *size, problem, story, outcomes)
 
 
 # -- everything that `quiesce check` runs ----------------------------------------------------------
@@ -209,7 +209,7 @@ def protocols(sizes: Iterable[tuple[int, int]] = SIZES) -> list[Servers]:
     return [
         model
         for size in sizes
-        for model in (*(Servers(table, *size) for table in TABLES), HandOver(*size))
+        for model in (*(Servers(table, *size) for table in TABLES), SplitRestoreModel(*size))
     ]
 
 
@@ -223,13 +223,13 @@ class Check:
     sizes: tuple[tuple[int, int], ...] = SIZES
     fired: set[tuple[str, Row]] = field(factory=set)
 
-    def results(self) -> Iterator[Result]:
+    def results(self) -> Iterator[ExplorationResult]:
         """Explore each model in turn, and yield its result."""
         for protocol in protocols(self.sizes):
             yield explore(protocol)
             self.fired |= protocol.rows_fired
-        yield explore(Rollout(ROLLOUT_FAULTS))
-        run, recovery = Run(RUN_FAULTS), Recovery(FAULTS)
+        yield explore(RolloutModel(ROLLOUT_FAULTS))
+        run, recovery = RunModel(RUN_FAULTS), RecoveryModel(FAULTS)
         yield explore(run)
         yield explore(recovery)
         self.fired |= run.rows_fired | recovery.rows_fired

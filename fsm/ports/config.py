@@ -19,7 +19,7 @@ ReleaseAt = Literal["publish", "cut"]
 Straggler = Literal["abort", "start_over"]
 _Validator = Callable[[object, "Attribute[Any]", Any], None]
 AUTO: Final = "auto"
-_WHAT = "the configuration of quiesce"
+_ERROR_SUBJECT = "the configuration of quiesce"
 
 
 # Converters return what they cannot read unchanged. Validators, which know the key, reject it.
@@ -100,7 +100,7 @@ def _reporting_all_problems(kind: type[T]) -> type[T]:
     @functools.wraps(init)
     def checked(self: T, /, **given: Any) -> None:
         if problems := list(_problems(kind, given)):
-            raise BadInput(_WHAT, problems)
+            raise BadInput(_ERROR_SUBJECT, problems)
         init(self, **given)
 
     kind.__init__ = checked  # type: ignore[method-assign, assignment]
@@ -199,13 +199,13 @@ class EngineConfig:
                 f"lease_s ({self.lease_s:g}) must be at least 3 x renew_every_s "
                 f"({self.renew_every_s:g}): one late renewal must not end a hold (H3)"
             )
-            raise BadInput(_WHAT, [problem])
+            raise BadInput(_ERROR_SUBJECT, [problem])
 
     @classmethod
     def from_mapping(cls, mapping: Mapping[str, Any]) -> EngineConfig:
         """Build a configuration from a dict, an OmegaConf node or any other mapping."""
         if not isinstance(mapping, Mapping):
-            raise BadInput(_WHAT, [f"expected a mapping, got {type(mapping).__name__}"])
+            raise BadInput(_ERROR_SUBJECT, [f"expected a mapping, got {type(mapping).__name__}"])
         return cls(**{str(key): value for key, value in mapping.items()})
 
     @property

@@ -21,7 +21,7 @@ T = TypeVar("T")
 IDLE_S = 2.0
 
 
-class Daemons(Executor):
+class DaemonExecutor(Executor):
     """An executor that starts a daemon thread for each call."""
 
     def submit(self, fn: Callable[..., T], /, *args: Any, **kwargs: Any) -> Future[T]:
@@ -49,7 +49,7 @@ class Daemons(Executor):
             raise OSError(errno.EAGAIN, str(error)) from error
 
 
-class SerialDaemon(Daemons):
+class SerialDaemonExecutor(DaemonExecutor):
     """An executor with one daemon thread, for calls that are too frequent to start one each.
 
     The thread exits after `IDLE_S` without work.
@@ -78,7 +78,7 @@ class SerialDaemon(Daemons):
             self._queue.popleft()()
 
 
-DAEMONS = Daemons()
+DAEMONS = DaemonExecutor()
 
 
 async def to_daemon(function: Callable[..., T], *arguments: Any) -> T:

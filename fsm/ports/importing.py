@@ -23,7 +23,7 @@ from quiesce.fsm.ports.secrets import redacted_url
 # Imports the object that an argument such as `module:name` names.
 
 
-def imported(given: str) -> Any:
+def import_object(given: str) -> Any:
     """Import and return the object named by `module:name` or `path/to/file.py:name`.
 
     The name may contain dots. The current folder is added to `sys.path`.
@@ -38,9 +38,11 @@ def imported(given: str) -> Any:
     if _is_path(source) and not (Path(source).is_file() and source.endswith(".py")):
         raise ValueError(f"{Path(source)} is not a Python file")
     try:
-        found: Any = _file(Path(source)) if _is_path(source) else importlib.import_module(source)
+        found: Any = (
+            _import_file(Path(source)) if _is_path(source) else importlib.import_module(source)
+        )
     except (Exception, SystemExit) as error:  # noqa: BLE001  a module can raise anything
-        raise ValueError(f"cannot import {source}: {_explained(error)}") from None
+        raise ValueError(f"cannot import {source}: {_describe_import_error(error)}") from None
     for part in name.split("."):
         if not hasattr(found, part):
             meant = nearest(part, dir(found))
@@ -59,7 +61,7 @@ def _add_to_sys_path(folder: Path) -> None:
         sys.path.insert(0, str(folder))
 
 
-def _file(path: Path) -> ModuleType:
+def _import_file(path: Path) -> ModuleType:
     """Import a file under the module name that a normal import would give it.
 
     The name matters because a journal identifies recorded steps by their module's name.
@@ -81,7 +83,7 @@ def _file(path: Path) -> ModuleType:
     return module
 
 
-def _explained(error: BaseException) -> str:
+def _describe_import_error(error: BaseException) -> str:
     """Return the error's type and message, with the module-level line that raised it."""
     frames = traceback.extract_tb(error.__traceback__)
     last = next((frame for frame in reversed(frames) if frame.name == "<module>"), None)
@@ -96,7 +98,7 @@ def _explained(error: BaseException) -> str:
 # source that the installer recorded (PEP 610), or else the packages of the extra.
 
 
-_OF_EXTRA = re.compile(r"""extra == ["']([\w-]+)["']""")
+_EXTRA_MARKER = re.compile(r"""extra == ["']([\w-]+)["']""")
 
 
 def missing_extra(what: str, extras: str, error: ModuleNotFoundError) -> ModuleNotFoundError:
@@ -112,8 +114,10 @@ def install_command(extras: str) -> str:
     if not installed:  # a checkout on PYTHONPATH
         return pip_install("-e", f"{Path(__file__).resolve().parents[2]}[{extras}]")
     recorded = next(filter(None, (one.read_text("direct_url.json") for one in installed)), "{}")
-    source = _source(json.loads(recorded), extras)
-    return pip_install(*(source or sorted(set(_packages(installed[0].requires or [], extras)))))
+    source = _reinstall_arguments(json.loads(recorded), extras)
+    return pip_install(
+        *(source or sorted(set(_extra_requirements(installed[0].requires or [], extras))))
+    )
 
 
 def pip_install(*arguments: str) -> str:
@@ -123,7 +127,7 @@ def pip_install(*arguments: str) -> str:
     return shlex.join([sys.executable, "-m", "pip", "install", *arguments])
 
 
-def _source(origin: dict[str, Any], extras: str) -> list[str]:
+def _reinstall_arguments(origin: dict[str, Any], extras: str) -> list[str]:
     """Return pip's arguments to install from the recorded source.
 
     The list is empty if that source cannot be reused, as when it is gone or its URL may hold a
@@ -145,12 +149,12 @@ def _source(origin: dict[str, Any], extras: str) -> list[str]:
     return [*editable, f"{path}[{extras}]"]
 
 
-def _packages(requirements: list[str], extras: str) -> Iterator[str]:
+def _extra_requirements(requirements: list[str], extras: str) -> Iterator[str]:
     """Yield the requirements of these comma-separated extras, expanding nested extras."""
     for requirement in requirements:
         package, _, marker = map(str.strip, requirement.partition(";"))
-        if (extra := _OF_EXTRA.search(marker)) and extra[1] in extras.split(","):
+        if (extra := _EXTRA_MARKER.search(marker)) and extra[1] in extras.split(","):
             if own := re.fullmatch(r"quiesce\[(.+)\]", package):
-                yield from _packages(requirements, own[1])
+                yield from _extra_requirements(requirements, own[1])
             else:
                 yield package

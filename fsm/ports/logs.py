@@ -47,11 +47,11 @@ def logger(name: str) -> logging.Logger:
     their line breaks.
     """
     found = logging.getLogger(name)
-    found.addFilter(_in_plain_text)
+    found.addFilter(_escape_record)
     return found
 
 
-def _in_plain_text(record: logging.LogRecord) -> bool:
+def _escape_record(record: logging.LogRecord) -> bool:
     """Escape the record's message and traceback.
 
     A record that needs no escaping is left unchanged, because some handlers group by `msg`.

@@ -42,7 +42,7 @@ Facts = Mapping[str, Any]
 Generations = Literal["finish", "freeze"]
 
 
-class Operation(Protocol):
+class OperationView(Protocol):
     """What the engine offers to a hook during a save or a restore."""
 
     @property
@@ -89,7 +89,7 @@ class Operation(Protocol):
 
 
 @frozen
-class Context:
+class HookContext:
     """What a hook can see of a save or a restore.
 
     Attributes:
@@ -97,7 +97,7 @@ class Context:
     """
 
     participant: str
-    _operation: Operation
+    _operation: OperationView
 
     @property
     def fence(self) -> Fence:
@@ -162,7 +162,7 @@ class Context:
 
 
 @frozen
-class Attempt(Context):
+class Attempt(HookContext):
     """One save, as a participant's hooks see it.
 
     Attributes:
@@ -260,7 +260,7 @@ IfDiverged = Literal["start_over", "go_back"]
 
 
 @frozen
-class Restore(Context):
+class Restore(HookContext):
     """One restore, as a participant's hooks see it. Its fence is not that of the snapshot (R3).
 
     Attributes:
@@ -477,7 +477,7 @@ RESTORE_STEPS = ("load_data_plane", "restore_gym", "load_controller")
 _NAME = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,127}")
 
 
-def hook_of(participant: Participant, name: str) -> Hook | None:
+def overridden_hook(participant: Participant, name: str) -> Hook | None:
     """Return the participant's hook, or None if it does not override the base class's."""
     if getattr(type(participant), name) is getattr(Participant, name):
         return None

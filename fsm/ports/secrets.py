@@ -9,10 +9,10 @@ import threading
 from collections.abc import Iterator
 
 KEY, TOKEN, RUN_TOKEN = "QUIESCE_KEY", "QUIESCE_TOKEN", "QUIESCE_RUN_TOKEN"
-MAKE_ONE = "make one with `openssl rand -hex 32`"
+_HOW_TO_GENERATE = "make one with `openssl rand -hex 32`"
 _BLANK = " \t\r\n\v\f"
-_IN_NO_HEADER = re.compile("[\0\r\n\v\f\ud800-\udfff]")
-_kept: dict[str, str] = {}
+_INVALID_IN_HEADER = re.compile("[\0\r\n\v\f\ud800-\udfff]")
+_hidden: dict[str, str] = {}
 
 
 def bearer(token: str | None, argument: str = "token") -> bytes | None:
@@ -25,12 +25,14 @@ def bearer(token: str | None, argument: str = "token") -> bytes | None:
         return None
     text = str(token)
     if not text:
-        raise ValueError(f"{argument}: the token is empty: {MAKE_ONE}, or leave it out")
+        raise ValueError(f"{argument}: the token is empty: {_HOW_TO_GENERATE}, or leave it out")
     if text != text.strip(_BLANK):
         why = "has a blank or a line break at an end, as text of a file does: give token.strip()"
         raise ValueError(f"{argument}: the token {why}")
-    if _IN_NO_HEADER.search(text):
-        raise ValueError(f"{argument}: the token has what no HTTP header can carry: {MAKE_ONE}")
+    if _INVALID_IN_HEADER.search(text):
+        raise ValueError(
+            f"{argument}: the token has what no HTTP header can carry: {_HOW_TO_GENERATE}"
+        )
     return f"Bearer {text}".encode()
 
 
@@ -52,7 +54,7 @@ def redacted(text: str) -> str:
 
 def environment() -> dict[str, str]:
     """Return a copy of `os.environ` that includes the secrets hidden from child processes."""
-    return _kept | os.environ
+    return _hidden | os.environ
 
 
 @contextlib.contextmanager
@@ -64,8 +66,8 @@ def hidden_from_children() -> Iterator[None]:
     """
     is_main = threading.current_thread() is threading.main_thread()
     names = {KEY, TOKEN, RUN_TOKEN} & os.environ.keys() if is_main else set[str]()
-    _kept.update({name: os.environ.pop(name) for name in names})
+    _hidden.update({name: os.environ.pop(name) for name in names})
     try:
         yield
     finally:
-        os.environ.update({name: _kept.pop(name) for name in names})
+        os.environ.update({name: _hidden.pop(name) for name in names})

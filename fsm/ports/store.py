@@ -52,7 +52,7 @@ class Publication:
 
 
 @frozen
-class Wanted:
+class SnapshotSelector:
     """Which snapshot to restore. The default is the newest of the current line.
 
     Setting `snapshot` or `anchor` means going back on purpose (R9).
@@ -72,7 +72,7 @@ class Wanted:
         return self.snapshot is not None or self.anchor is not None
 
 
-NEWEST = Wanted()
+NEWEST = SnapshotSelector()
 
 
 class Location(NamedTuple):
@@ -266,7 +266,7 @@ class Store(Protocol):
         formats: Mapping[str, int],
         *,
         if_bad: str,
-        wanted: Wanted = NEWEST,
+        wanted: SnapshotSelector = NEWEST,
     ) -> SavedSnapshot | None:
         """Return the newest wanted snapshot, fully verified before anything is read from it (F3).
 

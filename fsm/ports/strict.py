@@ -30,8 +30,8 @@ T = TypeVar("T")
 _ENCODE = json.JSONEncoder(separators=(",", ":"), allow_nan=False).encode
 _DECODE = json.JSONDecoder().decode
 _QUICK_ENCODE, _QUICK_DECODE = msgspec.json.Encoder().encode, msgspec.json.Decoder().decode
-KEPT = "dict, list, tuple, str, int, float (finite), bool, None"
-KEYS = "str, int, float (finite), bool, None"
+_VALUE_TYPES = "dict, list, tuple, str, int, float (finite), bool, None"
+_KEY_TYPES = "str, int, float (finite), bool, None"
 MAX_SHOWN = 32  # characters of a value in a message
 MAX_PATH = 200  # characters of a path in a message
 MAX_PROBLEMS = 100  # bad members reported per list or mapping; each costs a traceback
@@ -65,7 +65,7 @@ def read(kind: type[T], data: object, what: str) -> T:
         BadInput: The data is invalid. It names every bad key, and up to `MAX_PROBLEMS` members of
             each list.
     """
-    made: T | None = _as_declared(kind, data)
+    made: T | None = _convert_fast(kind, data)
     if made is not None:
         return made
     if not isinstance(data, Mapping):
@@ -96,11 +96,11 @@ def encoded(value: Any, where: str) -> str:
         BadValue: JSON cannot hold the value, such as NaN, bytes, a set, or a dict with both the
             keys 1 and "1".
     """
-    if (text := _quickly_kept(value)) is not None:
+    if (text := _encode_fast(value)) is not None:
         return text
-    text = _kept(value)
+    text = _encode_lossless(value)
     if text is None or is_too_deep(value, text):
-        path, why = _culprit(value)
+        path, why = _first_bad_member(value)
         raise BadValue(f"{where}: {path}" if path else where, why)
     return text
 
@@ -131,7 +131,7 @@ def is_shallow(parsed: Any) -> bool:
     return False
 
 
-def _quickly_kept(value: Any) -> str | None:
+def _encode_fast(value: Any) -> str | None:
     """Encode with msgspec, which takes a fifth of the time, or return None to let `json` decide."""
     try:
         data = _QUICK_ENCODE(value)
@@ -142,39 +142,39 @@ def _quickly_kept(value: Any) -> str | None:
     return None
 
 
-def _kept(value: Any) -> str | None:
+def _encode_lossless(value: Any) -> str | None:
     """Return the value as JSON text, or None if it would not survive the round trip."""
     try:
         text = _ENCODE(value)
         read = _DECODE(text)
-        return text if read == value or read == _as_read(value) else None
+        return text if read == value or read == _after_round_trip(value) else None
     except (TypeError, ValueError, RecursionError):  # an unsupported type, NaN, a cycle, too deep
         return None
 
 
-def _as_read(value: Any) -> Any:
+def _after_round_trip(value: Any) -> Any:
     """Return the value as it reads back from JSON, with lists for tuples and strings as keys.
 
     Raises:
         ValueError: Two keys become the same string.
     """
     if isinstance(value, list | tuple):
-        return list(map(_as_read, value))
+        return list(map(_after_round_trip, value))
     if not isinstance(value, dict):
         return value
-    read = {_text(key): _as_read(item) for key, item in value.items()}
+    read = {_json_key(key): _after_round_trip(item) for key, item in value.items()}
     if len(read) < len(value):
         raise ValueError("two keys have one text")
     return read
 
 
-def _text(key: Any) -> str:
+def _json_key(key: Any) -> str:
     """Return a dict key as the string that JSON stores for it."""
     # Members of a string enum may hash differently from their values, so convert them to `str`.
     return str.__str__(key) if isinstance(key, str) else _ENCODE(key)
 
 
-def _culprit(value: Any) -> tuple[str, str]:
+def _first_bad_member(value: Any) -> tuple[str, str]:
     """Return the path of the first member that JSON cannot hold, and why, in a single traversal."""
     path: list[object] = []
     levels: list[Iterator[tuple[object, Any]]] = [iter([("", value)])]
@@ -183,15 +183,15 @@ def _culprit(value: Any) -> tuple[str, str]:
             path[len(levels) - 1 :] = [key]
             if len(levels) > MAX_NESTING and isinstance(member, _CONTAINERS):
                 deep = f"it is nested more than {MAX_NESTING} deep, or contains itself"
-                return _shown_path(path), deep
-            if _comes_back(member):
+                return _format_path(path), deep
+            if _round_trips(member):
                 continue
             if not isinstance(member, _CONTAINERS):
                 kind = f"a value of type {type(member).__name__}"
                 what = repr(member) if type(member) is float else kind
-                return _shown_path(path), f"{what}; only these are kept: {KEPT}"
-            if isinstance(member, dict) and (why := _wrong_key(member)):
-                return _shown_path(path), why
+                return _format_path(path), f"{what}; only these are kept: {_VALUE_TYPES}"
+            if isinstance(member, dict) and (why := _key_problem(member)):
+                return _format_path(path), why
             levels.append(iter(member.items() if isinstance(member, dict) else enumerate(member)))
             break
         else:
@@ -199,41 +199,41 @@ def _culprit(value: Any) -> tuple[str, str]:
     return "", "it does not come back from JSON as it is"
 
 
-def _comes_back(value: Any) -> bool:
+def _round_trips(value: Any) -> bool:
     """Return whether the value survives a JSON round trip.
 
     A container passes only if it holds nothing but scalars. The caller descends into the others.
     """
     if isinstance(value, _CONTAINERS):
         inside = value.values() if isinstance(value, dict) else value
-        return _FLAT.issuperset(map(type, inside)) and _kept(value) is not None
-    return (type(value) is str and value.isascii()) or _kept(value) is not None
+        return _FLAT.issuperset(map(type, inside)) and _encode_lossless(value) is not None
+    return (type(value) is str and value.isascii()) or _encode_lossless(value) is not None
 
 
-def _shown_path(path: Iterable[object]) -> str:
+def _format_path(path: Iterable[object]) -> str:
     """Format keys and indexes as `a.b[3]`, truncated to `MAX_PATH` characters."""
     text = "".join(f".{key}" if isinstance(key, str) else f"[{key}]" for key in path).strip(".")
     return text if len(text) <= MAX_PATH else f"{text[:MAX_PATH]}..."
 
 
-def _wrong_key(value: dict[Any, Any]) -> str | None:
+def _key_problem(value: dict[Any, Any]) -> str | None:
     """Return why JSON cannot hold one of the dict's keys, or None if it can hold all."""
     texts: dict[str, Any] = {}
     for key in value:
-        if type(key) is not str and _kept({key: None}) is None:
+        if type(key) is not str and _encode_lossless({key: None}) is None:
             what = f"the key {reprlib.repr(key)} is of type {type(key).__name__}"
-            return f"{what}; only these are kept: {KEYS}"
-        if (other := texts.setdefault(_text(key), key)) is not key:
+            return f"{what}; only these are kept: {_KEY_TYPES}"
+        if (other := texts.setdefault(_json_key(key), key)) is not key:
             return f"the keys {other!r} and {key!r} would be one"
     return None
 
 
-def _as_declared(kind: Any, data: object) -> Any:
+def _convert_fast(kind: Any, data: object) -> Any:
     """Convert `data` with msgspec if it has exactly the declared keys and types.
 
     Otherwise return None, so that cattrs can report the problems or fill in the optional keys.
     """
-    if (form := _form(kind)) is None:
+    if (form := _strict_struct(kind)) is None:
         return None
     try:
         msgspec.convert(data, form)
@@ -243,20 +243,20 @@ def _as_declared(kind: Any, data: object) -> Any:
 
 
 @functools.cache
-def _form(kind: type) -> Any:
+def _strict_struct(kind: type) -> Any:
     """Return a msgspec struct that mirrors `kind` and forbids unknown keys.
 
     msgspec ignores unknown keys for an attrs class. Return None if `kind` has fields for which
     msgspec would accept more than this module does.
     """
     try:
-        return _strict_form(kind)
+        return _strict_type(kind)
     except (TypeError, NameError):
         return None
 
 
-def _strict_form(hint: Any) -> Any:
-    """Translate a type hint for `_form`.
+def _strict_type(hint: Any) -> Any:
+    """Translate a type hint for `_strict_struct`.
 
     Raises:
         TypeError: The hint is not supported.
@@ -267,11 +267,11 @@ def _strict_form(hint: Any) -> Any:
         return hint
     if origin in (tuple, dict, UnionType, Union):
         outer = Union if origin is UnionType else origin
-        return outer[tuple(map(_strict_form, inside))]
+        return outer[tuple(map(_strict_type, inside))]
     if not attrs.has(hint) or any(not _is_plain(field) for field in attrs.fields(hint)):
         raise TypeError(hint)
     hints = get_type_hints(hint)
-    fields = [(field.name, _strict_form(hints[field.name])) for field in attrs.fields(hint)]
+    fields = [(field.name, _strict_type(hints[field.name])) for field in attrs.fields(hint)]
     return msgspec.defstruct(hint.__name__, fields, forbid_unknown_fields=True, gc=False)
 
 
@@ -290,7 +290,7 @@ def _converter() -> cattrs.Converter:
         converter.register_structure_hook(kind, _exact)
     converter.register_structure_hook(float, _number)
     converter.register_structure_hook_func(_is_literal, _one_of)
-    converter.register_structure_hook_factory(_has_members, _members_of)
+    converter.register_structure_hook_factory(_has_members, _members_hook)
     return converter
 
 
@@ -300,7 +300,7 @@ def _has_members(kind: Any) -> bool:
     return inside[1:] == (Ellipsis,) or (get_origin(kind) is dict and inside[0] is str)
 
 
-def _members_of(kind: Any, converter: cattrs.Converter) -> Callable[[Any, Any], Any]:
+def _members_hook(kind: Any, converter: cattrs.Converter) -> Callable[[Any, Any], Any]:
     """Return a structure hook like that of cattrs, except that it stops after `MAX_PROBLEMS`."""
     of_mapping = get_origin(kind) is dict
     shape, name, key_kind = (Mapping, "mapping", str) if of_mapping else (Sequence, "list", int)
@@ -310,7 +310,7 @@ def _members_of(kind: Any, converter: cattrs.Converter) -> Callable[[Any, Any], 
     def members(value: Any, _: Any) -> Any:
         fits = isinstance(value, shape) and not isinstance(value, str | bytes)
         if not fits:
-            raise ValueError(f"expected a {name}, got {_shown(value)}")
+            raise ValueError(f"expected a {name}, got {_describe_value(value)}")
         made, errors = dict[Any, Any](), list[Exception]()
         for key, item in value.items() if of_mapping else enumerate(value):
             try:
@@ -330,14 +330,14 @@ def _members_of(kind: Any, converter: cattrs.Converter) -> Callable[[Any, Any], 
 def _exact(value: Any, kind: type) -> Any:
     """Return the value, or raise ValueError unless its type is exactly `kind`."""
     if type(value) is not kind:
-        raise ValueError(f"expected {kind.__name__}, got {_shown(value)}")
+        raise ValueError(f"expected {kind.__name__}, got {_describe_value(value)}")
     return value
 
 
 def _number(value: Any, _: Any) -> float:
     """Return an int or a float as a float. Raises ValueError for NaN or any other type."""
     if type(value) not in (int, float) or math.isnan(value):
-        raise ValueError(f"expected a number, got {_shown(value)}")
+        raise ValueError(f"expected a number, got {_describe_value(value)}")
     return float(value)
 
 
@@ -349,11 +349,11 @@ def _one_of(value: Any, kind: Any) -> Any:
     """Return the value, or raise ValueError unless the `Literal` type `kind` lists it."""
     if not any(type(value) is type(choice) and value == choice for choice in get_args(kind)):
         allowed = ", ".join(map(repr, get_args(kind)))
-        raise ValueError(f"expected one of {allowed}, got {_shown(value)}")
+        raise ValueError(f"expected one of {allowed}, got {_describe_value(value)}")
     return value
 
 
-def _shown(value: Any) -> str:
+def _describe_value(value: Any) -> str:
     """Describe a value for an error message.
 
     Only short values are quoted, because a long one may be a prompt and the message may be logged.

@@ -52,11 +52,11 @@ from quiesce.fsm.ports.pause_block import inside_pause
 from quiesce.fsm.ports.store import Fence, Store
 from quiesce.fsm.ports.token import RestoreToken
 from quiesce.fsm.running import gc_control, outcome_builder, restore_steps
-from quiesce.fsm.running.execution import Activity, BackgroundHold, Execution, preflight
+from quiesce.fsm.running.execution import Activity, BackgroundHold, Execution, preflight_activity
 from quiesce.fsm.running.locks import HoldLock, Leftovers, OperationLock
-from quiesce.fsm.running.operation import SLOW_STORE, Operation, together
+from quiesce.fsm.running.operation import SLOW_STORE, Operation, gather_or_cancel
 from quiesce.fsm.running.operation_steps import AnchorSource, Barrier, EngineContext
-from quiesce.fsm.running.pause_steps import ActivePause, PauseSteps, check_why
+from quiesce.fsm.running.pause_steps import ActivePause, PauseSteps, check_pause_label
 from quiesce.fsm.running.restore_steps import (
     AnchorWanted,
     IfBad,
@@ -66,9 +66,9 @@ from quiesce.fsm.running.restore_steps import (
     RestoreSteps,
     SnapshotWanted,
 )
-from quiesce.fsm.running.save_steps import SaveSteps, ask_first
+from quiesce.fsm.running.save_steps import SaveSteps, call_before_pause
 from quiesce.fsm.running.store_handle import StoreHandle
-from quiesce.fsm.running.timing import MADE_WAY, Budget, now_s
+from quiesce.fsm.running.timing import PREEMPTED, SaveBudget, now_s
 from quiesce.fsm.running.trace import Trace
 from quiesce.fsm.tables.hold import INVALID_PHASE
 from quiesce.fsm.tables.pause import HOLDING, PAUSE
@@ -86,7 +86,7 @@ from quiesce.fsm.tables.save import (
     SAVE_STAY_PAUSED,
     STAYING,
 )
-from quiesce.fsm.tables.table import Table
+from quiesce.fsm.tables.table import StateTable
 
 log = logger("quiesce.engine")
 
@@ -95,12 +95,12 @@ Then = Literal["resume", "stay_paused"]
 Until = Literal["gym_restored"]
 KeptAnchors = Callable[[], Iterable[int]]
 
-LOOK_EVERY_S = 0.05
+PREEMPT_EVERY_S = 0.05
 SAVE_RETRY_DELAY_S = 0.2
 STOPPING = frozenset({"precopy", "pause", "prepare", "drain"})
 WRITING = frozenset({"commit", "cut", "seal"})
 # These conditions are transient, so another try may succeed.
-PASSING = frozenset(
+TRANSIENT = frozenset(
     {
         SkipReason.HELD_OFF,
         SkipReason.OPTIMIZER_COMMIT,
@@ -111,7 +111,9 @@ PASSING = frozenset(
     }
 )
 # A server may have failed since the save began, and the next try can leave it out.
-OF_SERVERS = frozenset({AbortReason.HOLD_LOST, AbortReason.UNAVAILABLE, SkipReason.RELEASE_PENDING})
+SERVER_FAILURES = frozenset(
+    {AbortReason.HOLD_LOST, AbortReason.UNAVAILABLE, SkipReason.RELEASE_PENDING}
+)
 
 Finish = Callable[[SaveOutcome], Awaitable[None]]
 PAUSE_RETRY_DELAY_S = 3.0
@@ -156,7 +158,7 @@ class SnapshotEngine:
         self._held: BackgroundHold | None = None
         self._opening = StoreHandle(self.store)
         self._handed_over = False
-        self._hurrying: Budget | None = None  # of the deadline save that holds the locks
+        self._hurrying: SaveBudget | None = None  # of the deadline save that holds the locks
         self._anchor, self._kept_anchors = anchor, kept_anchors
         self._last_saved: Fence | None = None  # of the newest snapshot known to be published
 
@@ -303,14 +305,14 @@ class SnapshotEngine:
         """
         if until not in (None, HANDED_OVER) or (token is not None and until is not None):
             raise ValueError(f"until must be {HANDED_OVER!r}, and not with a token: {until!r}")
-        wanted = restore_steps.wanted(snapshot, anchor)
+        wanted = restore_steps.snapshot_selector(snapshot, anchor)
         choices = RestoreOptions(wanted, if_none, if_bad, if_foreign, if_diverged)
         if until is not None and if_diverged != "start_over":
             raise ValueError("pass if_diverged with the token, to the engine that goes on")
         restore_steps.check_token(token, choices)
         async with self._turn("restore"):
             await self._make_way()
-            with gc_control.undisturbed(held=True):
+            with gc_control.collections_deferred(held=True):
                 restoring = (
                     self._restore(choices, until)
                     if token is None
@@ -330,10 +332,10 @@ class SnapshotEngine:
         async with self._lock.take("save"), self._holds.lock:
             return await self._observed(self._attempt("resume"))
 
-    async def _attempt(self, then: Then, budget: Budget | None = None) -> SaveOutcome:
+    async def _attempt(self, then: Then, budget: SaveBudget | None = None) -> SaveOutcome:
         """Run one save. The caller holds both locks."""
         await self.open()
-        with gc_control.undisturbed():
+        with gc_control.collections_deferred():
             self._asking = self._operation("save")
             self._asking.budget = budget
             try:
@@ -342,7 +344,7 @@ class SnapshotEngine:
             except TimeoutError:
                 if not chore.expired():
                     raise
-                return Skipped(SkipReason.ATTEMPT_IN_PROGRESS, MADE_WAY)
+                return Skipped(SkipReason.ATTEMPT_IN_PROGRESS, PREEMPTED)
             except Skip as skip:
                 return Skipped(skip.reason, skip.detail)
             finally:
@@ -359,7 +361,7 @@ class SnapshotEngine:
             await self._prune()
         return outcome
 
-    def _choose_save_table(self, then: Then, budget: Budget | None) -> Table:
+    def _choose_save_table(self, then: Then, budget: SaveBudget | None) -> StateTable:
         if then == "stay_paused":  # this overrides `release_at`, as nothing may be released early
             return SAVE_STAY_PAUSED
         # With a deadline, no release may take the time that the seal needs.
@@ -392,7 +394,7 @@ class SnapshotEngine:
             self._leftovers.released(saving.releasing)
         if published:
             self._last_saved = execution.operation.fence
-        outcome = outcome_builder.of_save(execution, saving)
+        outcome = outcome_builder.save_outcome(execution, saving)
         if published:
             with suppress(TimeoutError):
                 async with self._doing_chore():
@@ -430,7 +432,7 @@ class SnapshotEngine:
         execution = Execution(table, restoring)
         await self._go(execution, until)
         if until is None or execution.machine.over:
-            return outcome_builder.of_restore(execution, restoring)
+            return outcome_builder.restore_outcome(execution, restoring)
         return await self._hand_over(execution, restoring)
 
     async def _hand_over(self, execution: Execution, restoring: RestoreSteps) -> RestoreToken:
@@ -456,12 +458,12 @@ class SnapshotEngine:
         restoring.go_on_from(token, snapshot)
         execution = Execution(RESTORE_TAKING_OVER, restoring, {"restore_timeout_s": token.left_s})
         await self._go(execution)
-        return outcome_builder.of_restore(execution, restoring)
+        return outcome_builder.restore_outcome(execution, restoring)
 
     # -- save with a deadline (S14 to S16) -------------------------------------------------------
 
     async def _save_within(
-        self, budget: Budget, then: Then, finish: Finish | None = None
+        self, budget: SaveBudget, then: Then, finish: Finish | None = None
     ) -> SaveOutcome:
         """Try to save until it succeeds, fails permanently, or runs out of time.
 
@@ -474,12 +476,12 @@ class SnapshotEngine:
         outcome: SaveOutcome | None = None
         silent, clearing = list[str](), None
         try:
-            while outcome is None or _may_pass(outcome, budget):
+            while outcome is None or _should_retry(outcome, budget):
                 if outcome is not None:
                     # The trainer may need the locks to continue.
                     await asyncio.sleep(SAVE_RETRY_DELAY_S)
                 found: tuple[str, ...] = ()
-                if outcome is None or _is_of_servers(outcome):
+                if outcome is None or _is_server_failure(outcome):
                     try:
                         found = await self._leave_out_silent(budget)
                     except Skip as skip:
@@ -497,7 +499,7 @@ class SnapshotEngine:
             await finish(outcome)
         return outcome
 
-    async def _leave_out_silent(self, budget: Budget) -> tuple[str, ...]:
+    async def _leave_out_silent(self, budget: SaveBudget) -> tuple[str, ...]:
         """Have the participants leave out their unresponsive servers, and return the names.
 
         This runs before the locks are taken, because their holder may be waiting for those very
@@ -509,15 +511,21 @@ class SnapshotEngine:
             names = await operation.call(participant, "leave_out_silent", budget.answer_s)
             silent.extend(names or ())
 
-        asking = together(map(ask, self.participants))
+        asking = gather_or_cancel(map(ask, self.participants))
         limit_s = min(4 * budget.answer_s, budget.last_s - now_s())
-        await ask_first(operation, "leave_out_silent", asking, limit_s)
+        await call_before_pause(operation, "leave_out_silent", asking, limit_s)
         if silent:
             log.warning("saving without these servers, which are silent: %s", ", ".join(silent))
         return tuple(sorted(silent))
 
     async def _try_in_turn(
-        self, budget: Budget, then: Then, finish: Finish | None, silent: list[str], *, wait: bool
+        self,
+        budget: SaveBudget,
+        then: Then,
+        finish: Finish | None,
+        silent: list[str],
+        *,
+        wait: bool,
     ) -> SaveOutcome:
         """Try once. With `wait`, first let the rollouts of newly lost servers move."""
 
@@ -553,7 +561,7 @@ class SnapshotEngine:
         what = "exclusive(), or the store" if activity is None else activity.label
         return Skipped(SkipReason.ATTEMPT_IN_PROGRESS, f"waited for {what}")
 
-    async def _clear_the_way(self, budget: Budget) -> None:
+    async def _clear_the_way(self, budget: SaveBudget) -> None:
         """Preempt other operations until cancelled, except a save with an earlier deadline (S15).
 
         It keeps polling, because more operations may be waiting for the locks ahead of this save.
@@ -561,9 +569,9 @@ class SnapshotEngine:
         while True:
             if self._hurrying is None or self._hurrying.end_s > budget.end_s:
                 self._cut_short(budget)
-            await asyncio.sleep(LOOK_EVERY_S)
+            await asyncio.sleep(PREEMPT_EVERY_S)
 
-    def _cut_short(self, budget: Budget) -> None:
+    def _cut_short(self, budget: SaveBudget) -> None:
         """Cancel or speed up the running work once it has used the time that it is allowed."""
         waited_s, execution = now_s() - budget.begun_s, self._execution
         if self._chore is not None:
@@ -578,7 +586,7 @@ class SnapshotEngine:
             if step in RULES.releasing:
                 execution.performing.releasing.hurry(budget.answer_s)
             elif waited_s >= allowed_s.get(step, math.inf):
-                execution.cancel_step(Cause(step, AbortReason.CANCELLED, None, MADE_WAY))
+                execution.cancel_step(Cause(step, AbortReason.CANCELLED, None, PREEMPTED))
 
     # -- pause (specs/pause.md) ------------------------------------------------------------------
 
@@ -601,7 +609,7 @@ class SnapshotEngine:
         Raises:
             PauseFailed: Not all participants could be held. The block has not run.
         """
-        check_why(why)
+        check_pause_label(why)
         check_choice("generations", generations, Generations)
         left_s = self.config.prepare_timeout_s
         left_s = left_s if timeout_s is None else seconds("timeout_s", timeout_s)
@@ -648,13 +656,13 @@ class SnapshotEngine:
     async def _park(self, execution: Execution, pausing: PauseSteps) -> None:
         """Run PAUSE until all rollouts are held, or release them and raise `PauseFailed`."""
         async with self.observer.watching():
-            with gc_control.undisturbed():
+            with gc_control.collections_deferred():
                 await self._go(execution, HOLDING)
             if not execution.machine.over and not execution.cancelled:
                 return
             execution.post(CANCELLED)  # in case the cancellation arrived just as the drain ended
             await execution.go()
-            outcome = outcome_builder.of_failed_pause(
+            outcome = outcome_builder.failed_pause_outcome(
                 execution, pausing, self._leftovers.released(pausing.releasing)
             )
         self.observer.ended(outcome)
@@ -663,11 +671,11 @@ class SnapshotEngine:
     async def _end_pause(
         self, held: BackgroundHold, pausing: PauseSteps, active: ActivePause
     ) -> None:
-        with gc_control.undisturbed():
+        with gc_control.collections_deferred():
             cancelled = await held.let_go_shielded()
         async with self.observer.watching():
             unreleased = self._leftovers.released(pausing.releasing)
-            active.outcome = outcome_builder.of_pause(held.execution, pausing, unreleased)
+            active.outcome = outcome_builder.pause_outcome(held.execution, pausing, unreleased)
         self.observer.ended(active.outcome)
         if cancelled:
             raise asyncio.CancelledError
@@ -736,7 +744,7 @@ class SnapshotEngine:
         if self._execution is not None and not self._execution.machine.over:
             return self._execution.activity()
         if (asking := self._asking) is not None:
-            return preflight(asking, {**asking.waiting, **self._leftovers.waiting})
+            return preflight_activity(asking, {**asking.waiting, **self._leftovers.waiting})
         return None
 
     @asynccontextmanager
@@ -806,17 +814,17 @@ class SnapshotEngine:
             raise
 
 
-def _may_pass(outcome: SaveOutcome, budget: Budget) -> TypeGuard[Skipped | Aborted]:
+def _should_retry(outcome: SaveOutcome, budget: SaveBudget) -> TypeGuard[Skipped | Aborted]:
     """Return whether another try may succeed in the time that is left."""
     if (
         not isinstance(outcome, Skipped | Aborted)
         or now_s() + 2 * SAVE_RETRY_DELAY_S >= budget.last_s
     ):
         return False
-    return outcome.reason in PASSING or _is_of_servers(outcome)
+    return outcome.reason in TRANSIENT or _is_server_failure(outcome)
 
 
-def _is_of_servers(outcome: Skipped | Aborted) -> bool:
+def _is_server_failure(outcome: Skipped | Aborted) -> bool:
     """Return whether a failed or restarted server may have caused this outcome."""
     was_restarted = isinstance(outcome, Aborted) and outcome.cause.code == INVALID_PHASE
-    return was_restarted or outcome.reason in OF_SERVERS
+    return was_restarted or outcome.reason in SERVER_FAILURES

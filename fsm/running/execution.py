@@ -16,12 +16,12 @@ from attrs import evolve, frozen
 
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import AbortReason, Cause, SnapshotRejected
-from quiesce.fsm.ports.participant import hook_of
+from quiesce.fsm.ports.participant import overridden_hook
 from quiesce.fsm.running.machine import Machine
-from quiesce.fsm.running.operation import HookFailed, Operation, being_cancelled, judge
+from quiesce.fsm.running.operation import HookFailed, Operation, being_cancelled, classify_error
 from quiesce.fsm.running.operation_steps import OperationSteps
 from quiesce.fsm.tables.save import CANCELLED, HOLD_LOST, LATE, OK
-from quiesce.fsm.tables.table import NO_DEADLINE, RUN, Table
+from quiesce.fsm.tables.table import NO_DEADLINE, RUN, StateTable
 
 log = logger("quiesce.engine")
 
@@ -36,7 +36,7 @@ CANCEL_GRACE_S = 5.0
 
 
 @frozen
-class Event:
+class QueuedEvent:
     """An event for the table. If `epoch` is None, it applies to whichever step is running."""
 
     name: str
@@ -63,7 +63,7 @@ class Activity:
     then: str
 
 
-def preflight(operation: Operation, waiting: Mapping[str, tuple[str, ...]]) -> Activity:
+def preflight_activity(operation: Operation, waiting: Mapping[str, tuple[str, ...]]) -> Activity:
     """Return the activity of a save that is still checking whether it may begin (S7)."""
     since_s = operation.trace.clock() - operation.begun_s
     label, state = operation.label, "idle"
@@ -86,7 +86,10 @@ class Execution:
     """
 
     def __init__(
-        self, table: Table, performing: OperationSteps, left_s: Mapping[str, float] | None = None
+        self,
+        table: StateTable,
+        performing: OperationSteps,
+        left_s: Mapping[str, float] | None = None,
     ) -> None:
         self.performing, self.operation = performing, performing.operation
         self.machine, self.trace = Machine(table), performing.operation.trace
@@ -98,7 +101,7 @@ class Execution:
             name for name, each in participants.items() if is_save and not each.saves_hold_rollouts
         )
         self._holds_rollouts = any(
-            hook_of(each, hook)
+            overridden_hook(each, hook)
             for name, each in participants.items()
             if name not in self.not_held
             for hook in STOPPING_HOOKS
@@ -108,16 +111,16 @@ class Execution:
         self._entered_s = self.trace.clock()
         self._epoch = 0
         self._turned = False  # whether a failure has led to a different state than `ok` would
-        self._inbox: asyncio.Queue[Event] = asyncio.Queue()
+        self._inbox: asyncio.Queue[QueuedEvent] = asyncio.Queue()
         performing.post = self.post
 
     def post(self, name: str, cause: Cause | None = None) -> None:
         """Queue an event that happened outside the running step."""
-        self._inbox.put_nowait(Event(name, cause))
+        self._inbox.put_nowait(QueuedEvent(name, cause))
 
     def cancel_step(self, cause: Cause) -> None:
         """Abort with an outcome, unless the running step has ended by then (S15)."""
-        self._inbox.put_nowait(Event(CANCELLED, cause, self._epoch))
+        self._inbox.put_nowait(QueuedEvent(CANCELLED, cause, self._epoch))
 
     async def go(self, until: str | None = None) -> None:
         """Run to a terminal state, or until the state `until` is entered.
@@ -184,9 +187,9 @@ class Execution:
         except BaseException as error:
             if isinstance(error, asyncio.CancelledError) and being_cancelled():
                 raise
-            self._inbox.put_nowait(Event(*self._judge(step, error), epoch))
+            self._inbox.put_nowait(QueuedEvent(*self._judge(step, error), epoch))
         else:
-            self._inbox.put_nowait(Event(OK, None, epoch))
+            self._inbox.put_nowait(QueuedEvent(OK, None, epoch))
 
     def _arm(self, step: str) -> asyncio.TimerHandle | None:
         """Start the timer for the step's deadline, and tell the hooks how much time is left.
@@ -203,22 +206,22 @@ class Execution:
         if (budget := self.operation.budget) is not None:  # a save with a deadline (S14)
             self._until_s[deadline] = until_s = min(until_s, budget.deadline_s(step))
             self.operation.until_s = min(until_s, budget.target_s(step))
-        return loop.call_at(until_s, self._inbox.put_nowait, Event(LATE, None, self._epoch))
+        return loop.call_at(until_s, self._inbox.put_nowait, QueuedEvent(LATE, None, self._epoch))
 
     def _seconds(self, deadline: str) -> float:
         """Return the full time limit of the deadline with this configuration key."""
         seconds: float = getattr(self.performing.setting.config, deadline)
         return self._left_s.get(deadline, seconds)
 
-    async def _next_event(self) -> Event:
+    async def _next_event(self) -> QueuedEvent:
         """Wait for the next event. Cancelling this task yields a `cancelled` event instead."""
         try:
             return await self._inbox.get()
         except asyncio.CancelledError:
             self.cancelled = True
-            return Event(CANCELLED)
+            return QueuedEvent(CANCELLED)
 
-    def _take(self, event: Event, step: str) -> bool:
+    def _take(self, event: QueuedEvent, step: str) -> bool:
         """Fire the event's transition, and return whether the state changed."""
         if event.epoch not in (None, self._epoch):
             self.trace.add("dropped", event.name, state=self.machine.state, epoch=event.epoch)
@@ -260,7 +263,7 @@ class Execution:
         if isinstance(raised, SnapshotRejected):
             self.operation.rejected = raised
         self.operation.note_bug(step, error)
-        event, cause = judge(step, error)
+        event, cause = classify_error(step, error)
         if cause.reason is AbortReason.TIMEOUT and not str(error):
             cause = evolve(cause, detail=self.operation.waited_for())
         return event, cause

@@ -20,74 +20,74 @@ from contextlib import contextmanager
 YOUNG = 50_000  # the young generation's threshold while a server is held, about 10 MB
 _NEVER = 1 << 30  # collections of the middle generation before a full one
 
-_waiting = weakref.WeakSet[object]()  # holders that defer full collections
+_deferring = weakref.WeakSet[object]()  # holders that defer full collections
 _held = weakref.WeakSet[object]()  # holders that also defer young collections
-_usual: list[int] = []  # the original thresholds
+_original_thresholds: list[int] = []  # the original thresholds
 
 
-def put_off(holder: object, *, held: bool = False) -> None:
-    """Defer full collections until `go_on(holder)`. It is safe to repeat.
+def defer_collections(holder: object, *, held: bool = False) -> None:
+    """Defer full collections until `resume_collections(holder)`. It is safe to repeat.
 
     Args:
         held: Also make young collections rarer. Use it if nothing that makes much garbage is
             running.
     """
-    _usual[:] = _usual or gc.get_threshold()
-    _waiting.add(holder)
+    _original_thresholds[:] = _original_thresholds or gc.get_threshold()
+    _deferring.add(holder)
     if held:
         _held.add(holder)
     _set_thresholds()
 
 
-def go_on(holder: object) -> None:
-    """Undo `put_off(holder)`. It is safe to repeat."""
-    _waiting.discard(holder)
+def resume_collections(holder: object) -> None:
+    """Undo `defer_collections(holder)`. It is safe to repeat."""
+    _deferring.discard(holder)
     _held.discard(holder)
-    if _usual:
+    if _original_thresholds:
         _set_thresholds()
-    if not _waiting:
-        _usual.clear()
+    if not _deferring:
+        _original_thresholds.clear()
 
 
-def put_off_for_others(holder: object) -> bool:
+def deferred_by_others(holder: object) -> bool:
     """Return whether any holder other than this one is deferring full collections."""
-    return len(_waiting) > (holder in _waiting)
+    return len(_deferring) > (holder in _deferring)
 
 
 def _set_thresholds() -> None:
     """Set the collector's thresholds according to who is deferring collections now."""
-    young, middle, full = _usual
+    young, middle, full = _original_thresholds
     if _held and young:  # a threshold of 0 means that collections are disabled
         young = max(young, YOUNG)
-    gc.set_threshold(young, middle, _NEVER if _waiting else full)
+    gc.set_threshold(young, middle, _NEVER if _deferring else full)
 
 
-class _Stretch:
-    """The holder for one `undisturbed` block."""
+class _BlockHolder:
+    """The holder for one `collections_deferred` block."""
 
 
 @contextmanager
-def undisturbed(*, held: bool = False) -> Iterator[None]:
-    """Defer garbage collections during the block, as `put_off` does."""
-    stretch = _Stretch()
-    put_off(stretch, held=held)
+def collections_deferred(*, held: bool = False) -> Iterator[None]:
+    """Defer garbage collections during the block, as `defer_collections` does."""
+    stretch = _BlockHolder()
+    defer_collections(stretch, held=held)
     try:
         yield
     finally:
-        go_on(stretch)
+        resume_collections(stretch)
 
 
-_building = threading.Lock()
+_bulk_lock = threading.Lock()
 
 
 @contextmanager
-def building() -> Iterator[None]:
+def bulk_allocation() -> Iterator[None]:
     """Disable the collector while the block creates many long-lived objects.
 
     Each collection would scan them all again. Afterwards all objects move to the oldest generation,
     so that the next young collection skips them too.
     """
-    with _building:  # otherwise the first block to end would re-enable the collector for all
+    with _bulk_lock:  # otherwise the first block to end would re-enable the collector for all
         was_on = gc.isenabled()
         gc.disable()
         try:

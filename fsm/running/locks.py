@@ -11,7 +11,7 @@ from typing import Any
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import Skip, SkipReason
 from quiesce.fsm.running.operation import Operation
-from quiesce.fsm.running.operation_steps import Release
+from quiesce.fsm.running.operation_steps import ParticipantRelease
 
 log = logger("quiesce.engine")
 
@@ -34,7 +34,7 @@ class OperationLock:
         """Hold the lock. Raises ValueError if this task already holds it."""
         task = asyncio.current_task()
         if self._owner is task:
-            raise waits_for_itself(what, "exclusive")
+            raise deadlock_error(what, "exclusive")
         async with self._lock:
             self._owner = task
             try:
@@ -81,10 +81,10 @@ class HoldLock:
     def refuse_inside(self, what: str) -> None:
         """Raise ValueError if the caller is in a pause's block, or in a task started there."""
         if self._block is not None and self._begun_in.get(None) is self._block:
-            raise waits_for_itself(what, "paused")
+            raise deadlock_error(what, "paused")
 
 
-def waits_for_itself(what: str, block: str) -> ValueError:
+def deadlock_error(what: str, block: str) -> ValueError:
     """Return the error for calling `what` inside `block`, where it would deadlock."""
     nests = (what, block) == ("exclusive", "paused")
     way_out = "put paused() inside of exclusive()" if nests else "call it after"
@@ -96,7 +96,7 @@ def waits_for_itself(what: str, block: str) -> ValueError:
 
 
 CLOSE_WAIT_S = 10.0
-PUBLISH, A_THREAD = "publish", "a thread of a participant"
+PUBLISH, PARTICIPANT_THREAD = "publish", "a thread of a participant"
 
 
 class Leftovers:
@@ -111,13 +111,13 @@ class Leftovers:
 
     def __init__(self) -> None:
         self.running: dict[asyncio.Future[Any], str] = {}
-        self._pending: Release | None = None
+        self._pending: ParticipantRelease | None = None
 
     def take(self, step: str, future: asyncio.Future[Any]) -> None:
         """Track work that may keep running after its step has ended. `step` is "" for a thread."""
         if step:
             log.warning("%r outlived its deadline and is left behind", step)
-        self.running[future] = step or A_THREAD
+        self.running[future] = step or PARTICIPANT_THREAD
         future.add_done_callback(self._untrack_finished)
 
     @property
@@ -126,7 +126,7 @@ class Leftovers:
         silent = {} if self._pending is None else self._pending.silent()
         return {name: tuple(sorted(servers)) for name, servers in silent.items()}
 
-    def released(self, release: Release) -> Mapping[str, frozenset[str]]:
+    def released(self, release: ParticipantRelease) -> Mapping[str, frozenset[str]]:
         """Remember the release if it is incomplete, and return the unconfirmed servers."""
         silent = release.silent()
         self._pending = release if silent else None

@@ -10,7 +10,7 @@ import logging
 
 from transitions import Machine as _Machine
 
-from quiesce.fsm.tables.table import Row, Table
+from quiesce.fsm.tables.table import Row, StateTable
 
 # The library logs each transition at INFO; ours are in the trace.
 logging.getLogger("transitions").setLevel(logging.WARNING)
@@ -36,7 +36,7 @@ class _Model:
 class Machine:
     """One running instance of a table: a state, and the rows that fired."""
 
-    def __init__(self, table: Table) -> None:
+    def __init__(self, table: StateTable) -> None:
         self.table = table
         self.fired: list[Row] = []
         self._model = _Model()
@@ -44,7 +44,7 @@ class Machine:
             self._model,
             states=list(table.states),
             initial=table.initial,
-            transitions=[_arrow(row) for row in table.rows()],
+            transitions=[_transition(row) for row in table.rows()],
             auto_transitions=False,
             send_event=True,
             queued=False,
@@ -77,7 +77,7 @@ class Machine:
         return row
 
 
-def _arrow(row: Row) -> dict[str, str | None]:
+def _transition(row: Row) -> dict[str, str | None]:
     """Convert a table's row to a transition definition for the `transitions` library."""
     # A transition to the same state is internal (dest None), so no state is exited or entered.
     dest = None if row.source == row.target else row.target

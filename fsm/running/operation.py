@@ -19,15 +19,15 @@ from quiesce.fsm.ports.outcome import (
     SnapshotRejected,
     Unavailable,
 )
-from quiesce.fsm.ports.participant import Participant, hook_of, ranks
+from quiesce.fsm.ports.participant import Participant, overridden_hook, ranks
 from quiesce.fsm.ports.store import MANIFEST_BYTES, TOO_LONG, Fence
 from quiesce.fsm.ports.strict import encoded
-from quiesce.fsm.running.timing import Budget
+from quiesce.fsm.running.timing import SaveBudget
 from quiesce.fsm.running.trace import Trace
 from quiesce.fsm.tables.save import CLAIMED, FAILED, HOLD_LOST, LATE
 
 T = TypeVar("T")
-Call = Callable[[Participant], Coroutine[Any, Any, Any]]
+ParticipantCall = Callable[[Participant], Coroutine[Any, Any, Any]]
 NAMES_SHOWN = 100
 # How long to wait for a cancelled call to end. `release_timeout_s` allows twice this much extra
 # time per round, and a longer wait would cost a round (S6).
@@ -58,7 +58,7 @@ class HookFailed(Exception):
         self.__cause__ = error
 
 
-_MEANING: tuple[tuple[type[BaseException], str, AbortReason], ...] = (
+_ERROR_CLASSES: tuple[tuple[type[BaseException], str, AbortReason], ...] = (
     (HoldLost, HOLD_LOST, AbortReason.HOLD_LOST),
     (NotPublished, CLAIMED, AbortReason.NOT_PUBLISHED),
     (TrainerMoved, FAILED, AbortReason.TRAINER_MOVED),
@@ -78,7 +78,7 @@ _MEANING: tuple[tuple[type[BaseException], str, AbortReason], ...] = (
 _OUT_OF_MEMORY = "OutOfMemoryError"
 
 
-def judge(step: str, error: BaseException) -> tuple[str, Cause]:
+def classify_error(step: str, error: BaseException) -> tuple[str, Cause]:
     """Return the event and the cause for a step's exception. An unexpected one is a bug (S9)."""
     participant = None
     if isinstance(error, HookFailed) and error.__cause__ is not None:
@@ -88,7 +88,7 @@ def judge(step: str, error: BaseException) -> tuple[str, Cause]:
     code = error.code if isinstance(error, Refused) else ""
     # An error in publish leaves the outcome of the rename unknown (S2).
     failed = LATE if step == "publish" else FAILED
-    for kind, event, reason in _MEANING:
+    for kind, event, reason in _ERROR_CLASSES:
         if isinstance(error, kind):
             # A server's disk error counts as an I/O error, since it is often the same disk.
             why = AbortReason.IO_ERROR if code == IO_ERROR else reason
@@ -99,15 +99,15 @@ def judge(step: str, error: BaseException) -> tuple[str, Cause]:
     return failed, Cause(step, reason, participant, repr(error), code)
 
 
-def answer_of(error: BaseException) -> BaseException:
+def representative_error(error: BaseException) -> BaseException:
     """Return the exception that represents an exception group: its first bug, or else its first.
 
     Any other exception is returned unchanged.
     """
     if not isinstance(error, BaseExceptionGroup):
         return error
-    answers = [answer_of(raised) for raised in error.exceptions]
-    bugs = (answer for answer in answers if judge("", answer)[1].reason is AbortReason.BUG)
+    answers = [representative_error(raised) for raised in error.exceptions]
+    bugs = (answer for answer in answers if classify_error("", answer)[1].reason is AbortReason.BUG)
     return next(bugs, answers[0])
 
 
@@ -134,7 +134,7 @@ class Operation:
         self.fence = Fence("", 0, 0)
         self.lease_s = 0.0
         self.until_s: float | None = None
-        self.budget: Budget | None = None
+        self.budget: SaveBudget | None = None
         self.facts: dict[str, dict[str, Any]] = {}
         self.unreleased: dict[str, frozenset[str]] = {}
         self.told: dict[str, Participant] = {}
@@ -203,7 +203,7 @@ class Operation:
             seen: The hook's argument.
             tell: Add the participant to `told` before the call.
         """
-        hook = hook_of(participant, name)
+        hook = overridden_hook(participant, name)
         if hook is None:
             return None
         if tell:
@@ -249,7 +249,7 @@ class Operation:
                 self.waiting.pop(name, None)
 
         deferred, self._deferred = self._deferred, []
-        await to_their_ends(starmap(exit_one, deferred))
+        await gather_all(starmap(exit_one, deferred))
 
     @property
     def formats(self) -> dict[str, int]:
@@ -270,7 +270,7 @@ class Operation:
             if failed is None:
                 raise
             raise failed from failed.__cause__
-        return _plain(participant.name, "describe", said)
+        return _json_copy(participant.name, "describe", said)
 
     def _failed(
         self, participant: Participant, hook: str, error: BaseException
@@ -282,24 +282,24 @@ class Operation:
         """
         if isinstance(error, asyncio.CancelledError) and being_cancelled():
             return None
-        answer = answer_of(error)
+        answer = representative_error(error)
         self.note_bug(hook, answer)
         return HookFailed(participant.name, hook, answer)
 
     def note_bug(self, step: str, error: BaseException) -> None:
         """Remember the first bug, to raise it after all participants have been released (S9)."""
-        if judge(step, error)[1].reason is AbortReason.BUG and self.bug is None:
+        if classify_error(step, error)[1].reason is AbortReason.BUG and self.bug is None:
             self.bug = error
 
-    async def callers_first(self, call: Call) -> None:
+    async def callers_first(self, call: ParticipantCall) -> None:
         """Call all participants in stopping order, rank by rank and concurrently in each (S5)."""
         for rank in self.ranks:
-            await together([call(participant) for participant in rank])
+            await gather_or_cancel([call(participant) for participant in rank])
 
-    async def callees_first(self, call: Call) -> None:
+    async def callees_first(self, call: ParticipantCall) -> None:
         """Call all participants in resuming order, the reverse of `callers_first` (S5)."""
         for rank in reversed(self.ranks):
-            await together([call(participant) for participant in rank])
+            await gather_or_cancel([call(participant) for participant in rank])
 
     def add_facts(self, participant: str, facts: Mapping[str, Any] | None) -> None:
         """Store the facts that a hook returned, for later steps and the manifest.
@@ -310,7 +310,7 @@ class Operation:
         if facts is None:
             return
         said = self.facts.setdefault(participant, {})
-        said.update(_plain(participant, "facts", facts, but_for=_is_private_key))
+        said.update(_json_copy(participant, "facts", facts, but_for=_is_private_key))
         said.update((key, facts[key]) for key in facts if _is_private_key(key))
 
     def public_facts(self) -> dict[str, dict[str, Any]]:
@@ -325,7 +325,7 @@ def _is_private_key(key: Any) -> bool:
     return isinstance(key, str) and key.startswith("_")
 
 
-def _plain(
+def _json_copy(
     participant: str, what: str, said: Any, but_for: Callable[[Any], bool] = lambda _: False
 ) -> dict[str, Any]:
     """Return a JSON copy of a mapping, because its owner may change it before it is written.
@@ -355,7 +355,7 @@ def being_cancelled() -> bool:
     return task is not None and task.cancelling() > 0
 
 
-async def bounded(
+async def with_hard_timeout(
     call: Coroutine[Any, Any, T],
     limit_s: float,
     left_behind: Callable[[asyncio.Task[T]], None],
@@ -374,10 +374,12 @@ async def bounded(
             raise too_late()
         return task.result()
     finally:
-        await _give_up(task, left_behind)
+        await _cancel_or_abandon(task, left_behind)
 
 
-async def _give_up(task: asyncio.Task[T], left_behind: Callable[[asyncio.Task[T]], None]) -> None:
+async def _cancel_or_abandon(
+    task: asyncio.Task[T], left_behind: Callable[[asyncio.Task[T]], None]
+) -> None:
     """Cancel the task if it is unfinished, and pass it to `left_behind` if it does not end soon."""
     try:
         if task.cancel():
@@ -389,14 +391,14 @@ async def _give_up(task: asyncio.Task[T], left_behind: Callable[[asyncio.Task[T]
             task.exception()  # mark it as retrieved, since it may have failed too late to report
 
 
-async def to_their_ends(calls: Iterable[Coroutine[Any, Any, Any]]) -> None:
+async def gather_all(calls: Iterable[Coroutine[Any, Any, Any]]) -> None:
     """Run all calls concurrently to completion, even if some fail, then raise the first failure."""
     for answer in await asyncio.gather(*calls, return_exceptions=True):
         if isinstance(answer, BaseException):
             raise answer
 
 
-async def together(calls: Iterable[Coroutine[Any, Any, Any]]) -> None:
+async def gather_or_cancel(calls: Iterable[Coroutine[Any, Any, Any]]) -> None:
     """Run all calls concurrently. On a failure, cancel and await the rest, then raise it."""
     try:
         async with asyncio.TaskGroup() as group:

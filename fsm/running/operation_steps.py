@@ -15,16 +15,16 @@ from quiesce.fsm.ports.outcome import AbortReason, Anchor, Cause, NotReleased, R
 from quiesce.fsm.ports.participant import Attempt, Participant, Restore
 from quiesce.fsm.ports.store import Store
 from quiesce.fsm.running.operation import (
-    Call,
     HoldLost,
     HookFailed,
     Operation,
-    bounded,
-    to_their_ends,
-    together,
+    ParticipantCall,
+    gather_all,
+    gather_or_cancel,
+    with_hard_timeout,
 )
 from quiesce.fsm.tables.save import HOLD_LOST
-from quiesce.fsm.tables.table import NO_DEADLINE, Table, TableError
+from quiesce.fsm.tables.table import NO_DEADLINE, StateTable, TableError
 
 # --------------------------------------------------------------------------------------------------
 # Renews the leases during an operation, and reports lost holds (S4, H3).
@@ -83,9 +83,9 @@ class Renewal:
         def left_behind(task: asyncio.Task[None]) -> None:
             self._operation.left_behind(f"renew of {', '.join(sorted(running))}", task)
 
-        everyone = to_their_ends if self.past_losses else together
+        everyone = gather_all if self.past_losses else gather_or_cancel
         try:
-            await bounded(everyone(map(renew, holding.values())), limit_s, left_behind)
+            await with_hard_timeout(everyone(map(renew, holding.values())), limit_s, left_behind)
         except HookFailed as failed:
             raise HoldLost(f"{failed.participant}: {failed.__cause__}") from failed
         except TimeoutError as late:
@@ -103,13 +103,13 @@ class Renewal:
                 await self.check()
                 kept_s = loop.time()
             except HoldLost as error:
-                if not _only_slow(error) or loop.time() - kept_s >= self._operation.lease_s / 2:
+                if not _is_timeout(error) or loop.time() - kept_s >= self._operation.lease_s / 2:
                     self._lost(Cause("renew", AbortReason.HOLD_LOST, None, str(error)))
                     if not self.past_losses:
                         return
 
 
-def _only_slow(error: HoldLost) -> bool:
+def _is_timeout(error: HoldLost) -> bool:
     """Return whether a renewal timed out or got no response, rather than being refused."""
     cause = error.__cause__
     if isinstance(cause, HookFailed):
@@ -152,7 +152,7 @@ class OperationSteps:
         let_go: Set it to end a step that waits for the trainer.
     """
 
-    def __init_subclass__(cls, *, tables: Iterable[Table]) -> None:
+    def __init_subclass__(cls, *, tables: Iterable[StateTable]) -> None:
         """Raise `TableError` if the class lacks a step, or the configuration lacks a deadline."""
         for table in tables:
             for step, deadline in table.deadlines.items():
@@ -180,7 +180,7 @@ class OperationSteps:
         """Call a participant's hook. `tell` marks it as needing a release afterwards."""
         return self.operation.call(participant, hook, self.view(participant), tell=tell)
 
-    def calling(self, hook: str, *, tell: bool = False) -> Call:
+    def calling(self, hook: str, *, tell: bool = False) -> ParticipantCall:
         """Return a function that runs `call` with this hook for a given participant."""
         return lambda participant: self.call(participant, hook, tell=tell)
 
@@ -201,7 +201,7 @@ class OperationSteps:
 RETRY_PAUSE_S = 1.0
 
 
-class Release:
+class ParticipantRelease:
     """Calls one hook on all participants in `operation.told`, callees first, despite failures.
 
     It retries for a limited number of rounds. The ranks share the time of a round, so an
@@ -318,7 +318,7 @@ class Release:
         self._waits[wait] = begun_s
         try:
             async with wait:
-                await bounded(call, self.operation.remaining_s(), left_behind)
+                await with_hard_timeout(call, self.operation.remaining_s(), left_behind)
         except HookFailed as failed:
             return failed.__cause__
         except TimeoutError as late:

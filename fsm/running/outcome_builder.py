@@ -25,7 +25,7 @@ from quiesce.fsm.tables.restore import RESTORE_TAKING_OVER
 from quiesce.fsm.tables.save import STAYING
 
 # After these failures, a restore can simply be retried. Any other needs a fix first.
-PASSES = frozenset({AbortReason.HOLD_LOST, AbortReason.CANCELLED})
+RETRYABLE = frozenset({AbortReason.HOLD_LOST, AbortReason.CANCELLED})
 
 
 def raise_bug(execution: Execution) -> None:
@@ -36,7 +36,7 @@ def raise_bug(execution: Execution) -> None:
         raise InvariantError(str(cause) if known else repr(bug)) from bug
 
 
-def of_save(execution: Execution, saving: SaveSteps) -> SaveOutcome:
+def save_outcome(execution: Execution, saving: SaveSteps) -> SaveOutcome:
     """Return a save's outcome, or raise for a bug or a cancellation from outside."""
     raise_bug(execution)
     if execution.cancelled:
@@ -61,7 +61,7 @@ def of_save(execution: Execution, saving: SaveSteps) -> SaveOutcome:
     return Aborted(execution.cause, phases, unreleased, execution.pause_s)
 
 
-def of_failed_pause(
+def failed_pause_outcome(
     execution: Execution, pausing: PauseSteps, unreleased: Mapping[str, frozenset[str]]
 ) -> NotPaused:
     """Return the outcome of an aborted pause, or raise for a bug or an outside cancellation."""
@@ -74,7 +74,7 @@ def of_failed_pause(
     )
 
 
-def of_pause(
+def pause_outcome(
     execution: Execution, pausing: PauseSteps, unreleased: Mapping[str, frozenset[str]]
 ) -> Paused:
     """Return the outcome of a pause whose block has run, or raise `InvariantError` for a bug."""
@@ -84,7 +84,7 @@ def of_pause(
     return Paused(pausing.why, phases, execution.pause_s, pausing.policy_version, lost, unreleased)
 
 
-def of_restore(execution: Execution, restoring: RestoreSteps) -> Restored:
+def restore_outcome(execution: Execution, restoring: RestoreSteps) -> Restored:
     """Return the outcome of a successful restore.
 
     Raises:
@@ -100,7 +100,7 @@ def of_restore(execution: Execution, restoring: RestoreSteps) -> Restored:
         silent = sorted(name for names in release.silent().values() for name in names)
         raise RestoreFailed(
             f"{execution.cause or 'activation'}: not confirmed by {', '.join(silent)}; start these "
-            f"servers afresh and call {_anew(execution)}, the snapshot is untouched"
+            f"servers afresh and call {_retry_hint(execution)}, the snapshot is untouched"
         )
     if execution.cancelled:
         raise asyncio.CancelledError
@@ -110,10 +110,10 @@ def of_restore(execution: Execution, restoring: RestoreSteps) -> Restored:
                 raise rejected
             raise rejected.of(restoring.snapshot.id) from rejected
         assert execution.cause is not None, "a restore that was rolled back has a cause"
-        first = "" if execution.cause.reason in PASSES else "put that right, then "
+        first = "" if execution.cause.reason in RETRYABLE else "put that right, then "
         raise RestoreFailed(
             f"{execution.cause}; everything was rolled back, the snapshot is untouched: "
-            f"{first}call {_anew(execution)}"
+            f"{first}call {_retry_hint(execution)}"
         )
     snapshot = restoring.snapshot
     return Restored(
@@ -124,7 +124,7 @@ def of_restore(execution: Execution, restoring: RestoreSteps) -> Restored:
     )
 
 
-def _anew(execution: Execution) -> str:
+def _retry_hint(execution: Execution) -> str:
     """Return the call to suggest after a failed restore, which uses up its token (R8)."""
     split = execution.machine.table.name == RESTORE_TAKING_OVER.name
     return "restore() without the token, which is used up" if split else "restore() again"

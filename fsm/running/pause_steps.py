@@ -8,14 +8,14 @@ from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import Cause, Paused
 from quiesce.fsm.ports.participant import Generations, Participant, Pause
 from quiesce.fsm.ports.store import Fence
-from quiesce.fsm.running.operation import HookFailed, Operation, bounded, to_their_ends
+from quiesce.fsm.running.operation import HookFailed, Operation, gather_all, with_hard_timeout
 from quiesce.fsm.running.operation_steps import EngineContext
 from quiesce.fsm.running.save_steps import SaveSteps
 from quiesce.fsm.tables.pause import PAUSE
 
 log = logger("quiesce.engine")
 
-MAX_WHY = 100  # characters; the reason is sent in every message to a server
+MAX_LABEL_CHARS = 100  # characters; the reason is sent in every message to a server
 
 
 class PauseSteps(SaveSteps, tables=[PAUSE]):
@@ -64,14 +64,14 @@ class PauseSteps(SaveSteps, tables=[PAUSE]):
         """
         self.policy_version, operation = policy_version, self.operation
         self.anchor = self.setting.anchor()
-        calls = to_their_ends(map(self.calling("new_weights"), operation.participants.values()))
+        calls = gather_all(map(self.calling("new_weights"), operation.participants.values()))
 
         def too_late() -> TimeoutError:
             return TimeoutError(f"set_policy_version({policy_version}) {operation.waited_for()}")
 
         try:
             left_behind = partial(operation.left_behind, "new_weights")
-            await bounded(calls, operation.lease_s, left_behind, too_late)
+            await with_hard_timeout(calls, operation.lease_s, left_behind, too_late)
         except HookFailed as failed:
             raise failed.__cause__ or failed from None
 
@@ -131,10 +131,10 @@ class ActivePause:
             await self._pausing.new_weights(-1)
 
 
-def check_why(why: object) -> None:
+def check_pause_label(why: object) -> None:
     """Raise ValueError unless a pause's label is one short, printable line."""
-    if not (isinstance(why, str) and 0 < len(why) <= MAX_WHY and why.isprintable()):
+    if not (isinstance(why, str) and 0 < len(why) <= MAX_LABEL_CHARS and why.isprintable()):
         raise ValueError(
-            f"paused() takes its reason as one line of at most {MAX_WHY} letters, such as "
+            f"paused() takes its reason as one line of at most {MAX_LABEL_CHARS} letters, such as "
             f"'weights', not {why!r:.80}"
         )

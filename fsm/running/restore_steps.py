@@ -13,10 +13,10 @@ from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import Anchor, SnapshotRejected
 from quiesce.fsm.ports.parsing import check_choice
 from quiesce.fsm.ports.participant import IfDiverged, Participant, Restore
-from quiesce.fsm.ports.store import NEWEST, SavedSnapshot, Wanted
+from quiesce.fsm.ports.store import NEWEST, SavedSnapshot, SnapshotSelector
 from quiesce.fsm.ports.token import RestoreToken
 from quiesce.fsm.running.operation import Operation
-from quiesce.fsm.running.operation_steps import EngineContext, OperationSteps, Release
+from quiesce.fsm.running.operation_steps import EngineContext, OperationSteps, ParticipantRelease
 from quiesce.fsm.tables.restore import RESTORES
 
 IfNone = Literal["start", "raise"]
@@ -35,7 +35,7 @@ class RestoreOptions:
     By default, a missing or bad snapshot and servers of another job are refused.
     """
 
-    wanted: Wanted = NEWEST
+    wanted: SnapshotSelector = NEWEST
     if_none: IfNone = "raise"
     if_bad: IfBad = "raise"
     if_foreign: IfForeign = "refuse"
@@ -48,8 +48,8 @@ class RestoreOptions:
         check_choice("if_diverged", self.if_diverged, IfDiverged)
 
 
-def wanted(snapshot: SnapshotWanted, anchor: AnchorWanted | None) -> Wanted:
-    """Convert the arguments of `restore` to a `Wanted`, or raise ValueError if they are invalid."""
+def snapshot_selector(snapshot: SnapshotWanted, anchor: AnchorWanted | None) -> SnapshotSelector:
+    """Convert the arguments of `restore` to a selector. Raises ValueError for invalid ones."""
     if snapshot is not None and anchor is not None:
         raise ValueError(
             "give snapshot= or anchor=, not both: each of them names what to go back to"
@@ -58,11 +58,13 @@ def wanted(snapshot: SnapshotWanted, anchor: AnchorWanted | None) -> Wanted:
         if not isinstance(snapshot, str | os.PathLike):
             kind = type(snapshot).__name__
             raise ValueError(f"snapshot must be an id or a path, not a {kind}: {snapshot!r}")
-        return Wanted(snapshot=os.fspath(snapshot))
+        return SnapshotSelector(snapshot=os.fspath(snapshot))
     if isinstance(anchor, Anchor):
-        return Wanted(anchor=anchor.__eq__, asked=str(anchor))
+        return SnapshotSelector(anchor=anchor.__eq__, asked=str(anchor))
     if callable(anchor):
-        return Wanted(anchor=anchor, asked=f"anchor={getattr(anchor, '__name__', anchor)!s}")
+        return SnapshotSelector(
+            anchor=anchor, asked=f"anchor={getattr(anchor, '__name__', anchor)!s}"
+        )
     if anchor is not None:
         raise ValueError(
             f"anchor must be an Anchor, or a function from an Anchor to a bool: {anchor!r}"
@@ -94,8 +96,8 @@ class RestoreSteps(OperationSteps, tables=RESTORES):
         self.choices = choices or RestoreOptions()
         self.snapshot: SavedSnapshot | None = None
         self._begun = False  # whether this process has called `Store.begin_restore`
-        self.activation = Release(self, "resume")
-        self.dropping = Release(self, "rollback")
+        self.activation = ParticipantRelease(self, "resume")
+        self.dropping = ParticipantRelease(self, "rollback")
 
     def view(self, participant: Participant) -> Restore:
         """Return the context to pass to this participant's hooks."""

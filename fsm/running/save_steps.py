@@ -20,10 +20,10 @@ from quiesce.fsm.running.operation import (
     NotPublished,
     Operation,
     TrainerMoved,
-    bounded,
-    judge,
+    classify_error,
+    with_hard_timeout,
 )
-from quiesce.fsm.running.operation_steps import EngineContext, OperationSteps, Release
+from quiesce.fsm.running.operation_steps import EngineContext, OperationSteps, ParticipantRelease
 from quiesce.fsm.tables.save import SAVES
 
 log = logger("quiesce.engine")
@@ -31,7 +31,7 @@ log = logger("quiesce.engine")
 OUTDATED_S = 0.3  # A precopy that ended less than this long ago is not repeated.
 
 
-async def ask_first(
+async def call_before_pause(
     operation: Operation, hook: str, asking: Coroutine[Any, Any, None], limit_s: float
 ) -> None:
     """Await the calls of a hook that runs before anything is paused.
@@ -46,11 +46,11 @@ async def ask_first(
         return Skip(SkipReason.PARTICIPANT, f"{hook} took longer than {limit_s:g} s: {who}")
 
     try:
-        await bounded(asking, limit_s, partial(operation.left_behind, hook), too_late)
+        await with_hard_timeout(asking, limit_s, partial(operation.left_behind, hook), too_late)
     except HookFailed as failed:
         if isinstance(failed.__cause__, Skip):
             raise failed.__cause__ from None
-        _, cause = judge(hook, failed)
+        _, cause = classify_error(hook, failed)
         if operation.bug is not None:
             raise InvariantError(str(cause)) from operation.bug
         raise Skip(SkipReason.PARTICIPANT, str(cause)) from failed
@@ -70,7 +70,7 @@ class SaveSteps(OperationSteps, tables=SAVES):
         self.anchor, self.last_saved = anchor, last_saved
         self.draft: Draft | None = None
         self.publication: Publication | None = None
-        self.releasing = Release(self, "resume")
+        self.releasing = ParticipantRelease(self, "resume")
 
     def view(self, participant: Participant) -> Attempt:
         """Return the context to pass to this participant's hooks."""
@@ -97,7 +97,7 @@ class SaveSteps(OperationSteps, tables=SAVES):
         """
         limit_s = self.operation.within_budget_s(self.setting.config.prepare_timeout_s)
         asking = self.operation.callers_first(self.calling("preflight"))
-        await ask_first(self.operation, "preflight", asking, limit_s)
+        await call_before_pause(self.operation, "preflight", asking, limit_s)
         try:
             async with asyncio.timeout(limit_s):
                 self.draft = await self.setting.store.begin(self.operation.fence)

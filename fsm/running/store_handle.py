@@ -11,7 +11,7 @@ from quiesce.fsm.running.operation import SLOW_STORE
 
 log = logger("quiesce.engine")
 
-SAY_AFTER_S = 10.0
+WARN_AFTER_S = 10.0
 
 
 class StoreHandle:
@@ -61,7 +61,7 @@ class StoreHandle:
         There is no deadline, because nothing is held yet and nothing can proceed without a store.
         """
         loop = asyncio.get_running_loop()
-        said = loop.call_later(SAY_AFTER_S, log.warning, "opening waits for %s", SLOW_STORE)
+        said = loop.call_later(WARN_AFTER_S, log.warning, "opening waits for %s", SLOW_STORE)
         try:
             await self.store.open()
             self.is_open = True

@@ -15,9 +15,9 @@ from quiesce.fsm.tables.save import RULES
 # Divides the time of a save with a deadline among its steps (S14).
 
 
-MAX_ANSWER_S = 5.0
+MAX_RESPONSE_S = 5.0
 RELEASE_S = 1.0  # a release gets this much even after the deadline (S6)
-MADE_WAY = "save_before() needed the time"
+PREEMPTED = "save_before() needed the time"
 
 
 def now_s() -> float:
@@ -26,7 +26,7 @@ def now_s() -> float:
 
 
 @frozen
-class Budget:
+class SaveBudget:
     """The time available to a save with a deadline: `total_s` seconds from `begun_s`.
 
     Attributes:
@@ -50,7 +50,7 @@ class Budget:
     @property
     def answer_s(self) -> float:
         """How long a server may take to respond to a short message before it counts as silent."""
-        return min(MAX_ANSWER_S, self.total_s / 10)
+        return min(MAX_RESPONSE_S, self.total_s / 10)
 
     @property
     def reserve_s(self) -> float:

@@ -9,7 +9,7 @@ from attrs import field, frozen
 
 
 @frozen
-class Event:
+class TraceEvent:
     """One entry of a trace.
 
     Attributes:
@@ -33,11 +33,11 @@ class Trace:
 
     table: str
     clock: Callable[[], float]
-    events: list[Event] = field(factory=list)
+    events: list[TraceEvent] = field(factory=list)
 
     def add(self, kind: str, what: str, **data: Any) -> None:
-        """Append an event, stamped with the current time. See `Event` for the arguments."""
-        self.events.append(Event(self.clock(), kind, what, data))
+        """Append an event, stamped with the current time. See `TraceEvent` for the arguments."""
+        self.events.append(TraceEvent(self.clock(), kind, what, data))
 
     def rows(self) -> list[str]:
         """Return the state transitions so far, each as `source --event--> target`."""

@@ -10,7 +10,7 @@ from collections.abc import Mapping
 
 from attrs import frozen
 
-from quiesce.fsm.tables.table import PARKED, PARKING, RUN, STAY, Rules, State, Table
+from quiesce.fsm.tables.table import PARKED, PARKING, RUN, STAY, Rules, StateTable, TableState
 
 PREPARE, QUIET, COMMIT = "prepare", "quiet", "commit"
 FENCE, STAGE, ROLLBACK = "fence", "stage", "rollback"
@@ -25,16 +25,16 @@ _LET_GO = {LAPSE: OPEN, NEWER: OPEN}
 _IDLE = {RESUME: STAY, ROLLBACK: STAY, NEWER: STAY}
 
 
-def _line(name: str, rollouts: str, **moves: str) -> State:
+def _line(name: str, rollouts: str, **moves: str) -> TableState:
     """Build a state without a step. `moves` maps each event to the next state."""
-    return State(name, moves, None, rollouts)
+    return TableState(name, moves, None, rollouts)
 
 
 # A save goes `open → closing → held → committed → open`, and a restore goes `open → fencing →
 # fenced → staged → open`. The event `newer` is a message with a higher fence, which ends the older
 # hold first (H1).
 # fmt: off
-HOLD = Table("hold", OPEN, EVENTS, (
+HOLD = StateTable("hold", OPEN, EVENTS, (
     #     state      rollouts
     _line(OPEN,      RUN,      prepare=CLOSING, fence=FENCING,  **_IDLE),
     _line(CLOSING,   PARKING,  quiet=HELD,      resume=OPEN,    **_LET_GO),
@@ -61,22 +61,22 @@ FOREIGN_ROOT = "foreign_root"  # the server has live rollouts of another root (H
 
 
 @frozen
-class Message:
+class MessageRule:
     """How a server handles one kind of control message.
 
     Attributes:
         event: The HOLD event that the message causes.
-        taken_in: The states that accept it. If HOLD has no cell for the event in such a state, the
-            state does not change.
+        accepted_in: The states that accept it. If HOLD has no cell for the event in such a state,
+            the state does not change.
         recorded: Whether a repeat gets the first response instead of running again (H2).
     """
 
     event: str
-    taken_in: frozenset[str]
+    accepted_in: frozenset[str]
     recorded: bool = True
 
 
-def messages(table: Table) -> Mapping[str, Message]:
+def messages(table: StateTable) -> Mapping[str, MessageRule]:
     """Return the rules for each control message of a server that runs this table.
 
     `status` and `precopy` are not included, because they ignore fences and do not change a hold.
@@ -87,18 +87,18 @@ def messages(table: Table) -> Mapping[str, Message]:
         return frozenset(row.source for row in table.rows() if row.event == event)
 
     return {
-        "prepare": Message(PREPARE, where(PREPARE)),
-        "drain": Message(QUIET, CLOSED - {STAGED}, recorded=False),
-        "renew": Message("", CLOSED, recorded=False),
-        "commit": Message(COMMIT, where(COMMIT)),
-        "fence": Message(FENCE, where(FENCE)),
-        "restore": Message(STAGE, where(STAGE)),
-        "discard": Message("", frozenset({STAGED}), recorded=False),
-        "resume": Message(RESUME, where(RESUME)),
+        "prepare": MessageRule(PREPARE, where(PREPARE)),
+        "drain": MessageRule(QUIET, CLOSED - {STAGED}, recorded=False),
+        "renew": MessageRule("", CLOSED, recorded=False),
+        "commit": MessageRule(COMMIT, where(COMMIT)),
+        "fence": MessageRule(FENCE, where(FENCE)),
+        "restore": MessageRule(STAGE, where(STAGE)),
+        "discard": MessageRule("", frozenset({STAGED}), recorded=False),
+        "resume": MessageRule(RESUME, where(RESUME)),
         # This is the `resume` of a restore. A server that has nothing staged must not appear to be
         # restored (R1).
-        "activate": Message(RESUME, frozenset({STAGED})),
-        "rollback": Message(ROLLBACK, where(ROLLBACK)),
+        "activate": MessageRule(RESUME, frozenset({STAGED})),
+        "rollback": MessageRule(ROLLBACK, where(ROLLBACK)),
     }
 
 

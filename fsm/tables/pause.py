@@ -10,7 +10,7 @@ from attrs import evolve
 
 from quiesce.fsm.tables import save
 from quiesce.fsm.tables.save import ABORT, CLAIMED, HOLD_LOST, SAVE, end, line
-from quiesce.fsm.tables.table import NO_DEADLINE, PARKED, STAY, Table
+from quiesce.fsm.tables.table import NO_DEADLINE, PARKED, STAY, StateTable
 
 EVENTS = tuple(event for event in save.EVENTS if event != CLAIMED)
 HOLDING = SAVE.state_of("commit").name  # the state after SAVE's drain
@@ -29,4 +29,4 @@ _LINES = (
 )
 # fmt: on
 _DEADLINES = {**SAVE.deadlines, "hold": NO_DEADLINE, "confirm": "lease_s"}
-PAUSE = Table("pause", "idle", EVENTS, _LINES, _DEADLINES, SAVE.rules)
+PAUSE = StateTable("pause", "idle", EVENTS, _LINES, _DEADLINES, SAVE.rules)

@@ -7,7 +7,7 @@ result, and each of them goes through this table. The job continues, and no roll
 from __future__ import annotations
 
 from quiesce.fsm.tables.save import FAILED, OK, end, line
-from quiesce.fsm.tables.table import NO_DEADLINE, RUN, STAY, Rules, Table
+from quiesce.fsm.tables.table import NO_DEADLINE, RUN, STAY, Rules, StateTable
 
 LOST = "lost"  # a server no longer has what the run needs, or is declared lost
 SILENT = "silent"  # the run was sent to its agent server several times, without a result
@@ -17,7 +17,7 @@ STEPS = ("play", "recall", "move", "start_over")
 
 # `away` never leads towards `starting_over`, however long the outage lasts (L1).
 # fmt: off
-RECOVER = Table("recover", "playing", EVENTS, (
+RECOVER = StateTable("recover", "playing", EVENTS, (
     #    state            rollouts  step          ok                else
     line("playing",       RUN,      "play",       ok="over",        failed="starting_over",
                                                   lost="broken",    silent="unheard"),

@@ -19,7 +19,7 @@ from quiesce.fsm.tables.save import (
     end,
     line,
 )
-from quiesce.fsm.tables.table import PARKED, RUN, Rules, State, Table
+from quiesce.fsm.tables.table import PARKED, RUN, Rules, StateTable, TableState
 
 EVENTS = (OK, FAILED, LATE, HOLD_LOST, CANCELLED)
 
@@ -44,7 +44,7 @@ DEADLINES = {
 HANDED_OVER = "gym_restored"  # the state in which a restore may move to another process (R8)
 
 # fmt: off
-RESTORE = Table("restore", "idle", EVENTS, (
+RESTORE = StateTable("restore", "idle", EVENTS, (
     #    state                rollouts  step               ok                       else
     line("idle",              RUN,      "discover",        ok="discovered",         **ABORT),
     line("discovered",        RUN,      "fence",           ok="paused",             **ABORT),
@@ -62,7 +62,7 @@ RESTORE = Table("restore", "idle", EVENTS, (
 # fmt: on
 
 
-def handing_over(restore: Table) -> Table:
+def handing_over(restore: StateTable) -> StateTable:
     """Return the table for the first process of a split restore, up to `gym_restored` (R8).
 
     From there on, the holder of the token decides. The first process renews the leases until it is
@@ -71,7 +71,7 @@ def handing_over(restore: Table) -> Table:
     """
     lines = (
         *restore.before(restore.states[HANDED_OVER]),
-        State(HANDED_OVER, dict.fromkeys(EVENTS, "handed_over"), "hand_over", PARKED),
+        TableState(HANDED_OVER, dict.fromkeys(EVENTS, "handed_over"), "hand_over", PARKED),
         restore.states["aborting"],
         end("handed_over", EVENTS, PARKED),
         end("aborted", EVENTS),
@@ -80,9 +80,9 @@ def handing_over(restore: Table) -> Table:
     return evolve(restore, name="restore_handing_over", lines=lines)
 
 
-def taking_over(restore: Table) -> Table:
+def taking_over(restore: StateTable) -> StateTable:
     """Return the table for the process that has the token, from `gym_restored` on (R8)."""
-    taken = State("handed_over", {OK: HANDED_OVER, **ABORT}, "take_over", PARKED)
+    taken = TableState("handed_over", {OK: HANDED_OVER, **ABORT}, "take_over", PARKED)
     lines = (taken, *restore.lines[len(restore.before(restore.states[HANDED_OVER])) :])
     return evolve(restore, name="restore_taking_over", initial="handed_over", lines=lines)
 

@@ -7,7 +7,7 @@ run has nothing to replay and becomes `busy` at once. Only a run at rest can be 
 from __future__ import annotations
 
 from quiesce.fsm.tables.save import end
-from quiesce.fsm.tables.table import PARKED, STAY, State, Table
+from quiesce.fsm.tables.table import PARKED, STAY, StateTable, TableState
 from quiesce.fsm.tables.table import RUN as RUNS
 
 STIR, REST, CATCH_UP = "stir", "rest", "catch_up"
@@ -22,13 +22,13 @@ FINISHED, CANCELLED = "finished", "cancelled"
 _ENDS = {FINISH: FINISHED, CANCEL: CANCELLED}
 
 
-def _line(name: str, rollouts: str, **moves: str) -> State:
+def _line(name: str, rollouts: str, **moves: str) -> TableState:
     """Build a state with these transitions, plus those for `finish` and `cancel`."""
-    return State(name, moves | _ENDS, None, rollouts)
+    return TableState(name, moves | _ENDS, None, rollouts)
 
 
 # fmt: off
-RUN = Table("run", REPLAYING, EVENTS, (
+RUN = StateTable("run", REPLAYING, EVENTS, (
     #     state       rollouts
     _line(REPLAYING,  RUNS,     stir=STAY,       rest=AWAITING,  catch_up=BUSY),
     # The next recorded event is not available yet. Another task or a thread will produce it.

@@ -8,7 +8,16 @@ from __future__ import annotations
 
 from attrs import evolve
 
-from quiesce.fsm.tables.table import NO_DEADLINE, PARKED, PARKING, RUN, STAY, Rules, State, Table
+from quiesce.fsm.tables.table import (
+    NO_DEADLINE,
+    PARKED,
+    PARKING,
+    RUN,
+    STAY,
+    Rules,
+    StateTable,
+    TableState,
+)
 
 OK, FAILED, LATE, HOLD_LOST = "ok", "failed", "late", "hold_lost"
 CANCELLED, CLAIMED = "cancelled", "claimed"
@@ -22,14 +31,14 @@ _CUT = ABORT | {HOLD_LOST: STAY}
 SHIELDED = {HOLD_LOST: STAY, CANCELLED: STAY}
 
 
-def line(name: str, rollouts: str, step: str, **moves: str) -> State:
+def line(name: str, rollouts: str, step: str, **moves: str) -> TableState:
     """Build a state from its arguments in the order of the table's columns."""
-    return State(name, moves, step, rollouts)
+    return TableState(name, moves, step, rollouts)
 
 
-def end(name: str, events: tuple[str, ...] = EVENTS, rollouts: str = RUN) -> State:
+def end(name: str, events: tuple[str, ...] = EVENTS, rollouts: str = RUN) -> TableState:
     """Build a terminal state, which accepts and ignores every event."""
-    return State(name, dict.fromkeys(events, STAY), rollouts=rollouts, terminal=True)
+    return TableState(name, dict.fromkeys(events, STAY), rollouts=rollouts, terminal=True)
 
 
 RULES = Rules(
@@ -54,7 +63,7 @@ DEADLINES = {
 }
 
 # fmt: off
-SAVE = Table("save", "idle", EVENTS, (
+SAVE = StateTable("save", "idle", EVENTS, (
     #    state            rollouts  step        ok                      else
     # No rollout is waiting yet. What the precopy misses is written during the pause (H11).
     line("idle",          RUN,      "precopy",  ok="precopied",
@@ -83,7 +92,7 @@ SAVE = Table("save", "idle", EVENTS, (
 # fmt: on
 
 
-def release_at_cut(save: Table) -> Table:
+def release_at_cut(save: StateTable) -> StateTable:
     """Return a variant of SAVE that resumes rollouts after the cut, before the seal (S10).
 
     No transition leads from there back to a parked state. A release that misses some servers does
@@ -114,7 +123,7 @@ def release_at_cut(save: Table) -> Table:
     return evolve(save, name="save_release_at_cut", lines=lines)
 
 
-def stay_paused(save: Table) -> Table:
+def stay_paused(save: StateTable) -> StateTable:
     """Return a variant of SAVE that waits between publish and resume, for a job about to stop.
 
     Rollouts stay parked and their leases are renewed until `let_go` is called. If one hold is lost,
@@ -127,7 +136,7 @@ def stay_paused(save: Table) -> Table:
     lines = (
         *before,
         evolve(publish, moves={**publish.moves, OK: STAYING}),
-        State(STAYING, {**go_on, CANCELLED: "left_paused"}, "stay", PARKED),
+        TableState(STAYING, {**go_on, CANCELLED: "left_paused"}, "stay", PARKED),
         *save.lines[len(before) + 1 :],
         end("left_paused", rollouts=PARKED),
     )

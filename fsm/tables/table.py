@@ -1,7 +1,7 @@
 """State machines as data, validated at construction.
 
-A `Table` holds everything that decides which state follows which. It knows nothing of what a step
-does, of the participants, or of time.
+A `StateTable` holds everything that decides which state follows which. It knows nothing of what a
+step does, of the participants, or of time.
 
 A table is a matrix. A line is a state, with the step that runs in that state. A column is an event,
 and a cell is the next state. A `STAY` cell means that the event is expected and changes nothing. A
@@ -28,7 +28,7 @@ class TableError(ValueError):
 
 
 @frozen
-class State:
+class TableState:
     """One line of a table.
 
     Attributes:
@@ -75,7 +75,7 @@ class Rules:
 
 
 @frozen
-class Table:
+class StateTable:
     """A transition table, with a line for each state and a column for each event.
 
     Attributes:
@@ -89,7 +89,7 @@ class Table:
     name: str
     initial: str
     events: tuple[str, ...]
-    lines: tuple[State, ...]
+    lines: tuple[TableState, ...]
     deadlines: Mapping[str, str] = field(factory=dict)
     rules: Rules = field(factory=Rules)
 
@@ -97,7 +97,7 @@ class Table:
         check(self)
 
     @property
-    def states(self) -> dict[str, State]:
+    def states(self) -> dict[str, TableState]:
         return {line.name: line for line in self.lines}
 
     @property
@@ -105,11 +105,11 @@ class Table:
         """The names of the terminal states."""
         return frozenset(line.name for line in self.lines if line.terminal)
 
-    def state_of(self, step: str) -> State:
+    def state_of(self, step: str) -> TableState:
         """Return the first state in which `step` runs."""
         return next(line for line in self.lines if line.step == step)
 
-    def before(self, state: State) -> tuple[State, ...]:
+    def before(self, state: TableState) -> tuple[TableState, ...]:
         """Return the lines above `state`."""
         return self.lines[: self.lines.index(state)]
 
@@ -135,9 +135,18 @@ class Table:
 RESERVED = frozenset({"state", "trigger", "machine", "history", "initial", "model"})
 
 
-def check(table: Table) -> None:
+def check(table: StateTable) -> None:
     """Raise `TableError` for the first broken rule, naming the table, the row and the rule."""
-    for rule in (_names, _targets, _terminals, _reachable, _ends, _failures, _publish, _release):
+    for rule in (
+        _name_problems,
+        _target_problems,
+        _terminal_problems,
+        _reachability_problems,
+        _termination_problems,
+        _failure_problems,
+        _publish_problems,
+        _release_problems,
+    ):
         for problem in rule(table):
             raise TableError(f"table {table.name!r}: {problem}")
 
@@ -155,7 +164,7 @@ def reachable(rows: Iterable[Row], start: str) -> set[str]:
     return seen
 
 
-def _names(table: Table) -> Iterator[str]:
+def _name_problems(table: StateTable) -> Iterator[str]:
     """Yield a message for each duplicate or reserved name, and for a missing initial state."""
     names = [line.name for line in table.lines]
     for name in sorted({name for name in names if names.count(name) > 1}):
@@ -169,7 +178,7 @@ def _names(table: Table) -> Iterator[str]:
         yield f"initial state {table.initial!r} has no line"
 
 
-def _targets(table: Table) -> Iterator[str]:
+def _target_problems(table: StateTable) -> Iterator[str]:
     """Yield a message for each unknown event or target state, and each step without a deadline."""
     states = table.states
     for line in table.lines:
@@ -186,7 +195,7 @@ def _targets(table: Table) -> Iterator[str]:
             )
 
 
-def _terminals(table: Table) -> Iterator[str]:
+def _terminal_problems(table: StateTable) -> Iterator[str]:
     """Yield a message for each terminal state that runs a step or does not ignore an event."""
     for line in table.lines:
         if line.terminal and line.step is not None:
@@ -199,7 +208,7 @@ def _terminals(table: Table) -> Iterator[str]:
                 yield f"row {row}: leaves a terminal state"
 
 
-def _reachable(table: Table) -> Iterator[str]:
+def _reachability_problems(table: StateTable) -> Iterator[str]:
     """Yield a message for each state that cannot be reached from the initial one."""
     seen = reachable(table.rows(), table.initial)
     for line in table.lines:
@@ -207,7 +216,7 @@ def _reachable(table: Table) -> Iterator[str]:
             yield f"state {line.name!r} is reached by no row from {table.initial!r}"
 
 
-def _ends(table: Table) -> Iterator[str]:
+def _termination_problems(table: StateTable) -> Iterator[str]:
     """Check that every state can reach a resting state without a participant's cooperation."""
     if not table.rules.unaided:
         return
@@ -219,7 +228,7 @@ def _ends(table: Table) -> Iterator[str]:
             yield f"state {line.name!r} can wait for ever: no path of {events} leads to an end"
 
 
-def before_no_return(table: Table) -> list[str]:
+def revocable_states(table: StateTable) -> list[str]:
     """Return the states from which the first irrevocable step still lies ahead."""
     last = {line.name for line in table.lines if line.step in IRREVOCABLE}
     forward = [row for row in table.rows() if row.source not in last | {table.rules.abort}]
@@ -227,7 +236,7 @@ def before_no_return(table: Table) -> list[str]:
     return [name for name in table.states if name in on_the_way and last & reachable(forward, name)]
 
 
-def _failures(table: Table) -> Iterator[str]:
+def _failure_problems(table: StateTable) -> Iterator[str]:
     """Check that every failure before the point of no return is handled and aborts (S1).
 
     After a failure of an optional step, the operation may continue instead.
@@ -235,7 +244,7 @@ def _failures(table: Table) -> Iterator[str]:
     rules = table.rules
     if rules.abort is None:
         return
-    before = before_no_return(table)
+    before = revocable_states(table)
     if not before:
         steps = ", ".join(sorted(IRREVOCABLE))
         yield f"no way leads to a step that nothing undoes ({steps}): give a state one of them"
@@ -255,7 +264,7 @@ def _failures(table: Table) -> Iterator[str]:
                 yield f"row {Row(state, event, STAY)}: a failure may not be ignored here"
 
 
-def _publish(table: Table) -> Iterator[str]:
+def _publish_problems(table: StateTable) -> Iterator[str]:
     """Check that no failure or deadline decides the outcome of the rename (S2)."""
     rules = table.rules
     if "claimed" not in table.events:
@@ -270,7 +279,7 @@ def _publish(table: Table) -> Iterator[str]:
                 yield f"row {Row(line.name, event, line.moves[event])}: only `claimed` may abort"
 
 
-def _release(table: Table) -> Iterator[str]:
+def _release_problems(table: StateTable) -> Iterator[str]:
     """Check that held rollouts become running only through a step that releases them."""
     rules, states = table.rules, table.states
     if not rules.releasing:

@@ -11,7 +11,7 @@ from quiesce.fsm.ports import strict
 from quiesce.fsm.ports.daemons import to_daemon
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import Anchor
-from quiesce.fsm.ports.participant import Context, Restore
+from quiesce.fsm.ports.participant import HookContext, Restore
 from quiesce.participants.gym.protocol.weights import UNKNOWN_VERSION, WeightsState
 from quiesce.storage.disk import durable, tree
 
@@ -117,7 +117,9 @@ class WeightsLog:
             )
         return history
 
-    async def add(self, context: Context, history: VersionHistory, *, paused: bool) -> WeightsState:
+    async def add(
+        self, context: HookContext, history: VersionHistory, *, paused: bool
+    ) -> WeightsState:
         """Record and return the weights' current version and whether a pause is in progress."""
         before = self._state
         self._state = state = WeightsState(

@@ -22,7 +22,7 @@ from quiesce.participants.error_log import ThrottledLog
 from quiesce.participants.histories.archive_format import line_of
 from quiesce.participants.histories.history import History
 from quiesce.storage.disk import durable
-from quiesce.storage.disk.paths import given_path
+from quiesce.storage.disk.paths import resolve_user_path
 
 log = logger("quiesce.rollouts")
 
@@ -48,7 +48,7 @@ class RolloutArchive:
     def __init__(
         self, folder: Path | str, *, segment_bytes: int = SEGMENT_BYTES, limit_s: float = LIMIT_S
     ) -> None:
-        self.folder, self._limit_s = given_path(folder), limit_s
+        self.folder, self._limit_s = resolve_user_path(folder), limit_s
         self._segments = _Segments(self.folder, segment_bytes)
         self._turn = asyncio.Lock()  # held for as long as a thread writes
         self._overdue = False
@@ -138,8 +138,8 @@ class _Segments:
         """
         if not durable.exists(self._folder):
             with contextlib.suppress(FileExistsError):
-                durable.make_directory(self._folder, durable.mode_in(self._folder.parent))
-        with durable.opened(durable.open_below(self._folder, ())) as folder:
+                durable.make_directory(self._folder, durable.inherited_mode(self._folder.parent))
+        with durable.closing(durable.open_below(self._folder, ())) as folder:
             try:
                 return durable.append_to(name, folder)
             except FileNotFoundError:

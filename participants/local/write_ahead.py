@@ -15,7 +15,7 @@ from pathlib import Path
 import msgspec
 from attrs import define, evolve, field, frozen
 
-from quiesce.fsm.ports.daemons import SerialDaemon, to_daemon
+from quiesce.fsm.ports.daemons import SerialDaemonExecutor, to_daemon
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.store import Fence, LogAccess
 from quiesce.participants.error_log import ThrottledLog
@@ -67,7 +67,7 @@ class LogFile:
     def write(self, record: bytes) -> None:
         """Append a record from `frame` without fsync, creating the file if needed."""
         if self._fd is None:
-            with durable.opened(durable.open_below(self._access.root, FOLDER, make_from=0)) as fd:
+            with durable.closing(durable.open_below(self._access.root, FOLDER, make_from=0)) as fd:
                 self._fd = durable.create_file(self._name, fd)
             weakref.finalize(self, durable.close, self._fd)
         durable.write_all(self._fd, record, self._name)
@@ -75,7 +75,7 @@ class LogFile:
     def sync(self) -> None:
         """Fsync the file and, the first time, its folders. It may run concurrently with `write`."""
         assert self._fd is not None, "only a file that was written to is synced"
-        durable.fsync_and_close(durable.opened_again(self._fd, self._name), self._name)
+        durable.fsync_and_close(durable.duplicate(self._fd, self._name), self._name)
         if not self._is_name_durable:
             for depth in range(len(FOLDER), 0, -1):
                 durable.fsync_directory(self._access.root.joinpath(*FOLDER[:depth]))
@@ -138,8 +138,8 @@ def _listed(root: Path) -> list[_Listed]:
 
 def _content(root: Path, name: str) -> bytes:
     """Return the bytes of the log file with this name."""
-    with durable.opened(durable.open_below(root, FOLDER)) as folder:
-        return b"".join(durable.chunks_of(name, folder))
+    with durable.closing(durable.open_below(root, FOLDER)) as folder:
+        return b"".join(durable.read_chunks(name, folder))
 
 
 def _order(fence: Fence) -> tuple[int, int]:
@@ -290,7 +290,7 @@ class WriteAhead:
         entry_of: Callable[[Unlogged], Entry],
     ) -> None:
         self._access, self._entry_of = access, entry_of
-        self._loop, self._writer = asyncio.get_running_loop(), SerialDaemon()
+        self._loop, self._writer = asyncio.get_running_loop(), SerialDaemonExecutor()
         self._file: LogFile | None = LogFile(access, fence, position)  # None after a failure
         self._unlogged: Unlogged | None = None
         self._records: list[tuple[LogFile, bytes]] = []  # framed, and not written yet

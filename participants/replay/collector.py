@@ -66,14 +66,14 @@ class Collector:
         self._live.add(run)
         run.add_done_callback(self._remove, context=Context())
         if len(self._live) >= MANY:
-            gc_control.put_off(self)
+            gc_control.defer_collections(self)
 
     def _remove(self, run: asyncio.Task[Any]) -> None:
         """Count a run as ended, and let Python schedule collections again if few are left."""
         self._live.discard(run)
         self._ended += 1
         if len(self._live) < MANY:
-            gc_control.go_on(self)
+            gc_control.resume_collections(self)
 
     def tick(self) -> None:
         """Note that a run did some work, and do a full collection if one is due."""
@@ -86,7 +86,7 @@ class Collector:
     def _may_collect(self) -> bool:
         """Return whether GC is enabled, many runs are live, and nothing else defers it."""
         switched_on = gc.isenabled() and gc.get_threshold()[0] > 0
-        return switched_on and len(self._live) >= MANY and not gc_control.put_off_for_others(self)
+        return switched_on and len(self._live) >= MANY and not gc_control.deferred_by_others(self)
 
     def _is_due(self) -> bool:
         """Return whether enough runs have ended, or memory has grown enough, to collect."""

@@ -22,7 +22,7 @@ class Claim:
 
     def __init__(self, path: Path) -> None:
         self.path, self._fd = path, os.open(path, durable.DIRECTORY)
-        with durable.or_closed(self._fd):
+        with durable.close_on_error(self._fd):
             fcntl.flock(self._fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
 
     def release(self) -> None:
@@ -70,7 +70,7 @@ class Scratch:
     def _alone(self) -> Iterator[None]:
         """Lock the scratch folder, so that no cleanup sees a new folder before it is claimed."""
         self.path.mkdir(0o700, parents=True, exist_ok=True)
-        with durable.opened(os.open(self.path, durable.DIRECTORY)) as fd:
+        with durable.closing(os.open(self.path, durable.DIRECTORY)) as fd:
             status = os.fstat(fd)
             if status.st_uid != os.geteuid() or status.st_mode & 0o077:
                 raise SandboxError(f"{self.path} must be yours alone: give another `scratch`")

@@ -26,7 +26,7 @@ from quiesce.participants.transfer_queue.cells import (
     decode,
 )
 from quiesce.participants.transfer_queue.contents import CHECKPOINT
-from quiesce.storage.parts.part import checked
+from quiesce.storage.parts.part import verified_chunks
 
 CONTROLLER, UNITS = f"/{CHECKPOINT}/controller_state.pkl", f"/{CHECKPOINT}/simple_storage/su_"
 
@@ -78,4 +78,4 @@ def _cells(saved: SavedPart, indexes: Iterable[int]) -> dict[int, dict[str, Any]
 def _loaded(saved: SavedPart, entry: FileEntry) -> Any:
     """Unpickle a file from the same bytes whose digest was checked."""
     snapshot = saved.path.parent
-    return pickle.loads(b"".join(checked(snapshot.parent, snapshot.name, entry)))
+    return pickle.loads(b"".join(verified_chunks(snapshot.parent, snapshot.name, entry)))

@@ -13,7 +13,7 @@ from attrs import frozen
 
 from quiesce._engine.engine import Engine
 from quiesce._engine.estimate import Estimate
-from quiesce._engine.preemption import Notice, Preemption, Watcher
+from quiesce._engine.preemption import Notice, NoticePoller, Preemption
 from quiesce.fsm.ports.config import Duration, EngineConfig
 from quiesce.fsm.ports.outcome import Cause, Paused, Restored, SaveOutcome
 from quiesce.fsm.ports.participant import Generations, IfDiverged, Outcome, Participant
@@ -21,7 +21,7 @@ from quiesce.fsm.ports.pause_block import inside_pause
 from quiesce.fsm.ports.store import Store
 from quiesce.fsm.ports.token import RestoreToken
 from quiesce.fsm.running.engine import KeptAnchors, Then, Until
-from quiesce.fsm.running.locks import waits_for_itself
+from quiesce.fsm.running.locks import deadlock_error
 from quiesce.fsm.running.operation_steps import AnchorSource
 from quiesce.fsm.running.pause_steps import ActivePause
 from quiesce.fsm.running.restore_steps import AnchorWanted, IfBad, IfForeign, IfNone, SnapshotWanted
@@ -124,7 +124,7 @@ class BlockingEngine:
 
         The block cannot be cancelled, so leave it yourself once `Preemption.noticed` is true.
         """
-        watcher = Watcher(notices, self._engine.save_before)
+        watcher = NoticePoller(notices, self._engine.save_before)
         with watcher.catching(), self.entered(watcher.watching()):
             yield watcher.preemption
 
@@ -197,7 +197,7 @@ class BlockingEngine:
 
     def status(self) -> dict[str, object]:
         """Return what the engine is doing and waiting for. See `Engine.status`."""
-        return self.call(_soon(self._engine.status))
+        return self.call(_as_coroutine(self._engine.status))
 
     @contextmanager
     def hold_off(self, why: str) -> Iterator[None]:
@@ -207,12 +207,12 @@ class BlockingEngine:
         """
         self.check()
         holding = self._engine.hold_off(why)
-        self.call(_soon(holding.__enter__))
+        self.call(_as_coroutine(holding.__enter__))
         try:
             self.call(self._engine.cut_over())
             yield
         finally:
-            self.call(_soon(holding.__exit__, None, None, None))
+            self.call(_as_coroutine(holding.__exit__, None, None, None))
 
     @contextmanager
     def exclusive(self, what: str) -> Iterator[list[SaveOutcome]]:
@@ -232,7 +232,7 @@ class BlockingEngine:
         """
         self.check()
         if "paused" in self._blocks:
-            raise waits_for_itself("paused", "paused")
+            raise deadlock_error("paused", "paused")
         pause = self._engine.paused(why, generations=generations, timeout_s=timeout_s)
         with self.entered(pause) as active, self._inside("paused"), inside_pause(active.fence):
             yield BlockingPause(active, self)
@@ -248,14 +248,14 @@ class BlockingEngine:
             yield
         finally:
             running, self._running = self._running, None
-            self.call(_soon(running.leave.set))
+            self.call(_as_coroutine(running.leave.set))
             self.call(asyncio.wait({running.task}))
-            _raise_from(running.task)
+            _raise_task_error(running.task)
 
     def check(self) -> None:
         """Raise any error that has occurred in the background since `running` was entered."""
         if self._running is not None and self._running.task.done():
-            _raise_from(self._running.task)
+            _raise_task_error(self._running.task)
 
     def close(self) -> None:
         """Close the engine and end its thread. Safe to repeat. See `Engine.close`."""
@@ -347,7 +347,7 @@ class BlockingEngine:
         task = loop.create_task(run())
         await asyncio.wait({task, entered}, return_when=asyncio.FIRST_COMPLETED)
         if task.done():
-            _raise_from(task)
+            _raise_task_error(task)
         return _Running(task, leave)
 
     @contextmanager
@@ -362,15 +362,15 @@ class BlockingEngine:
     def _outside(self, what: str) -> None:
         """Raise if the trainer is inside `exclusive` or `paused`, where `what` would deadlock."""
         if self._blocks:
-            raise waits_for_itself(what, self._blocks[0])
+            raise deadlock_error(what, self._blocks[0])
 
 
-async def _soon(function: Callable[..., T], *arguments: Any) -> T:
+async def _as_coroutine(function: Callable[..., T], *arguments: Any) -> T:
     """Wrap a plain function call in a coroutine, so that it can run in the engine's thread."""
     return function(*arguments)
 
 
-def _raise_from(task: asyncio.Task[None]) -> None:
+def _raise_task_error(task: asyncio.Task[None]) -> None:
     """Raise the task's error, if any, unwrapping exception groups that have a single member."""
     error = None if task.cancelled() else task.exception()
     while isinstance(error, BaseExceptionGroup) and len(error.exceptions) == 1:

@@ -10,9 +10,9 @@ from contextlib import asynccontextmanager
 from attrs import evolve
 
 from quiesce._engine.estimate import Estimate, Estimator
-from quiesce._engine.failures import Failures, note_last_save
-from quiesce._engine.preemption import Notice, Preemption, Watcher
-from quiesce._monitoring.watch import Watch
+from quiesce._engine.failures import FailureCounter, warn_if_skipped
+from quiesce._engine.preemption import Notice, NoticePoller, Preemption
+from quiesce._monitoring.watch import StatusReporter
 from quiesce.fsm.ports import config as durations
 from quiesce.fsm.ports.config import Duration, EngineConfig
 from quiesce.fsm.ports.logs import logger
@@ -22,7 +22,7 @@ from quiesce.fsm.ports.participant import Outcome, Participant
 from quiesce.fsm.ports.store import Store
 from quiesce.fsm.running.engine import Finish, KeptAnchors, SnapshotEngine, Then
 from quiesce.fsm.running.operation_steps import AnchorSource
-from quiesce.fsm.running.timing import AutoInterval, Budget, now_s
+from quiesce.fsm.running.timing import AutoInterval, SaveBudget, now_s
 from quiesce.participants.data_plane.plane import Barrier
 
 log = logger("quiesce")
@@ -57,13 +57,13 @@ class Engine(SnapshotEngine):
         anchor: AnchorSource | None = None,
         kept_anchors: KeptAnchors | None = None,
     ) -> None:
-        _check(config, store, barrier, {"anchor": anchor, "kept_anchors": kept_anchors})
+        _check_arguments(config, store, barrier, {"anchor": anchor, "kept_anchors": kept_anchors})
         cut = None if barrier is None else barrier.cut
         super().__init__(
             config, store, participants, barrier=cut, anchor=anchor, kept_anchors=kept_anchors
         )
-        self._failures = Failures(config.max_consecutive_failures)
-        self.observer = self._watch = Watch(self)
+        self._failures = FailureCounter(config.max_consecutive_failures)
+        self.observer = self._watch = StatusReporter(self)
         self._estimator = Estimator(getattr(store, "root", None))
         self.listen(self._failures.note)
         self.listen(self._estimator.note)
@@ -120,11 +120,11 @@ class Engine(SnapshotEngine):
         self, seconds: float, then: Then, finish: Finish | None = None
     ) -> SaveOutcome:
         """Save within `seconds`, reserving the estimated time for writing. Warn if skipped."""
-        budget = Budget(seconds)
+        budget = SaveBudget(seconds)
         if estimate := await self._estimator.estimate(budget.answer_s / 5):
             budget = evolve(budget, write_s=estimate.write_s)
         outcome = await self._save_within(budget, then, finish)
-        note_last_save(outcome, budget.total_s)
+        warn_if_skipped(outcome, budget.total_s)
         return outcome
 
     async def hand_over(self, *servers: str, seconds: Duration = 60.0) -> SaveOutcome:
@@ -146,7 +146,7 @@ class Engine(SnapshotEngine):
         # Imported here because not every job has a Gym.
         from quiesce.participants.gym.participant import Gym
 
-        budget = Budget(durations.seconds("seconds", seconds))
+        budget = SaveBudget(durations.seconds("seconds", seconds))
         gym = next((each for each in self.participants if isinstance(each, Gym)), None)
         if gym is None or not servers or not all(isinstance(name, str) for name in servers):
             raise ValueError(
@@ -181,7 +181,7 @@ class Engine(SnapshotEngine):
             *notices: Each is a `Signal`, a `ray_drain()`, or a function that returns the seconds
                 left, or None if there is no notice. The default is SIGTERM with 30 s of grace.
         """
-        watcher = Watcher(notices, self.save_before)
+        watcher = NoticePoller(notices, self.save_before)
         with watcher.catching():
             try:
                 async with (
@@ -237,13 +237,15 @@ class Engine(SnapshotEngine):
             self._watch.set_interval(None)
 
 
-def _check(config: object, store: object, barrier: object, sources: Mapping[str, object]) -> None:
+def _check_arguments(
+    config: object, store: object, barrier: object, sources: Mapping[str, object]
+) -> None:
     """Reject wrong arguments now, rather than in the first save."""
     if not isinstance(config, EngineConfig):
         raise ValueError(f"config is a {type(config).__name__}: use Config.from_mapping(...)")
     if isinstance(store, str | os.PathLike):
         raise ValueError(f"store is a path: use FolderStore({os.fspath(store)!r})")
-    if missing := [name for name in _STORE if not hasattr(store, name)]:
+    if missing := [name for name in _STORE_MEMBERS if not hasattr(store, name)]:
         raise ValueError(f"{type(store).__name__} is no store: it has no {', '.join(missing)}")
     if barrier is not None and not callable(getattr(barrier, "cut", None)):
         raise ValueError(f"barrier is a {type(barrier).__name__} without cut(): use AsyncBarrier()")
@@ -252,4 +254,4 @@ def _check(config: object, store: object, barrier: object, sources: Mapping[str,
             raise ValueError(f"{name} must be a function: it is asked anew for each snapshot")
 
 
-_STORE = tuple(name for name in vars(Store) if not name.startswith("_"))
+_STORE_MEMBERS = tuple(name for name in vars(Store) if not name.startswith("_"))

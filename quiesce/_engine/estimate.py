@@ -13,7 +13,7 @@ from typing import Annotated
 import msgspec
 from attrs import frozen
 
-from quiesce._monitoring.history import savings
+from quiesce._monitoring.history import save_entries
 from quiesce.fsm.ports.daemons import to_daemon
 from quiesce.fsm.ports.outcome import Restored, Saved
 from quiesce.fsm.ports.participant import RESTORE_STEPS, Outcome
@@ -78,7 +78,7 @@ class Estimator:
         if not self._saves and self._root is not None:
             with contextlib.suppress(OSError):  # includes TimeoutError
                 async with asyncio.timeout(timeout_s):
-                    measured += await to_daemon(_recorded, Path(self._root))
+                    measured += await to_daemon(_logged_phases, Path(self._root))
         return Estimate(_worst(measured, WAITING), _worst(measured, WRITING)) if measured else None
 
 
@@ -87,10 +87,10 @@ def _worst(measured: Iterable[Phases], steps: tuple[str, ...]) -> float:
     return max(sum(phases.get(step, 0.0) for step in steps) for phases in measured)
 
 
-def _recorded(root: Path) -> list[Phases]:
+def _logged_phases(root: Path) -> list[Phases]:
     """Return the timings of the latest saves in the root's attempt history."""
     found: list[Phases] = []
-    for line in islice(savings(root), RECENT):
+    for line in islice(save_entries(root), RECENT):
         with contextlib.suppress(msgspec.ValidationError):
             found.append(msgspec.convert(line.get("phases"), _PHASES))
     return found

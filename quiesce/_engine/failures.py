@@ -6,7 +6,7 @@ import logging
 from collections.abc import Sequence
 from itertools import starmap
 
-from quiesce._monitoring.timeline import who_waited
+from quiesce._monitoring.timeline import describe_hold
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import (
     Aborted,
@@ -30,7 +30,7 @@ log = logger("quiesce")
 # "Our" failures are those of the trainer's own disk, data plane or process. They count towards the
 # limit. Failures of a participant, such as a server that is unreachable or whose disk is full, only
 # cause warnings.
-OUR_REASONS = frozenset(
+TRAINER_REASONS = frozenset(
     {
         AbortReason.IO_ERROR,
         AbortReason.NOT_PUBLISHED,
@@ -38,8 +38,8 @@ OUR_REASONS = frozenset(
         AbortReason.EXHAUSTED,
     }
 )
-OUR_STEPS = frozenset({"cut", "seal", "discard"})
-OUR_SKIPS = frozenset(
+TRAINER_STEPS = frozenset({"cut", "seal", "discard"})
+TRAINER_SKIPS = frozenset(
     {
         SkipReason.NO_ROOM,
         SkipReason.DATA_PLANE,
@@ -49,7 +49,7 @@ OUR_SKIPS = frozenset(
 )
 # These skips are not failures: no snapshot is needed, one is being taken, or the timer will take
 # one next.
-GOOD_SKIPS = frozenset(
+HARMLESS_SKIPS = frozenset(
     {
         SkipReason.NOTHING_CHANGED,
         SkipReason.ATTEMPT_IN_PROGRESS,
@@ -62,7 +62,7 @@ _CHECK_STORE = "Check the snapshot root's free space and mount, or that its buck
 _CHECK_LOAD = "Check the log and load of what was late, or raise that step's timeout in Config."
 _LOOK_UP = 'See "Saves keep failing" in docs/reference/operations.md.'
 # Advice for the log message, looked up by the refusal's code and then by the reason.
-WAYS_OUT = {
+ADVICE = {
     wire.IO_ERROR: "Check that server's disk for free space and errors.",
     wire.NOT_PARKED: "Check the server that these rollouts are waiting for.",
     wire.UNCERTAIN: "Wait until these rollouts have ended, or restart that server.",
@@ -77,14 +77,14 @@ WAYS_OUT = {
     SkipReason.OPTIMIZER_COMMIT: _WITH_CHECKPOINTS,
     SkipReason.NO_TRAINER_ANCHOR: "Until there is one, let `anchor` name the initial weights.",
 }
-MOST_NAMED = 3
+MAX_NAMED = 3
 
 
 class TooManyFailures(QuiesceError):
     """`max_consecutive_failures` saves in a row failed on the trainer's side (S9)."""
 
 
-class Failures:
+class FailureCounter:
     """Counts consecutive failed saves. A successful save resets the count."""
 
     def __init__(self, limit: int) -> None:
@@ -96,21 +96,25 @@ class Failures:
         """Log an outcome, and count it if it is a failed save, periodic or not.
 
         Restores and pauses are not counted. A failure is logged as a warning with advice. A skip
-        that is not in `OUR_SKIPS`, or an abort because the trainer moved on, is a warning only once
-        the count has reached the limit.
+        that is not in `TRAINER_SKIPS`, or an abort because the trainer moved on, is a warning only
+        once the count has reached the limit.
         """
         if isinstance(outcome, Restored | RestoreToken | NotPaused):  # reported to the caller
             return
         if isinstance(outcome, Paused):
-            log.log(logging.WARNING if outcome.lost else logging.INFO, "%s", _paused(outcome))
+            log.log(
+                logging.WARNING if outcome.lost else logging.INFO, "%s", _paused_message(outcome)
+            )
         elif isinstance(outcome, Saved):
             self._ours = self._theirs = 0
-            log.log(logging.WARNING if outcome.left_out else logging.INFO, "%s", _saved(outcome))
-        elif isinstance(outcome, Skipped) and outcome.reason in GOOD_SKIPS:
-            log.info("no snapshot: %s", _why(outcome))
-        elif _is_ours(outcome):
+            log.log(
+                logging.WARNING if outcome.left_out else logging.INFO, "%s", _saved_message(outcome)
+            )
+        elif isinstance(outcome, Skipped) and outcome.reason in HARMLESS_SKIPS:
+            log.info("no snapshot: %s", _failure_reason(outcome))
+        elif _is_trainer_failure(outcome):
             self._ours += 1
-            self._last = _why(outcome)
+            self._last = _failure_reason(outcome)
             self._warn(
                 self._ours,
                 outcome,
@@ -124,7 +128,7 @@ class Failures:
             if failed or self._theirs >= self._limit:
                 self._warn(self._theirs, outcome)
             else:
-                log.info("no snapshot: %s", _why(outcome))
+                log.info("no snapshot: %s", _failure_reason(outcome))
 
     def check(self) -> None:
         """Raise TooManyFailures if the failures on the trainer's side have reached the limit."""
@@ -134,41 +138,43 @@ class Failures:
     def _warn(self, times: int, outcome: SaveOutcome, more: str = "") -> None:
         """Log that `times` saves in a row failed, with the cause, advice and the text `more`."""
         begun = "no snapshot" if times == 1 else f"{times} saves failed in a row"
-        log.warning("%s: %s.%s%s", begun, _why(outcome).rstrip("."), _way_out(outcome), more)
+        log.warning(
+            "%s: %s.%s%s", begun, _failure_reason(outcome).rstrip("."), _advice(outcome), more
+        )
 
 
-def note_last_save(outcome: SaveOutcome, total_s: float) -> None:
+def warn_if_skipped(outcome: SaveOutcome, total_s: float) -> None:
     """Warn if a save with a deadline was skipped, because no later save makes up for it."""
     needless = (SkipReason.NOTHING_CHANGED, SkipReason.STAYING_PAUSED)
     if isinstance(outcome, Skipped) and outcome.reason not in needless:
-        log.warning("no snapshot within %.0f s: %s", total_s, _why(outcome))
+        log.warning("no snapshot within %.0f s: %s", total_s, _failure_reason(outcome))
 
 
-def _is_ours(outcome: SaveOutcome) -> bool:
+def _is_trainer_failure(outcome: SaveOutcome) -> bool:
     """Return whether the failure is on the trainer's side, and so counts towards the limit."""
     if isinstance(outcome, Aborted):
-        late = outcome.reason is AbortReason.TIMEOUT and outcome.cause.step in OUR_STEPS
+        late = outcome.reason is AbortReason.TIMEOUT and outcome.cause.step in TRAINER_STEPS
         refused = bool(outcome.cause.code)  # a participant's refusal is its own failure
-        return late or (outcome.reason in OUR_REASONS and not refused)
+        return late or (outcome.reason in TRAINER_REASONS and not refused)
     if isinstance(outcome, Skipped):
-        return outcome.reason in OUR_SKIPS
+        return outcome.reason in TRAINER_SKIPS
     return isinstance(outcome, Unresolved)
 
 
-def _saved(outcome: Saved) -> str:
+def _saved_message(outcome: Saved) -> str:
     """Return the log message for a successful save, naming any rollouts that it left out."""
-    waited = who_waited(outcome.pause_s, outcome.not_held, f"{outcome.pause_s:.1f} s")
+    waited = describe_hold(outcome.pause_s, outcome.not_held, f"{outcome.pause_s:.1f} s")
     said = f"saved {outcome.snapshot}: {waited}"
     if not outcome.left_out:
         return said
     by_reason = dict[str, list[str]]()
     for rollout, reason in sorted(outcome.left_out.items()):
         by_reason.setdefault(reason, []).append(rollout)
-    reasons = " ".join(starmap(_of_reason, by_reason.items()))
+    reasons = " ".join(starmap(_left_out_message, by_reason.items()))
     return f"{said}. Rollouts that were left out start over after a restore. {reasons}"
 
 
-def _paused(outcome: Paused) -> str:
+def _paused_message(outcome: Paused) -> str:
     """Return the log message for a finished pause."""
     said = f"paused for {outcome.why}: rollouts were held for {outcome.pause_s:.1f} s"
     if outcome.lost is None:
@@ -179,23 +185,23 @@ def _paused(outcome: Paused) -> str:
     )
 
 
-def _of_reason(reason: str, rollouts: Sequence[str]) -> str:
+def _left_out_message(reason: str, rollouts: Sequence[str]) -> str:
     """Return a sentence such as `Left out 2 (p0_g0, p0_g1): its tool server restarted`."""
-    names = ", ".join(rollouts[:MOST_NAMED]) + ", ..." * (len(rollouts) > MOST_NAMED)
+    names = ", ".join(rollouts[:MAX_NAMED]) + ", ..." * (len(rollouts) > MAX_NAMED)
     return f"Left out {len(rollouts)} ({names}): {wire.START_OVER.get(reason, reason)}."
 
 
-def _way_out(outcome: SaveOutcome) -> str:
+def _advice(outcome: SaveOutcome) -> str:
     """Return advice for a failed save, with a leading space, or "" if none is needed."""
     if not isinstance(outcome, Aborted | Skipped):
         return f" {_CHECK_STORE}"
     if outcome.reason is AbortReason.CANCELLED:  # the trainer cancelled it on purpose
         return ""
     code = outcome.cause.code if isinstance(outcome, Aborted) else ""
-    return f" {WAYS_OUT.get(code) or WAYS_OUT.get(outcome.reason, _LOOK_UP)}"
+    return f" {ADVICE.get(code) or ADVICE.get(outcome.reason, _LOOK_UP)}"
 
 
-def _why(outcome: SaveOutcome) -> str:
+def _failure_reason(outcome: SaveOutcome) -> str:
     """Return the reason why a save did not produce a snapshot, as text."""
     if isinstance(outcome, Aborted):
         return str(outcome.cause)

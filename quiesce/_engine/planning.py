@@ -21,13 +21,13 @@ _DRAIN_TURNS = 50_000  # the number of turns that `drain_s` simulates
 WRITE_S = 0.5  # the length of a pause, not counting its drain
 SPREAD = 0.5  # the log-normal sigma of both the length and the number of turns
 
-Rollout = Sequence[float]  # when each of its turns ended, in seconds since its group began
+TurnEnds = Sequence[float]  # when each of its turns ended, in seconds since its group began
 # The seconds of work that a rollout loses in a crash at a given time since its group began.
-Redone = Callable[[Rollout, float], float]
+Redone = Callable[[TurnEnds, float], float]
 
 
 @frozen
-class Job:
+class Workload:
     """The parameters of a simulated job.
 
     Attributes:
@@ -70,13 +70,13 @@ def drain_s(turn_s: float, rollouts: int) -> float:
     def remaining() -> float:
         """Sample the time left of a turn in progress, as a multiple of the mean turn."""
         # Weighting a log-normal length by itself multiplies it by exp(sigma ** 2).
-        return scattered(draw) * math.exp(SPREAD * SPREAD) * draw.random()
+        return lognormal_factor(draw) * math.exp(SPREAD * SPREAD) * draw.random()
 
     saves = max(1, _DRAIN_TURNS // rollouts)
     return turn_s * mean(max(remaining() for _ in range(rollouts)) for _ in range(saves))
 
 
-def waited_s(job: Job) -> float:
+def mean_pause_delay_s(job: Workload) -> float:
     """Return the mean time for which one pause delays a rollout.
 
     Model calls in flight continue during a pause. A rollout waits only if its response arrives
@@ -84,7 +84,7 @@ def waited_s(job: Job) -> float:
     """
     draw, waited_s, lived_s = random.Random(3), 0.0, 0.0
     for _ in range(TURNS):
-        turn_s = job.turn_s * scattered(draw)
+        turn_s = job.turn_s * lognormal_factor(draw)
         # Only a pause that begins this close to the end of the turn delays it.
         meets_s = min(turn_s, job.pause_s)
         waited_s += meets_s * (job.pause_s - meets_s / 2)
@@ -92,29 +92,29 @@ def waited_s(job: Job) -> float:
     return waited_s / lived_s
 
 
-def best_interval_s(job: Job) -> float:
+def best_interval_s(job: Workload) -> float:
     """Return the save interval at which pauses and redone turns cost the same.
 
     This is Young's formula (1974): sqrt(2 x cost x MTBF).
     """
-    return math.sqrt(2 * waited_s(job) * job.mtbf_s)
+    return math.sqrt(2 * mean_pause_delay_s(job) * job.mtbf_s)
 
 
-def prompts_start_over(job: Job) -> Cost:
+def prompts_start_over(job: Workload) -> Cost:
     """Return the cost if a crash restarts every group that has an unfinished rollout."""
     return _cost(job, lambda ends, at_s: min(at_s, ends[-1]))
 
 
-def siblings_are_kept(job: Job) -> Cost:
+def siblings_are_kept(job: Workload) -> Cost:
     """Return the cost if finished rollouts survive a crash and the others start over."""
     return _cost(job, lambda ends, at_s: at_s if ends[-1] > at_s else 0.0)
 
 
-def turns_are_kept(job: Job, interval_s: float) -> Cost:
+def turns_are_kept(job: Workload, interval_s: float) -> Cost:
     """Return the cost if each rollout continues after its last turn in the latest snapshot."""
     draw = random.Random(2)
 
-    def redone_s(ends: Rollout, at_s: float) -> float:
+    def redone_s(ends: TurnEnds, at_s: float) -> float:
         """Return the seconds lost in a crash at `at_s` by a rollout whose turns end at `ends`."""
         if ends[-1] <= at_s:
             return 0.0  # the loss is counted for the rollout that replaced it
@@ -125,10 +125,10 @@ def turns_are_kept(job: Job, interval_s: float) -> Cost:
 
     cost = _cost(job, redone_s)
     period_s = interval_s + job.pause_s  # the timer starts when a save has ended
-    return Cost(cost.redone_s, min(1.0, cost.lost + waited_s(job) / period_s))
+    return Cost(cost.redone_s, min(1.0, cost.lost + mean_pause_delay_s(job) / period_s))
 
 
-def _cost(job: Job, redone_s: Redone) -> Cost:
+def _cost(job: Workload, redone_s: Redone) -> Cost:
     """Simulate crashes, and return their mean cost given each rollout's loss, `redone_s`.
 
     A crash is more likely to hit a long group, so each is weighted by its duration. Large groups
@@ -139,7 +139,7 @@ def _cost(job: Job, redone_s: Redone) -> Cost:
     lost_s = live = 0.0
     for crash in range(GROUPS):
         if crash % crashes == 0:
-            group = [_rollout(job, draw) for _ in range(job.siblings)]
+            group = [_sample_rollout(job, draw) for _ in range(job.siblings)]
             lasts_s = max(ends[-1] for ends in group)
         at_s = draw.uniform(0, lasts_s)
         lost_s += lasts_s * sum(redone_s(ends, at_s) for ends in group)
@@ -147,12 +147,12 @@ def _cost(job: Job, redone_s: Redone) -> Cost:
     return Cost(lost_s / live, min(1.0, lost_s / live / job.mtbf_s))
 
 
-def _rollout(job: Job, draw: random.Random) -> Rollout:
+def _sample_rollout(job: Workload, draw: random.Random) -> TurnEnds:
     """Sample a random rollout, as the times at which its turns end."""
-    turns = max(1, round(job.turns * scattered(draw)))
-    return list(accumulate(job.turn_s * scattered(draw) for _ in range(turns)))
+    turns = max(1, round(job.turns * lognormal_factor(draw)))
+    return list(accumulate(job.turn_s * lognormal_factor(draw) for _ in range(turns)))
 
 
-def scattered(draw: random.Random) -> float:
+def lognormal_factor(draw: random.Random) -> float:
     """Return a random log-normal factor whose mean is 1."""
     return draw.lognormvariate(-SPREAD * SPREAD / 2, SPREAD)

@@ -29,10 +29,10 @@ log = logger("quiesce")
 
 Notice = Callable[[], float | Awaitable[float | None] | None]
 
-ASK_EVERY_S = 1.0
+POLL_EVERY_S = 1.0
 SIGNAL_EVERY_S = 0.05
-LEAST_S = 1.0  # a save is worth trying even if the notice comes too late
-MOST_S = 3600.0
+MIN_NOTICE_S = 1.0  # a save is worth trying even if the notice comes too late
+MAX_NOTICE_S = 3600.0
 
 
 _replaced: list[tuple[int, Any]] = []  # the handlers that `Signal.caught` has replaced, in order
@@ -149,7 +149,7 @@ class Preemption:
         return self._noticed()
 
 
-class Watcher:
+class NoticePoller:
     """Polls notices, and starts a save for each that fires, as a later one may leave less time."""
 
     def __init__(
@@ -224,22 +224,22 @@ class Watcher:
         name, failing = getattr(notice, "__name__", notice), False
         while True:
             try:
-                left_s, failing = await _ask(notice), False
+                left_s, failing = await _poll(notice), False
             except Exception as error:  # noqa: BLE001  an unreachable service must not end the job
                 if not failing:
                     log.warning("cannot ask %s for a notice, and will keep trying: %r", name, error)
                 left_s, failing = None, True
             if left_s is not None:
                 break
-            await asyncio.sleep(SIGNAL_EVERY_S if isinstance(notice, Signal) else ASK_EVERY_S)
+            await asyncio.sleep(SIGNAL_EVERY_S if isinstance(notice, Signal) else POLL_EVERY_S)
         if isinstance(left_s, bool) or not isinstance(left_s, int | float):
             raise ValueError(f"{name} must return the seconds left or None, not {left_s!r:.80}")
         self._heard = True
         log.warning("notice from %s: %.0f s are left for a last snapshot", name, left_s)
-        return min(max(left_s, LEAST_S), MOST_S)
+        return min(max(left_s, MIN_NOTICE_S), MAX_NOTICE_S)
 
 
-async def _ask(notice: Notice) -> Any:
+async def _poll(notice: Notice) -> Any:
     """Poll a notice once. All but a `Signal` run in a thread, because most use the network."""
     said = notice() if isinstance(notice, Signal) else await to_daemon(notice)
     return await said if inspect.isawaitable(said) else said

@@ -32,7 +32,7 @@ SHARE = 0.01  # the share of time that scanning a large data plane for progress 
 
 
 @frozen
-class LocalNote:
+class LocalProgress:
     """The number of recorded calls of local rollouts that `snapshot` does not contain."""
 
     snapshot: str | None = None
@@ -59,7 +59,7 @@ class CostTracker:
         self._following: asyncio.Task[None] | None = None
         self._snapshot: str | None = None  # the last snapshot that was saved or restored
         # The previous process's note, until this process has restored or saved.
-        self._inherited: LocalNote | None = None
+        self._inherited: LocalProgress | None = None
         # The trace of a save that still holds its rollouts, and the seconds counted for it so far.
         self._staying: tuple[Trace, float] | None = None
 
@@ -77,7 +77,7 @@ class CostTracker:
         """Return the rollouts that a lost or unreachable server is holding up."""
         return Waiting() if self._books is None else self._books.waiting()
 
-    def take_over(self, note: Note, local: LocalNote) -> None:
+    def take_over(self, note: Note, local: LocalProgress) -> None:
         """Continue counting from the notes in the previous process's status file."""
         self.costs.take_over(note)
         self._inherited = local
@@ -89,7 +89,7 @@ class CostTracker:
             staying: The trace of the outcome's operation, if it still holds its participants.
         """
         self.count_stay()
-        self.costs.count("held_s", *_held(outcome))
+        self.costs.count("held_s", *_hold_cost(outcome))
         if isinstance(outcome, Saved) and outcome.pause_s and staying is not None:
             self._staying = staying, 0.0
         if isinstance(outcome, Restored):
@@ -115,10 +115,10 @@ class CostTracker:
             self._following.cancel()
             self._following = None
 
-    def _local_note(self) -> LocalNote:
+    def _local_note(self) -> LocalProgress:
         """Return how many recorded calls of local rollouts the last snapshot lacks."""
         calls = sum(each.unsaved_calls() for each in self._local)
-        return self._inherited or LocalNote(self._snapshot, calls)
+        return self._inherited or LocalProgress(self._snapshot, calls)
 
     def _count_local_start_over(self, cause: str, calls: int) -> None:
         """Count a local rollout that starts over, and the calls that it must repeat."""
@@ -159,7 +159,7 @@ class CostTracker:
                 await heard.wait()
 
 
-def notes_in(status: Path) -> tuple[Note, LocalNote] | None:
+def read_progress(status: Path) -> tuple[Note, LocalProgress] | None:
     """Return the cost notes in a status file, or None if they cannot be read.
 
     The file is written without fsync, so a power cut may leave anything in it.
@@ -167,13 +167,13 @@ def notes_in(status: Path) -> tuple[Note, LocalNote] | None:
     try:
         noted = json.loads(durable.read_file(status, STATUS_BYTES))
         note = strict.read(Note, noted[NOTE], NOTE)
-        return note, strict.read(LocalNote, noted.get(LOCAL_NOTE, {}), LOCAL_NOTE)
+        return note, strict.read(LocalProgress, noted.get(LOCAL_NOTE, {}), LOCAL_NOTE)
     except (OSError, ValueError, LookupError, TypeError, RecursionError) as error:
         log.debug("no costs in %s: %r", status, error)
         return None
 
 
-def _held(outcome: Outcome) -> tuple[str, float]:
+def _hold_cost(outcome: Outcome) -> tuple[str, float]:
     """Return why rollouts were paused for this outcome, and for how many seconds."""
     if isinstance(outcome, Paused | NotPaused):
         return "pause", outcome.pause_s

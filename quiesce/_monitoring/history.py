@@ -29,7 +29,7 @@ _BLOCK_BYTES = 1 << 16
 
 
 @frozen
-class Told:
+class SnapshotLog:
     """What the log records about one snapshot.
 
     Attributes:
@@ -60,7 +60,7 @@ class _Line:
 _DECODE = msgspec.json.Decoder(_Line).decode
 
 
-def told_of_snapshots(root: Path) -> dict[str, Told]:
+def snapshot_logs(root: Path) -> dict[str, SnapshotLog]:
     """Return what the log records about each snapshot, by snapshot id.
 
     Raises:
@@ -73,18 +73,18 @@ def told_of_snapshots(root: Path) -> dict[str, Told]:
         elif line.outcome == "restored" and line.at is not None:
             restored_s.setdefault(str(line.snapshot), line.at)
     return {
-        snapshot: Told(is_durable.get(snapshot, False), restored_s.get(snapshot))
+        snapshot: SnapshotLog(is_durable.get(snapshot, False), restored_s.get(snapshot))
         for snapshot in is_durable.keys() | restored_s.keys()
     }
 
 
-def saving_of(root: Path, snapshot: str | None) -> dict[str, Any] | None:
+def save_entry(root: Path, snapshot: str | None) -> dict[str, Any] | None:
     """Return the log entry of the save of `snapshot`, or of the latest save if that is None."""
-    saves = (line for line in savings(root) if snapshot in (None, line.get("snapshot")))
+    saves = (line for line in save_entries(root) if snapshot in (None, line.get("snapshot")))
     return next(saves, None)
 
 
-def savings(root: Path) -> Iterator[dict[str, Any]]:
+def save_entries(root: Path) -> Iterator[dict[str, Any]]:
     """Yield the log entries of successful saves, newest first."""
     for line, text in _newest_first(root):
         if line.outcome == "saved":
@@ -92,7 +92,7 @@ def savings(root: Path) -> Iterator[dict[str, Any]]:
                 yield json.loads(text)
 
 
-def taken_away(root: Path) -> str | None:
+def deleted_latest_snapshot(root: Path) -> str | None:
     """Return the id of the last saved or restored snapshot if it was deleted, or else None.
 
     A restore then goes back further than the last save. Retention never deletes that snapshot, so
@@ -110,7 +110,7 @@ def taken_away(root: Path) -> str | None:
     return last if newest < names.order_of(last) else None
 
 
-def make_room(root: Path) -> None:
+def rotate(root: Path) -> None:
     """Rotate the log if it has reached LIMIT_BYTES. Raises OSError."""
     history = root / HISTORY
     if history.is_file() and history.stat().st_size >= LIMIT_BYTES:

@@ -6,7 +6,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from html import escape
 from typing import Any
 
-from quiesce._monitoring.timeline import ENGINE, Span, depth, headline, milliseconds
+from quiesce._monitoring.timeline import ENGINE, TimelineSpan, depth, headline, milliseconds
 
 # --------------------------------------------------------------------------------------------------
 # Draws the trace of an attempt as an SVG sequence diagram.
@@ -15,7 +15,7 @@ from quiesce._monitoring.timeline import ENGINE, Span, depth, headline, millisec
 COLUMN, LINE, HEAD, MARGIN = 124, 26, 34, 62  # in px
 
 
-def picture(spans: Sequence[Span]) -> str:
+def picture(spans: Sequence[TimelineSpan]) -> str:
     """Return an SVG with a column for each caller or callee, and a row for each span.
 
     Rows are in order of start time, and show what was called and how long it took. An engine step
@@ -37,7 +37,7 @@ def _lifelines(places: dict[str, int], height: int) -> Iterator[str]:
         yield f'<line x1="{x}" x2="{x}" y1="{HEAD - 8}" y2="{height}" class="life"/>'
 
 
-def _rows(spans: Sequence[Span], places: dict[str, int], width: int) -> Iterator[str]:
+def _rows(spans: Sequence[TimelineSpan], places: dict[str, int], width: int) -> Iterator[str]:
     """Yield the SVG for each span: a band for an engine step, or an arrow for a call."""
     for number, span in enumerate(spans):
         y = HEAD + LINE * number
@@ -85,7 +85,7 @@ h1 { font-size: 1.15rem } h2 { font-size: 1rem; margin: 1.6rem 0 .4rem }
 """
 
 
-def page(attempt: Mapping[str, Any], spans: list[Span]) -> str:
+def page(attempt: Mapping[str, Any], spans: list[TimelineSpan]) -> str:
     """Return the HTML page for `attempt`, which is an entry of `attempts.jsonl`."""
     title = escape(headline(attempt))
     whole_s = max((span.end_s for span in spans), default=0.0) or 1.0
@@ -102,7 +102,7 @@ def page(attempt: Mapping[str, Any], spans: list[Span]) -> str:
 """
 
 
-def _row(span: Span, whole_s: float) -> str:
+def _row(span: TimelineSpan, whole_s: float) -> str:
     """Render a span as an HTML row, with a bar scaled to the total duration `whole_s`."""
     kind = "engine" if span.is_step else "call"
     left, width = span.at_s / whole_s * 100, span.took_s / whole_s * 100

@@ -14,7 +14,7 @@ from typing import Any
 from attrs import asdict, frozen
 
 from quiesce.fsm.ports import strict
-from quiesce.fsm.running.trace import Event, Trace
+from quiesce.fsm.running.trace import Trace, TraceEvent
 
 ENGINE = "engine"
 WHERE = "a trace in attempts.jsonl"
@@ -23,7 +23,7 @@ LONGER = 1.5  # the headline explains a pause that exceeds this multiple of the 
 
 
 @frozen
-class Span:
+class TimelineSpan:
     """One timed part of an attempt: an engine step, a participant's hook or a server request.
 
     Attributes:
@@ -64,7 +64,7 @@ class Span:
 
 
 @frozen
-class Usual:
+class MedianTimings:
     """The median timings of other saves.
 
     Attributes:
@@ -76,7 +76,7 @@ class Usual:
     took_s: Mapping[tuple[str, str, str], float]
 
     @classmethod
-    def of(cls, saves: Iterable[tuple[float, Iterable[Span]]]) -> Usual | None:
+    def of(cls, saves: Iterable[tuple[float, Iterable[TimelineSpan]]]) -> MedianTimings | None:
         """Return the medians of (pause, spans) pairs, or None if there are no saves."""
         pauses, times = list[float](), defaultdict[tuple[str, str, str], list[float]](list)
         for pause_s, spans in saves:
@@ -87,11 +87,11 @@ class Usual:
             return None
         return cls(median(pauses), {key: median(took) for key, took in times.items()})
 
-    def span_s(self, span: Span) -> float | None:
+    def span_s(self, span: TimelineSpan) -> float | None:
         """Return this span's median duration in other saves, or None if they do not have it."""
         return self.took_s.get((span.by, span.who, span.what))
 
-    def slower(self, spans: Sequence[Span]) -> tuple[Span, float] | None:
+    def slower(self, spans: Sequence[TimelineSpan]) -> tuple[TimelineSpan, float] | None:
         """Return the span that made the pause longer than usual, and its extra seconds.
 
         Of the spans with more than half of the largest delay, it picks the deepest, because the
@@ -107,12 +107,12 @@ class Usual:
         return None if span is None else (span, more_s[span])
 
 
-def depth(span: Span) -> int:
+def depth(span: TimelineSpan) -> int:
     """Return 0 for an engine step, 1 for a participant's hook and 2 for a server request."""
     return 0 if span.is_step else 1 if not span.by else 2
 
 
-def recorded(trace: Trace | None) -> list[dict[str, Any]]:
+def spans_to_json(trace: Trace | None) -> list[dict[str, Any]]:
     """Return the spans of a trace as JSON-serializable data, in order of start time."""
     found = [span for event in (trace.events if trace else ()) if (span := _span(event))]
     first_s = min((span.at_s for span in found), default=0.0)
@@ -123,34 +123,34 @@ def recorded(trace: Trace | None) -> list[dict[str, Any]]:
     ]
 
 
-def _span(event: Event) -> Span | None:
+def _span(event: TraceEvent) -> TimelineSpan | None:
     """Return the span of a trace event, if it has one. Events are recorded when the work ends."""
     took_s = float(event.data.get("took_s", 0.0))
     begun_s = event.data.get("begun_s", event.at_s - took_s)
     if event.kind == "row" and event.data["step"]:
-        return Span(ENGINE, event.data["step"], begun_s, took_s, event.data["why"])
+        return TimelineSpan(ENGINE, event.data["step"], begun_s, took_s, event.data["why"])
     if event.kind == "call":
         who, _, hook = event.what.rpartition(".")
         outcome = event.data["outcome"]
         problem = "" if outcome == "ok" else outcome
-        return Span(who, hook, begun_s, took_s, problem)
+        return TimelineSpan(who, hook, begun_s, took_s, problem)
     if event.kind == "request":
         said = event.data
         at_s = event.at_s - said["ago_s"]
-        return Span(said["server"], event.what, at_s, took_s, said["problem"], said["by"])
+        return TimelineSpan(said["server"], event.what, at_s, took_s, said["problem"], said["by"])
     return None
 
 
-def read(records: Iterable[Any]) -> list[Span]:
-    """Parse the output of `recorded` into spans. Raises BadInput."""
-    spans = [strict.read(Span, record, WHERE) for record in records]
+def spans_from_json(records: Iterable[Any]) -> list[TimelineSpan]:
+    """Parse the output of `spans_to_json` into spans. Raises BadInput."""
+    spans = [strict.read(TimelineSpan, record, WHERE) for record in records]
     for span in spans:
         if not (0 <= span.at_s < math.inf and 0 <= span.took_s < math.inf):
             raise strict.BadInput(WHERE, ["at_s and took_s must be times since its begin"])
     return spans
 
 
-def lines(spans: list[Span], usual: Usual | None = None) -> Iterator[str]:
+def lines(spans: list[TimelineSpan], usual: MedianTimings | None = None) -> Iterator[str]:
     """Yield a line for each span, with a bar that shows when it ran."""
     if usual is not None:
         yield f"{'':<28} {'began':>9} {'took':>9} {'usually':>12}"
@@ -168,7 +168,9 @@ def lines(spans: list[Span], usual: Usual | None = None) -> Iterator[str]:
 
 
 def headline(
-    attempt: Mapping[str, Any], spans: Sequence[Span] = (), usual: Usual | None = None
+    attempt: Mapping[str, Any],
+    spans: Sequence[TimelineSpan] = (),
+    usual: MedianTimings | None = None,
 ) -> str:
     """Return a one-line summary of an attempt.
 
@@ -176,7 +178,7 @@ def headline(
     """
     pause, not_held = attempt.get("pause_s"), attempt.get("not_held")
     not_held = list(map(str, not_held)) if isinstance(not_held, list) else []
-    waited = "" if pause is None else f": {who_waited(pause, not_held, f'{pause * 1e3:.0f} ms')}"
+    waited = "" if pause is None else f": {describe_hold(pause, not_held, f'{pause * 1e3:.0f} ms')}"
     if usual is not None and pause:
         waited += f", usually {usual.pause_s * 1e3:.0f} ms"
         if pause > LONGER * usual.pause_s and (slower := usual.slower(spans)):
@@ -185,7 +187,7 @@ def headline(
     return f"{attempt['outcome']} {attempt.get('snapshot') or ''}{waited}".rstrip()
 
 
-def who_waited(pause_s: float, not_held: Sequence[str], duration: str) -> str:
+def describe_hold(pause_s: float, not_held: Sequence[str], duration: str) -> str:
     """Describe which rollouts a save held. `duration` is `pause_s` formatted as text."""
     if not not_held:
         return f"rollouts were held for {duration}"

@@ -24,9 +24,9 @@ from typing import Any, Literal
 
 from attrs import asdict
 
-from quiesce._monitoring.costs import CostTracker, LocalNote, notes_in
-from quiesce._monitoring.history import HISTORY, make_room, taken_away
-from quiesce._monitoring.timeline import recorded
+from quiesce._monitoring.costs import CostTracker, LocalProgress, read_progress
+from quiesce._monitoring.history import HISTORY, deleted_latest_snapshot, rotate
+from quiesce._monitoring.timeline import spans_to_json
 from quiesce.fsm.ports import participant
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import Aborted, Cause, NotPaused, Paused, Restored, Saved, Skipped
@@ -35,8 +35,8 @@ from quiesce.fsm.running.engine import SnapshotEngine
 from quiesce.fsm.running.execution import Activity
 from quiesce.fsm.tables.table import OPTIONAL
 from quiesce.participants.controller.costs import Note
-from quiesce.storage.disk.durable import or_closed, set_mode_of
-from quiesce.storage.folder.access import modes_of
+from quiesce.storage.disk.durable import close_on_error, set_fd_mode
+from quiesce.storage.folder.access import modes_for
 
 log = logger("quiesce")
 
@@ -107,12 +107,12 @@ Outcome = participant.Outcome
 
 
 HANGS_S = 1.0
-LOOK_EVERY_S = 1.0
-SAY_EVERY_S = 10.0
+REFRESH_EVERY_S = 1.0
+LOG_EVERY_S = 10.0
 BLOCKED_S = 5.0  # a timer this late means that the event loop was blocked
 STATUS = "status.json"
 # Steps that only the trainer can end, with the text that the log adds for each.
-WAITS_FOR_YOU = {
+WAITS_FOR_TRAINER = {
     "stay": ", everyone is paused until Engine.let_go()",
     "hold": ", everyone is paused until the block of Engine.paused() ends",
     "hand_over": ", until the process with the token has taken over, then Engine.let_go()",
@@ -125,7 +125,7 @@ BLOCKED = (
 )
 
 
-class Watch(participant.Observer):
+class StatusReporter(participant.Observer):
     """Observes one engine, and reports its status and outcomes.
 
     If the store has a folder (`root`), it writes the status and the history there, with the
@@ -136,14 +136,14 @@ class Watch(participant.Observer):
         self._engine = engine
         root = getattr(engine.store, "root", None)
         self._root = Path(root) if root is not None else None
-        self._mode = modes_of(getattr(engine.store, "access", "private")).file
+        self._mode = modes_for(getattr(engine.store, "access", "private")).file
         self._last: dict[str, Any] | None = None
         self._looking: asyncio.Task[None] | None = None
         self._inside = False
         self._has_root = False
         self._raised: str | None = None
         self._blocked_s = 0.0
-        self._disk = _Disk()
+        self._disk = _DiskWorker()
         self.accounts = CostTracker(engine.participants, self._write)
         self.interval_s: float | None = None  # between periodic saves; None if they are off
         self.listeners: list[Callable[[Outcome], None]] = []  # called with each outcome
@@ -171,7 +171,7 @@ class Watch(participant.Observer):
     def ended(self, outcome: Outcome) -> None:
         """Append an outcome to the history, and write the status."""
         self._has_root = True
-        self._last = described(outcome)
+        self._last = outcome_to_json(outcome)
         staying = None if self._engine.activity() is None else self._engine.last_trace
         self.accounts.ended(outcome, staying)
         if self._blocked_s:
@@ -182,7 +182,7 @@ class Watch(participant.Observer):
         if self._root is not None:
             said = self._last | {"at": time.time()}
             if isinstance(outcome, Restored):
-                self._disk.does(partial(_say_if_taken_away, self._root, outcome.snapshot))
+                self._disk.does(partial(_warn_if_latest_deleted, self._root, outcome.snapshot))
             if not self._disk.does(partial(self._enter, self._root, said, self._trace_of(outcome))):
                 why = "its disk hangs, or there can be no more threads"
                 told = json.dumps(said)
@@ -194,7 +194,7 @@ class Watch(participant.Observer):
         if not root.is_dir():
             return
         try:
-            make_room(root)
+            rotate(root)
             _append(root / HISTORY, json.dumps(said | trace).encode() + b"\n", self._mode)
         # Log the outcome instead, so that an attempt that failed on a full disk is still recorded
         # (S9).
@@ -203,7 +203,11 @@ class Watch(participant.Observer):
 
     def _trace_of(self, outcome: Outcome) -> dict[str, Any]:
         """Return the `trace` key of a history entry. A skipped save has none."""
-        return {} if isinstance(outcome, Skipped) else {"trace": recorded(self._engine.last_trace)}
+        return (
+            {}
+            if isinstance(outcome, Skipped)
+            else {"trace": spans_to_json(self._engine.last_trace)}
+        )
 
     @asynccontextmanager
     async def watching(self) -> AsyncIterator[None]:
@@ -229,8 +233,11 @@ class Watch(participant.Observer):
 
     def _take_over_costs(self, root: Path) -> None:
         """Load the previous process's costs before this one overwrites its status file (W52)."""
-        notes = list[tuple[Note, LocalNote] | None]()
-        if self._disk.does(lambda: notes.append(notes_in(root / STATUS))) and notes[0] is not None:
+        notes = list[tuple[Note, LocalProgress] | None]()
+        if (
+            self._disk.does(lambda: notes.append(read_progress(root / STATUS)))
+            and notes[0] is not None
+        ):
             self.accounts.take_over(*notes[0])
 
     async def _look(self) -> None:
@@ -238,21 +245,23 @@ class Watch(participant.Observer):
         said_s = 0.0
         while True:
             self._write()
-            late_s = await _overslept(LOOK_EVERY_S)
+            late_s = await _sleep_and_measure_delay(REFRESH_EVERY_S)
             activity = self._engine.activity()
             if activity is not None and late_s > BLOCKED_S:
                 self._blocked_s += late_s
                 log.warning("%s: %s", activity.label, BLOCKED.format(late_s))
             if activity is None and not self._inside:
                 break
-            if activity is None or activity.since_s < SAY_EVERY_S:
+            if activity is None or activity.since_s < LOG_EVERY_S:
                 said_s = 0.0
-            elif activity.since_s - said_s >= SAY_EVERY_S:
+            elif activity.since_s - said_s >= LOG_EVERY_S:
                 said_s = activity.since_s
                 # A long hold is normal while weights load. One that outlasts the drain's timeout
                 # may be stuck.
                 usual = activity.step == "hold" and said_s < self._engine.config.prepare_timeout_s
-                log.log(logging.INFO if usual else logging.WARNING, "%s", sentence(activity))
+                log.log(
+                    logging.INFO if usual else logging.WARNING, "%s", describe_activity(activity)
+                )
         self.accounts.count_stay()
         self._write()
         self._looking = None
@@ -275,14 +284,14 @@ class Watch(participant.Observer):
             return
         unfinished = root / f".{STATUS}.{os.getpid()}"
         try:
-            with _opened(unfinished, os.O_WRONLY | os.O_TRUNC, self._mode) as file:
+            with _open_with_mode(unfinished, os.O_WRONLY | os.O_TRUNC, self._mode) as file:
                 _write_all_or_raise(file, status.encode())
             unfinished.replace(root / STATUS)
         except OSError as error:
             log.debug("cannot write %s: %s", STATUS, error)
 
 
-async def _overslept(pause_s: float) -> float:
+async def _sleep_and_measure_delay(pause_s: float) -> float:
     """Sleep for `pause_s`, and return by how many seconds the wake-up was late."""
     clock = asyncio.get_running_loop().time
     until_s = clock() + pause_s
@@ -290,7 +299,7 @@ async def _overslept(pause_s: float) -> float:
     return clock() - until_s
 
 
-class _Disk:
+class _DiskWorker:
     """Runs disk I/O in a thread, so that a hung disk cannot stall deadlines and leases.
 
     The event loop waits at most HANGS_S for a piece of work. While that work hangs, further work is
@@ -313,14 +322,14 @@ class _Disk:
         return not self._last.is_alive()
 
 
-def _say_if_taken_away(root: Path, restored: str | None) -> None:
+def _warn_if_latest_deleted(root: Path, restored: str | None) -> None:
     """Warn if the last saved snapshot was deleted.
 
     Call it before the restore is added to the history, which makes the restored snapshot the
     latest.
     """
     try:
-        if missing := taken_away(root):
+        if missing := deleted_latest_snapshot(root):
             log.warning(
                 "%s: %s was saved last, and somebody deleted it: this restore went back to %s",
                 *(root, missing, restored or "nothing"),
@@ -329,11 +338,11 @@ def _say_if_taken_away(root: Path, restored: str | None) -> None:
         log.debug("cannot read %s: %s", HISTORY, error)
 
 
-def _opened(path: Path, flags: int, mode: int) -> FileIO:
+def _open_with_mode(path: Path, flags: int, mode: int) -> FileIO:
     """Open or create a file without following a symlink, and set `mode` whatever the umask is."""
     fd = os.open(path, flags | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC, mode)
-    with or_closed(fd):
-        set_mode_of(fd, mode)
+    with close_on_error(fd):
+        set_fd_mode(fd, mode)
     return os.fdopen(fd, "wb", buffering=0)
 
 
@@ -342,7 +351,7 @@ def _append(path: Path, line: bytes, mode: int) -> None:
 
     If a power cut left the last line incomplete, a newline is written first.
     """
-    with _opened(path, os.O_RDWR | os.O_APPEND, mode) as file:
+    with _open_with_mode(path, os.O_RDWR | os.O_APPEND, mode) as file:
         before = file.seek(0, os.SEEK_END)
         torn = before > 0 and os.pread(file.fileno(), 1, before - 1) != b"\n"
         try:
@@ -360,17 +369,19 @@ def _write_all_or_raise(file: FileIO, data: bytes) -> None:
 
 def is_stale(status: Mapping[str, Any]) -> bool:
     """Return whether status updates stopped during an attempt. An idle engine writes none."""
-    return status["now"] is not None and time.time() - status["written_at"] > SAY_EVERY_S
+    return status["now"] is not None and time.time() - status["written_at"] > LOG_EVERY_S
 
 
-def writer(status: Mapping[str, Any]) -> str:
+def describe_writer(status: Mapping[str, Any]) -> str:
     """Describe which process wrote a status, when, and whether it is still running."""
     ago_s = max(0.0, time.time() - status["written_at"])
     ago = f"{ago_s:.0f} s" if ago_s < 600 else str(timedelta(seconds=round(ago_s)))
-    return f"written {ago} ago by process {status['pid']} on {status['host']}, {_fate(status)}"
+    return (
+        f"written {ago} ago by process {status['pid']} on {status['host']}, {_writer_state(status)}"
+    )
 
 
-def _fate(status: Mapping[str, Any]) -> str:
+def _writer_state(status: Mapping[str, Any]) -> str:
     """Return a clause that says whether the process that wrote the status is still running."""
     match liveness(status):
         case "closed":
@@ -396,13 +407,13 @@ def _fate(status: Mapping[str, Any]) -> str:
             return "which cannot be checked from here"
 
 
-def sentence(activity: Activity) -> str:
+def describe_activity(activity: Activity) -> str:
     """Say which step is taking long, what it waits for, and what its deadline will do."""
     waiting = ", ".join(
         f"{name} ({', '.join(names)})" if names else name
         for name, names in activity.waiting.items()
     )
-    whom = f", waiting for {waiting}" if waiting else WAITS_FOR_YOU.get(activity.step or "", "")
+    whom = f", waiting for {waiting}" if waiting else WAITS_FOR_TRAINER.get(activity.step or "", "")
     step = f"{activity.label} is still in step {activity.step!r} after {activity.since_s:.0f} s"
     return f"{step}{whom}.{_at_deadline(activity)}"
 
@@ -419,7 +430,7 @@ def _at_deadline(activity: Activity) -> str:
     return f" The step times out in {left}."
 
 
-def described(outcome: Outcome) -> dict[str, Any]:
+def outcome_to_json(outcome: Outcome) -> dict[str, Any]:
     """Return an outcome as JSON-serializable data, for files and for `--json`."""
     said: dict[str, Any] = {"outcome": type(outcome).__name__.lower()}
     if isinstance(outcome, RestoreToken):
@@ -433,9 +444,9 @@ def described(outcome: Outcome) -> dict[str, Any]:
     unreleased = {name: sorted(names) for name, names in outcome.unreleased.items()}
     pause = {"pause_s": round(outcome.pause_s, 6)}
     if isinstance(outcome, Aborted):
-        return said | _of_cause(outcome.cause) | pause | {"unreleased": unreleased}
+        return said | _cause_to_json(outcome.cause) | pause | {"unreleased": unreleased}
     if isinstance(outcome, Paused | NotPaused):
-        return said | _of_pause(outcome) | {"unreleased": unreleased}
+        return said | _pause_to_json(outcome) | {"unreleased": unreleased}
     said |= {"snapshot": outcome.snapshot, "unreleased": unreleased}
     if isinstance(outcome, Saved):
         said |= {"durable": outcome.durable, **pause, "size_bytes": outcome.size_bytes}
@@ -445,16 +456,16 @@ def described(outcome: Outcome) -> dict[str, Any]:
     return said | pause
 
 
-def _of_pause(outcome: Paused | NotPaused) -> dict[str, Any]:
+def _pause_to_json(outcome: Paused | NotPaused) -> dict[str, Any]:
     """Return the fields of a pause's outcome as JSON data."""
     said = {"why": outcome.why, "pause_s": round(outcome.pause_s, 6)}
     if isinstance(outcome, NotPaused):
-        return said | {"outcome": "not_paused"} | _of_cause(outcome.cause)
-    lost = {} if outcome.lost is None else _of_cause(outcome.lost)
+        return said | {"outcome": "not_paused"} | _cause_to_json(outcome.cause)
+    lost = {} if outcome.lost is None else _cause_to_json(outcome.lost)
     return said | {"policy_version": outcome.policy_version} | lost
 
 
-def _of_cause(cause: Cause) -> dict[str, Any]:
+def _cause_to_json(cause: Cause) -> dict[str, Any]:
     """Return the cause of a failure as JSON data."""
     return {
         "reason": cause.reason.name.lower(),

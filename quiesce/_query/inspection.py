@@ -41,14 +41,14 @@ from quiesce.participants.gym.protocol import merge, wire
 from quiesce.participants.local.participant import LocalRollouts
 from quiesce.participants.transfer_queue.contents import inspect as transfer_queue_part
 from quiesce.storage.disk import durable
-from quiesce.storage.disk.paths import given_path
+from quiesce.storage.disk.paths import resolve_user_path
 from quiesce.storage.folder.reader import (
     check_files,
-    described,
-    in_part,
-    opened,
+    describe_strays,
+    open_snapshot,
     read_manifest,
     strays_in,
+    strays_in_part,
     verify_snapshot,
 )
 from quiesce.storage.folder.root import read_identity
@@ -177,7 +177,7 @@ def show(snapshot: Path, key: bytes | None = None) -> dict[str, Any]:
         SnapshotRejected: The snapshot is damaged. Damage to bytes that are not read here goes
             unnoticed.
     """
-    snapshot = given_path(snapshot)
+    snapshot = resolve_user_path(snapshot)
     manifest = read_manifest(snapshot, key)
     check_files(snapshot, manifest, read=())
     head = asdict(manifest)
@@ -209,7 +209,7 @@ def verify(snapshot: Path, key: bytes | None = None) -> dict[str, Any]:
     Raises:
         SnapshotRejected: A check failed. The error names the file or the missing name.
     """
-    snapshot = given_path(snapshot)
+    snapshot = resolve_user_path(snapshot)
     manifest = verify_snapshot(snapshot, key)
     if durable.exists(snapshot.parent / "root.json"):  # A copied snapshot may be outside any root.
         check_root(manifest, read_identity(snapshot.parent))
@@ -267,7 +267,7 @@ def _inspected(
 
     A part may contain a pickle that a plugin loads, so its checksums are verified first.
     """
-    saved = opened(manifest, snapshot.parent)
+    saved = open_snapshot(manifest, snapshot.parent)
     try:
         parts = {name: saved.part(name) for name in manifest.formats}
     except ValueError as error:  # not a valid participant name
@@ -280,7 +280,7 @@ def _inspected(
         inspect = inspector(name, files[name])
         if inspect is None:
             yield name, {"files": len(part.files()), "note": NOT_UNDERSTOOD}
-        elif in_part(strays, name) and kinds.get(name) not in OURS.values():
+        elif strays_in_part(strays, name) and kinds.get(name) not in OURS.values():
             yield name, {"files": len(part.files()), "note": NOT_INSPECTED}
         else:
             # `transfer_queue_part` reads only its own document.
@@ -345,7 +345,7 @@ def lines(shown: Mapping[str, Any], *, whole: bool = False) -> Iterator[str]:
     yield f"  trainer checkpoint: {'none' if anchor is None else 'step ' + str(anchor['step'])}"
     yield f"  {counted(shown['files'], 'file')}, {shown['size_bytes']} bytes"
     if shown.get("strays"):
-        yield f"  {described(shown['strays'])}"
+        yield f"  {describe_strays(shown['strays'])}"
     for name, part in shown["parts"].items():
         yield f"{name} (format {shown['formats'].get(name)})"
         for key, value in part.items():

@@ -18,7 +18,7 @@ from quiesce.fsm.ports.importing import install_command
 from quiesce.fsm.ports.outcome import SnapshotRejected
 from quiesce.fsm.ports.secrets import redacted_url
 from quiesce.storage.disk import tree
-from quiesce.storage.disk.paths import given_path, is_url
+from quiesce.storage.disk.paths import is_url, resolve_user_path
 from quiesce.storage.folder.location import root_near
 from quiesce.storage.folder.maintenance import Catalog, read_catalog
 from quiesce.storage.folder.reader import read_manifest
@@ -69,7 +69,7 @@ def path_of(given: Path | str) -> Path:
             f"prunes a bucket, and status and trace read its staging folder"
         )
     try:
-        return given_path(given)
+        return resolve_user_path(given)
     except ValueError as error:
         raise Failed(str(error), USAGE) from None
 
@@ -110,7 +110,7 @@ def root_of(given: Path | str) -> Path:
 def chosen(root: Path, snapshot: str, name: str) -> str:
     """Return the full id of a snapshot in the root, or raise `Failed` with the root's `name`."""
     try:
-        found = names.id_of(snapshot, root)
+        found = names.resolve_id(snapshot, root)
     except ValueError as error:
         raise Failed(f"{error} (see quiesce list {name})") from None
     if not os.path.lexists(root / found):

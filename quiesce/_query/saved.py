@@ -41,7 +41,7 @@ from quiesce.participants.histories.history import History, turns_of
 from quiesce.participants.local import records as local_records
 from quiesce.participants.local.catch_up import group_of
 from quiesce.participants.transfer_queue.contents import CHECKPOINT
-from quiesce.storage.folder.reader import opened, read_manifest
+from quiesce.storage.folder.reader import open_snapshot, read_manifest
 from quiesce.storage.format import names
 from quiesce.storage.format.manifest import Manifest, check_formats
 
@@ -308,7 +308,7 @@ class _Snapshot:
 
 def _our_parts(manifest: Manifest, root: Path) -> dict[str, SavedPart]:
     """Return the parts that built-in participants wrote, since a plugin might unpickle its part."""
-    saved = opened(manifest, root)
+    saved = open_snapshot(manifest, root)
     parts = {name: saved.part(name) for name in inspection.OURS if name in manifest.formats}
     ours = {
         name: part

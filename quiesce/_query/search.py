@@ -26,7 +26,7 @@ from quiesce.participants.histories.found import Head, StoredHistory, names_of
 from quiesce.participants.histories.history import NO_JOURNAL, History
 from quiesce.participants.rollouts.model_apis.content import value_of
 from quiesce.storage.disk.paths import is_root
-from quiesce.storage.folder.key import key_of
+from quiesce.storage.folder.key import load_key
 
 log = logger("quiesce.rollouts")
 
@@ -220,7 +220,7 @@ def read(
         OSError: Reading failed.
     """
     try:
-        search = Search(root, snapshot, key_of(key), log.warning, forkable=forkable)
+        search = Search(root, snapshot, load_key(key), log.warning, forkable=forkable)
     except Failed as error:
         raise ValueError(str(error)) from None
     wanted = search.newest() if rollout_id is None else [search.one(rollout_id)]

@@ -18,13 +18,13 @@ from typing import Any, NoReturn
 
 from attrs import frozen
 
-from quiesce._monitoring.history import taken_away
+from quiesce._monitoring.history import deleted_latest_snapshot
 from quiesce._query.locations import USAGE
 from quiesce.fsm.ports import parsing
 from quiesce.fsm.ports.logs import plain
 from quiesce.fsm.ports.parsing import nearest
 from quiesce.fsm.ports.secrets import KEY, redacted
-from quiesce.storage.folder.key import KEY_FILE, key_of
+from quiesce.storage.folder.key import KEY_FILE, load_key
 
 # --------------------------------------------------------------------------------------------------
 # What all subcommands share: the `Command` record, output functions and argument types.
@@ -69,7 +69,7 @@ def add_snapshot(parser: argparse.ArgumentParser) -> None:
 
 def say_if_taken_away(command: str, root: Path) -> bool:
     """Warn if the last saved snapshot was deleted, and return whether it was."""
-    missing = taken_away(root)
+    missing = deleted_latest_snapshot(root)
     if missing is not None:
         say(
             command,
@@ -188,7 +188,7 @@ def add_key(parser: argparse.ArgumentParser) -> None:
 def key_argument(parser: argparse.ArgumentParser, file: str) -> bytes | None:
     """Load the signing key for --key-file, or exit with a usage error if it is unreadable."""
     try:
-        return key_of(None if file == _ENVIRONMENT else file)
+        return load_key(None if file == _ENVIRONMENT else file)
     except OSError as error:
         parser.error(f"{error.filename}: {error.strerror}")
 

@@ -8,7 +8,7 @@ from typing import Any
 
 from attrs import asdict
 
-from quiesce._monitoring.history import Told, told_of_snapshots
+from quiesce._monitoring.history import SnapshotLog, snapshot_logs
 from quiesce._query.locations import OK, explained, looked_into, surveyed
 from quiesce.cli.command import Command, answer, say_if_taken_away, size
 from quiesce.fsm.ports.logs import counted
@@ -39,7 +39,7 @@ def _run(given: argparse.Namespace) -> int:
     """Run `quiesce list`, and return its exit code."""
     with looked_into(given.root, given.key, "none") as where:
         found = surveyed(where.whole_root(), given.key)
-        told = told_of_snapshots(found.root)
+        told = snapshot_logs(found.root)
         listed = [entry(found, snapshot, told) for snapshot in found.snapshots]
         mark = _check_newest(found, listed, given.key)
         mark = mark.replace(SIGN_COMMAND, sign_command(where.name))
@@ -84,9 +84,9 @@ def _way_out(error: SnapshotRejected, listed: list[dict[str, Any]]) -> str:
     return "put an intact copy in its place"
 
 
-def entry(found: Catalog, snapshot: CatalogEntry, told: dict[str, Told]) -> dict[str, Any]:
+def entry(found: Catalog, snapshot: CatalogEntry, told: dict[str, SnapshotLog]) -> dict[str, Any]:
     """Return one snapshot's JSON entry. `durable` is None if only a new fsync could tell."""
-    said = told.get(snapshot.id, Told())
+    said = told.get(snapshot.id, SnapshotLog())
     return asdict(snapshot.summary) | {
         "on_line": snapshot.left is None,
         "newest_on_line": snapshot.id == found.newest,

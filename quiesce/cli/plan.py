@@ -9,7 +9,7 @@ from typing import get_args
 from attrs import asdict, evolve
 
 from quiesce._engine import planning
-from quiesce._engine.planning import WRITE_S, Cost, Job
+from quiesce._engine.planning import WRITE_S, Cost, Workload
 from quiesce._query.locations import OK, USAGE, Failed
 from quiesce.cli.command import Command, answer, at_least, duration_s
 from quiesce.fsm.ports.config import Drain, EngineConfig
@@ -95,7 +95,7 @@ def _run(given: argparse.Namespace) -> int:
     return OK
 
 
-def _best_interval_s(job: Job) -> float:
+def _best_interval_s(job: Workload) -> float:
     """Return the save interval that loses the least time, between one second and one day."""
     return min(max(1.0, planning.best_interval_s(job)), MAX_INTERVAL_S)
 
@@ -112,7 +112,7 @@ def _pause_s(given: argparse.Namespace) -> float:
     return float(given.pause or WRITE_S)
 
 
-def _assumption(given: argparse.Namespace, job: Job) -> str:
+def _assumption(given: argparse.Namespace, job: Workload) -> str:
     """Return the line of output that says which pause length the plan assumes."""
     if given.pause:
         return f"for pauses of {job.pause_s:g} s, including any drain"
@@ -124,7 +124,7 @@ def _assumption(given: argparse.Namespace, job: Job) -> str:
     )
 
 
-def _job(given: argparse.Namespace) -> Job:
+def _job(given: argparse.Namespace) -> Workload:
     """Build the job to simulate from the arguments. Raises `Failed` for implausible ones."""
     if given.turns * given.siblings > MAX_GROUP_TURNS:
         limit = f"--turns times --siblings must be at most {MAX_GROUP_TURNS:,}"
@@ -139,7 +139,7 @@ def _job(given: argparse.Namespace) -> Job:
             f"--mtbf {mtbf_s:g}h? For seconds, write {mtbf_s:g}s",
             USAGE,
         )
-    return Job(given.calls, given.turns, mtbf_s, _pause_s(given), given.siblings)
+    return Workload(given.calls, given.turns, mtbf_s, _pause_s(given), given.siblings)
 
 
 def _table(ways: Mapping[str, Cost], gpus: int) -> Iterator[str]:
@@ -150,7 +150,7 @@ def _table(ways: Mapping[str, Cost], gpus: int) -> Iterator[str]:
         yield f"{name:<28}{again:>12}{cost.lost:>12.2%}{cost.lost * gpus * 24:>18,.0f}"
 
 
-def _notes(given: argparse.Namespace, job: Job, ways: Mapping[str, Cost]) -> Iterator[str]:
+def _notes(given: argparse.Namespace, job: Workload, ways: Mapping[str, Cost]) -> Iterator[str]:
     """Yield caveats about the estimate, and hints about arguments that look mistaken."""
     if any(cost.lost >= 1 for cost in ways.values()):
         yield "note: at 100%, the next crash usually comes before the lost work is redone"

@@ -11,7 +11,7 @@ from typing import Any
 from quiesce._query.locations import INTERRUPTED, OK, REFUSED, USAGE, Failed, root_of, surveyed
 from quiesce.cli.command import Command, age_s, answer, at_least, say, size
 from quiesce.fsm.ports.outcome import SnapshotRejected
-from quiesce.storage.folder.maintenance import Pruned, Rule, prune, would_prune
+from quiesce.storage.folder.maintenance import Pruned, PruneRule, prune, would_prune
 
 
 def _arguments(parser: argparse.ArgumentParser) -> None:
@@ -67,13 +67,13 @@ def _run(given: argparse.Namespace) -> int:
     return REFUSED if bad else OK
 
 
-def _rule(given: argparse.Namespace) -> Rule:
+def _rule(given: argparse.Namespace) -> PruneRule:
     """Build the rule for what to delete. Raises `Failed` if the options do not give one."""
     if given.keep is None and given.older_than is not None:
         raise Failed("--older-than goes with --keep N; for abandoned snapshots, use --left", USAGE)
     if given.keep is None and given.left is None:
         raise Failed("choose what to delete with --keep N or --left AGE", USAGE)
-    return Rule(given.keep, given.older_than or 0.0, given.left)
+    return PruneRule(given.keep, given.older_than or 0.0, given.left)
 
 
 def _facts(given: argparse.Namespace, root: Path, pruned: list[Pruned]) -> dict[str, Any]:

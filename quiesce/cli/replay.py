@@ -24,7 +24,7 @@ from attrs import asdict, define, field
 from quiesce._query.locations import OK, REFUSED, USAGE, Failed
 from quiesce.cli.command import Command, answer, duration_s, say
 from quiesce.cli.finding import add_source, search
-from quiesce.fsm.ports.importing import imported, missing_extra
+from quiesce.fsm.ports.importing import import_object, missing_extra
 from quiesce.fsm.ports.logs import logger, plain
 from quiesce.participants.testing.differences import first_difference
 from quiesce.participants.testing.replay_check import verdict as outcomes
@@ -88,7 +88,7 @@ def _loop_of(name: str) -> Any:
     from quiesce.participants.testing.replay_check.check import loop_or_server
 
     try:
-        found = imported(name)
+        found = import_object(name)
     except ValueError as error:
         raise Failed(str(error), USAGE) from None
     try:

@@ -7,7 +7,7 @@ import os
 from collections.abc import Callable
 from pathlib import Path
 
-from quiesce._monitoring.history import told_of_snapshots
+from quiesce._monitoring.history import snapshot_logs
 from quiesce._query.locations import (
     OK,
     USAGE,
@@ -22,7 +22,7 @@ from quiesce.cli.command import Command, add_snapshot, answer, say_if_taken_away
 from quiesce.cli.list_snapshots import entry
 from quiesce.fsm.ports.outcome import SnapshotRejected
 from quiesce.storage.folder.maintenance import Catalog, CatalogEntry
-from quiesce.storage.folder.reader import verify_aside
+from quiesce.storage.folder.reader import verify_any_name
 
 Verify = Callable[[Path, bytes | None], object]
 
@@ -84,7 +84,7 @@ def _why_not(given: argparse.Namespace, verify: Verify) -> int:
     path = path_of("." if given.path is None else given.path) / os.path.expanduser(named or "")
     if path.name.startswith("quarantine_") and path.is_dir():
         whole = f"all of its bytes are right; quiesce adopt {path.parent} {path.name}"
-        why = f"put aside: {_refused(verify_aside, path, given.key) or whole}"
+        why = f"put aside: {_refused(verify_any_name, path, given.key) or whole}"
         answer(given, {"id": path.name, "why_not": why}, [f"{path.name}: {why}"])
         return OK
     return _explain(given, place(path), verify)
@@ -100,7 +100,7 @@ def _explain(given: argparse.Namespace, where: RootLocation, verify: Verify) -> 
     snapshot = found.of(where.snapshot)
     refused = _refused(verify, where.root / snapshot.id, given.key)
     why = _why(found, snapshot, refused)
-    told = told_of_snapshots(where.root)
+    told = snapshot_logs(where.root)
     data = entry(found, snapshot, told) | {"why_not": why, "refused": refused}
     answer(given, data, [f"{snapshot.id}: {why}"])
     return OK

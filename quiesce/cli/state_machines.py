@@ -11,9 +11,9 @@ from quiesce._query.locations import OK, REFUSED, USAGE, Failed
 from quiesce.cli.command import Command, answer, at_least, tell, tell_data
 from quiesce.fsm.checking.diagram import markdown, mermaid
 from quiesce.fsm.checking.explore import EVERY_TABLE, SIZES, Check
-from quiesce.fsm.tables.table import Table
+from quiesce.fsm.tables.table import StateTable
 
-TABLES: dict[str, Table] = {table.name: table for table in EVERY_TABLE}
+TABLES: dict[str, StateTable] = {table.name: table for table in EVERY_TABLE}
 
 
 def _add_diagram_arguments(parser: argparse.ArgumentParser) -> None:
@@ -31,7 +31,7 @@ def _diagram(given: argparse.Namespace) -> int:
     return OK
 
 
-def _data(table: Table) -> dict[str, Any]:
+def _data(table: StateTable) -> dict[str, Any]:
     """Return a state machine's states, events and transitions as JSON data."""
     states = [
         {

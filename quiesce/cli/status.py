@@ -30,7 +30,12 @@ def _run(given: argparse.Namespace) -> int:
     try:
         data = read_status(path)
         status = with_liveness(data)
-        lines = [*_no_room(root), *status_lines(status), *_costs(status), watch.writer(data)]
+        lines = [
+            *_no_room(root),
+            *status_lines(status),
+            *_costs(status),
+            watch.describe_writer(data),
+        ]
     except FileNotFoundError:
         raise Failed(
             f"no {watch.STATUS} in {root}: no quiesce.Engine has saved or restored there yet"

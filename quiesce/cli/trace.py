@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from quiesce._monitoring import timeline
-from quiesce._monitoring.history import HISTORY, saving_of, savings
+from quiesce._monitoring.history import HISTORY, save_entries, save_entry
 from quiesce._monitoring.page import page
 from quiesce._query.locations import OK, Failed, path_of, place
 from quiesce.cli.command import Command, add_snapshot, answer
@@ -29,7 +29,7 @@ def _arguments(parser: argparse.ArgumentParser) -> None:
 def _run(given: argparse.Namespace) -> int:
     """Run `quiesce trace`, and return its exit code."""
     where = place(given.path, given.snapshot)
-    attempt = saving_of(where.root, where.snapshot)
+    attempt = save_entry(where.root, where.snapshot)
     if attempt is None or "trace" not in attempt:
         whose = where.snapshot or "a save"
         raise Failed(f"{where.root / HISTORY} has no trace of {whose}: it was saved without one")
@@ -42,23 +42,23 @@ def _run(given: argparse.Namespace) -> int:
     return OK
 
 
-def _usual(root: Path, attempt: dict[str, Any]) -> timeline.Usual | None:
+def _usual(root: Path, attempt: dict[str, Any]) -> timeline.MedianTimings | None:
     """Return the median timings of the latest other saves, or None if there are none."""
 
-    def others() -> Iterator[tuple[float, list[timeline.Span]]]:
+    def others() -> Iterator[tuple[float, list[timeline.TimelineSpan]]]:
         """Yield the pause length and timed spans of each other recent save."""
-        for other in islice(savings(root), MOST_COMPARED):
+        for other in islice(save_entries(root), MOST_COMPARED):
             if other.get("snapshot") != attempt["snapshot"]:
                 with contextlib.suppress(BadInput, TypeError, KeyError):
-                    yield float(other["pause_s"]), timeline.read(other["trace"])
+                    yield float(other["pause_s"]), timeline.spans_from_json(other["trace"])
 
-    return timeline.Usual.of(others())
+    return timeline.MedianTimings.of(others())
 
 
-def _spans(attempt: dict[str, Any], history: Path) -> list[timeline.Span]:
+def _spans(attempt: dict[str, Any], history: Path) -> list[timeline.TimelineSpan]:
     """Parse the timed spans of a logged save. Raises `Failed`, naming the file `history`."""
     try:
-        return timeline.read(attempt["trace"])
+        return timeline.spans_from_json(attempt["trace"])
     except (BadInput, TypeError) as error:
         raise Failed(f"{history}: the trace cannot be read: {error}") from error
 

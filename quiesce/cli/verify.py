@@ -19,8 +19,8 @@ from quiesce.cli.command import (
 from quiesce.fsm.ports.logs import counted
 from quiesce.fsm.ports.outcome import SnapshotRejected
 from quiesce.storage.disk import durable
-from quiesce.storage.folder.access import access_of, open_to_others
-from quiesce.storage.folder.reader import described
+from quiesce.storage.folder.access import exposure_warning, infer_access
+from quiesce.storage.folder.reader import describe_strays
 from quiesce.storage.format import names
 
 
@@ -42,7 +42,9 @@ def _verify(given: argparse.Namespace, where: RootLocation) -> int:
     """Verify the snapshots at `where`, print the results, and return the exit code."""
     wrong = where.snapshot is None and say_if_taken_away("verify", where.root)
     # Without a key, an intact snapshot may still have been written by another user.
-    others = "" if given.key else open_to_others(where.root, access_of(where.root), signed=False)
+    others = (
+        "" if given.key else exposure_warning(where.root, infer_access(where.root), signed=False)
+    )
     if others:
         say("verify", others)
     verdicts = []
@@ -87,7 +89,7 @@ def _lines(verdict: dict[str, Any]) -> Iterator[str]:
     files = counted(verdict["files"], "file")
     yield f"{verdict['id']}: intact; {files}, {verdict['size_bytes']} bytes"
     if verdict.get("strays"):
-        yield f"  {described(verdict['strays'])}"
+        yield f"  {describe_strays(verdict['strays'])}"
     for name, count in verdict["references"].items():
         yield f"  {name} references: {count} checked, none missing"
 

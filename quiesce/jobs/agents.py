@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any
 import httpx
 from attrs import field, frozen
 
-from quiesce.fsm.ports.importing import imported
+from quiesce.fsm.ports.importing import import_object
 from quiesce.fsm.ports.logs import logger
 from quiesce.participants.gym.servers.agent.server import Loop
 from quiesce.participants.gym.servers.program.command_line import Command, arguments_of, filled
@@ -127,7 +127,7 @@ Agent = Callable[..., Any] | str | CommandAgent
 
 def loop_of(agent: Callable[..., Any] | str, timeout_s: float | None = None) -> Loop:
     """Return the agent as a loop for `AgentServer`. Raises ValueError if it cannot be one."""
-    function = imported(agent) if isinstance(agent, str) else agent
+    function = import_object(agent) if isinstance(agent, str) else agent
     takes_client = _takes_client(function)
 
     async def call(*arguments: Any) -> Any:

@@ -12,7 +12,13 @@ from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import SnapshotRejected
 from quiesce.fsm.ports.store import Fence, SavedSnapshot
 from quiesce.storage.format import names
-from quiesce.storage.format.lineage import Left, Record, check_take_over, eligible, left_behind
+from quiesce.storage.format.lineage import (
+    AbandonedSnapshot,
+    LineageRecord,
+    abandoned_snapshots,
+    check_take_over,
+    eligible,
+)
 from quiesce.storage.format.manifest import Manifest
 
 log = logger("quiesce.storage")
@@ -46,7 +52,7 @@ class RootBackend(Protocol):
     def snapshots(self) -> list[str]:
         """Return the ids of all published snapshots."""
 
-    def records(self) -> list[Record]:
+    def records(self) -> list[LineageRecord]:
         """Return the lineage records, which say what each trainer start continued from."""
 
     def record(self, sequence: int, restored: str | None, *, on_purpose: bool = False) -> None:
@@ -157,9 +163,9 @@ class BaseRoot(RootBackend):
             why = f"{error}: put this folder back from a copy"
             raise OSError(errno.EINVAL, why, str(self.path / "lineage")) from error
 
-    def left(self) -> list[Left]:
+    def left(self) -> list[AbandonedSnapshot]:
         """Return the snapshots that are not on the current line, newest first."""
-        return left_behind(self.snapshots(), self.records())
+        return abandoned_snapshots(self.snapshots(), self.records())
 
     def unrecorded(self) -> list[str]:
         """Return all ids, newest first, if the root has no lineage records, and otherwise none.

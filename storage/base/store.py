@@ -30,20 +30,26 @@ from quiesce.fsm.ports.store import (
     PartWriter,
     Publication,
     SavedSnapshot,
+    SnapshotSelector,
     Store,
-    Wanted,
 )
 from quiesce.storage.base.root import BaseRoot
 from quiesce.storage.format import names
-from quiesce.storage.format.lineage import Before, candidates, first_whole, left_surplus, surplus
+from quiesce.storage.format.lineage import (
+    StateBeforeRestore,
+    candidates,
+    newest_intact,
+    prunable,
+    prunable_abandoned,
+)
 from quiesce.storage.format.manifest import (
     SCHEMA_VERSION,
     Manifest,
-    body_of,
-    check_fit,
-    counts_of,
+    check_compatible,
+    encode_checked,
+    file_counts,
     fingerprint,
-    to_publish,
+    parse_body,
 )
 
 log = logger("quiesce.storage")
@@ -154,7 +160,7 @@ class BaseDraft(ABC):
 
     def manifest(self, body: Mapping[str, Any], parent: str | None) -> Manifest:
         """Build the manifest. Raises `BadInput` unless `body` has the keys of `Store.seal`."""
-        given = body_of(body)
+        given = parse_body(body)
         return Manifest(
             schema_version=SCHEMA_VERSION,
             id=self.id,
@@ -163,7 +169,7 @@ class BaseDraft(ABC):
             created_at=datetime.datetime.now(datetime.UTC).isoformat(timespec="seconds"),
             fingerprint=fingerprint(given.topology),
             files=self.files,
-            counts=counts_of(self.files),
+            counts=file_counts(self.files),
             **asdict(given, recurse=False),
         )
 
@@ -174,7 +180,7 @@ class BaseDraft(ABC):
 
 D = TypeVar("D", bound=BaseDraft)
 
-LOOK_S = 1.0
+LIST_TIMEOUT_S = 1.0
 
 
 class BaseStore(Store, Generic[D]):
@@ -189,7 +195,7 @@ class BaseStore(Store, Generic[D]):
         self._parent: str | None = None
         self._last_publish: str | None = None  # id of the newest draft whose rename was begun
         self._goes_on = False  # whether this incarnation has recorded what it continues from
-        self._before: Before | None = None  # the state before the restore in progress
+        self._before: StateBeforeRestore | None = None  # the state before the restore in progress
         self._durable: str | None = None  # newest snapshot known to be intact and durable
         self._at_open: list[str] = []
         self._publishing: set[asyncio.Task[Publication]] = set()
@@ -254,7 +260,9 @@ class BaseStore(Store, Generic[D]):
         if snapshot is None:
             return None
         with self._root.or_released():
-            return self._root.saved(self._root.manifest(names.id_of(snapshot, self._root.path)))
+            return self._root.saved(
+                self._root.manifest(names.resolve_id(snapshot, self._root.path))
+            )
 
     def _begin_after(self, sequence: int, at_open: list[str]) -> None:
         """Reset the state to continue after `sequence`, with `at_open` as the known ids."""
@@ -271,7 +279,7 @@ class BaseStore(Store, Generic[D]):
         """
         self._check_open()
         with contextlib.suppress(OSError):  # includes TimeoutError
-            async with asyncio.timeout(LOOK_S):
+            async with asyncio.timeout(LIST_TIMEOUT_S):
                 taken = await self._run(self._taken)
                 self._sequence = max(self._sequence, taken)
         self._sequence += 1
@@ -279,12 +287,16 @@ class BaseStore(Store, Generic[D]):
 
     def _taken(self) -> int:
         """Return the highest upcoming sequence that a foreign folder already uses, or 0."""
-        found = names.in_the_way(self._root.snapshots(), self.incarnation, self._sequence)
+        found = names.foreign_ids(self._root.snapshots(), self.incarnation, self._sequence)
         if not found:
             return 0
         # This is logged only once, because later ids skip these.
         log.warning(
-            "%s: %s %s %s", self._root.path, names.said_of(found), self._root.path, found[-1]
+            "%s: %s %s %s",
+            self._root.path,
+            names.foreign_ids_message(found),
+            self._root.path,
+            found[-1],
         )
         return names.order_of(found[-1])[1]
 
@@ -345,7 +357,7 @@ class BaseStore(Store, Generic[D]):
     def _seal(self, draft: D, body: Mapping[str, Any]) -> None:
         """Check the draft's files, write its manifest, and record the manifest's digest."""
         draft.check_found()
-        data = to_publish(draft.manifest(body, self._parent), self._root.key)
+        data = encode_checked(draft.manifest(body, self._parent), self._root.key)
         draft.write_manifest(data)
         draft.digest = hashlib.sha256(data).hexdigest()
 
@@ -401,7 +413,7 @@ class BaseStore(Store, Generic[D]):
         formats: Mapping[str, int],
         *,
         if_bad: str,
-        wanted: Wanted = NEWEST,
+        wanted: SnapshotSelector = NEWEST,
     ) -> SavedSnapshot | None:
         """Find the newest wanted snapshot, and verify all of its files.
 
@@ -427,12 +439,16 @@ class BaseStore(Store, Generic[D]):
     def _id_of(self, snapshot: str) -> str:
         """Return the full id for an id or a path, or raise `SnapshotRejected`."""
         try:
-            return names.id_of(snapshot, self._root.path)
+            return names.resolve_id(snapshot, self._root.path)
         except ValueError as error:
             raise SnapshotRejected(snapshot, "the choice", str(error), way_out="") from error
 
     def _newest(
-        self, topology: Mapping[str, Any], formats: Mapping[str, int], if_bad: str, wanted: Wanted
+        self,
+        topology: Mapping[str, Any],
+        formats: Mapping[str, int],
+        if_bad: str,
+        wanted: SnapshotSelector,
     ) -> SavedSnapshot | None:
         """Return the newest wanted snapshot that verifies, and set rejected ones aside."""
 
@@ -440,7 +456,7 @@ class BaseStore(Store, Generic[D]):
             """Return a reader for the snapshot, or raise `SnapshotRejected` if it is unusable."""
             # Cheap checks first: another job's snapshot is refused without reading its bytes.
             manifest = self._root.manifest(snapshot)
-            check_fit(manifest, self._root.uuid, topology, formats)
+            check_compatible(manifest, self._root.uuid, topology, formats)
             self._root.check(manifest)
             return self._root.saved(manifest)
 
@@ -448,7 +464,7 @@ class BaseStore(Store, Generic[D]):
         if not wanted.chosen:
             self._root.check_lineage(eligible)
         found = candidates(wanted, eligible, self._root.snapshots(), self._anchor)
-        saved, rejected = first_whole(found, verified, if_bad)
+        saved, rejected = newest_intact(found, verified, if_bad)
         self._root.put_aside(rejected)
         return saved
 
@@ -472,7 +488,7 @@ class BaseStore(Store, Generic[D]):
         newest, parent = next(iter(self._root.eligible()), None), self._parent
         if newest is not None and newest == self._last_publish:
             parent = newest  # Its rename happened, even if `publish` has not returned yet (S2).
-        self._before = Before(self._goes_on, parent, newest, chosen is not None)
+        self._before = StateBeforeRestore(self._goes_on, parent, newest, chosen is not None)
         if self._sequence:
             known_durable = self._durable
             self._root.check_newest()
@@ -492,7 +508,7 @@ class BaseStore(Store, Generic[D]):
         if before is not None:
             await self._run(self._withdraw, before)
 
-    def _withdraw(self, before: Before) -> None:
+    def _withdraw(self, before: StateBeforeRestore) -> None:
         """Return to the state `before` a restore that was rolled back."""
         # `restored` may have taken effect although its caller was cancelled, so undo that too.
         recorded, self._goes_on = self._goes_on, before.goes_on
@@ -558,9 +574,9 @@ class BaseStore(Store, Generic[D]):
         """Delete old snapshots, except the latest `keep` and the newest of each kept step."""
         newest = self._durable or self._whole_at_open()
         eligible = self._root.eligible()
-        old = surplus(eligible, newest, keep, kept_anchors, self._anchor_step)
+        old = prunable(eligible, newest, keep, kept_anchors, self._anchor_step)
         if newest in eligible:
-            old += left_surplus(self._root.left(), keep)
+            old += prunable_abandoned(self._root.left(), keep)
         for snapshot in old:
             self._root.check_newest()
             log.info("pruning %s", snapshot)

@@ -61,12 +61,12 @@ log = logger("quiesce.storage")
 # botocore renews credentials at least ten minutes before they expire, and obstore requests new ones
 # five minutes before the expiry given here. obstore's Boto3CredentialProvider would cache them for
 # 25 minutes, which is too long.
-_CREDENTIALS_LAST = timedelta(minutes=6)
+_CREDENTIALS_LIFETIME = timedelta(minutes=6)
 _FILES = {"AWS_CONFIG_FILE": "~/.aws/config", "AWS_SHARED_CREDENTIALS_FILE": "~/.aws/credentials"}
 _ENDPOINT = ("AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT")
 
 
-def client_of(url: str) -> ObjectStore:
+def create_client(url: str) -> ObjectStore:
     """Create a client without sending a request. Raises ValueError or obstore's errors."""
     if "://" not in url:
         raise ValueError("give a URL such as s3://bucket/run7; a folder needs a FolderStore")
@@ -130,7 +130,7 @@ def _profile_options(bucket: str) -> dict[str, Any]:
         return {}
     options: dict[str, Any] = {}
     if not has_keys:
-        _warn_of_decorated_keys(profile)
+        _warn_if_keys_are_quoted(profile)
         options["credential_provider"] = partial(_credentials, session)
     if profile.get("region") and not _variable("AWS_REGION", "AWS_DEFAULT_REGION"):
         options["region"] = profile["region"]
@@ -150,7 +150,7 @@ def _profile_options(bucket: str) -> dict[str, Any]:
     return options
 
 
-def _warn_of_decorated_keys(profile: dict[str, Any]) -> None:
+def _warn_if_keys_are_quoted(profile: dict[str, Any]) -> None:
     """Warn if a credential appears to include quotes or a trailing comment.
 
     This is not an error, because a service other than AWS may issue such a secret.
@@ -174,7 +174,7 @@ def _credentials(session: Session) -> S3Credential:
         "access_key_id": keys.access_key,
         "secret_access_key": keys.secret_key,
         "token": keys.token,
-        "expires_at": datetime.now(UTC) + _CREDENTIALS_LAST,
+        "expires_at": datetime.now(UTC) + _CREDENTIALS_LIFETIME,
     }
 
 
@@ -199,7 +199,7 @@ _WRONG_REGION = re.compile("configured region|AuthorizationHeaderMalformed|Illeg
 _NO_BUCKET = re.compile("NoSuchBucket|ContainerNotFound")
 
 
-def status_of(error: BaseException) -> int | None:
+def http_status(error: BaseException) -> int | None:
     """Return the HTTP status in the error's message, or None if there is none."""
     match = re.search("status code: ([0-9]{3})", str(error))
     return int(match[1]) if match else None
@@ -209,12 +209,12 @@ def is_unsupported(error: BaseException) -> bool:
     """Return whether the error means that the store does not support this kind of request."""
     return (
         isinstance(error, NotImplementedError)
-        or status_of(error) in (405, 501)
+        or http_status(error) in (405, 501)
         or "<Code>NotImplemented<" in str(error)
     )
 
 
-def summary(error: BaseException) -> str:
+def summarize_error(error: BaseException) -> str:
     """Summarize the error in one line.
 
     Only the code and message of an XML error are included, because the rest may echo a token.
@@ -229,14 +229,14 @@ def as_os_error(error: BaseException, store: ObjectStore, step: str, where: str)
 
     The default errno, EREMOTEIO, blames the network and so never rejects a snapshot (F3.5).
     """
-    code, why = errno.EREMOTEIO, summary(error)
+    code, why = errno.EREMOTEIO, summarize_error(error)
     if _NO_BUCKET.search(why):
         why += "; check the name of the bucket, or create it"
     elif _WRONG_REGION.search(why):
         why += "; set AWS_REGION to the region of the bucket (the default is us-east-1)"
     elif (
         isinstance(error, PermissionDeniedError | UnauthenticatedError)
-        or status_of(error) in (401, 403)
+        or http_status(error) in (401, 403)
         or _NO_CREDENTIALS.search(why)
     ):
         code = errno.EACCES
@@ -252,7 +252,7 @@ def as_os_error(error: BaseException, store: ObjectStore, step: str, where: str)
 
 PIECE_BYTES = 8 << 20
 CONFLICT_PAUSES_S = (0.05, 0.1, 0.2, 0.4, 0.8, 1.6, 3.2)
-_MOST_PIECES = 10_000  # S3's limit per object
+_MAX_PIECES = 10_000  # S3's limit per object
 _WINDOW = 4  # pieces of one object in flight at a time
 
 
@@ -277,11 +277,11 @@ class Bucket:
                 raise ValueError("the bucket's URL is empty: is a variable unset?")
         self.name = redacted_url(place) if isinstance(place, str) else repr(place)
         try:
-            self._store = client_of(place) if isinstance(place, str) else place
+            self._store = create_client(place) if isinstance(place, str) else place
             # Create this client now, because the environment may name another store later.
             self._no_bulk = without_bulk_delete(self._store)
         except (BaseError, ValueError) as error:
-            why = f"{self.name} names no bucket that can be used: {summary(error)}"
+            why = f"{self.name} names no bucket that can be used: {summarize_error(error)}"
             raise ValueError(why) from None
 
     @property
@@ -345,8 +345,8 @@ class Bucket:
                 return False
             except (GenericError, NotImplementedError) as error:
                 if is_unsupported(error):
-                    raise self._no_conditions(summary(error)) from None
-                if status_of(error) or not retry:
+                    raise self._no_conditions(summarize_error(error)) from None
+                if http_status(error) or not retry:
                     raise
                 # obstore does not repeat a conditional put after a reset or a timeout.
                 return self._put_if_absent(name, data, retry=False)
@@ -413,7 +413,7 @@ class Bucket:
                     if not self.create(name, data):
                         raise
                 return
-            piece = max(PIECE_BYTES, -(-size_bytes // _MOST_PIECES))
+            piece = max(PIECE_BYTES, -(-size_bytes // _MAX_PIECES))
             obstore.put(self._store, name, content, chunk_size=piece, max_concurrency=_WINDOW)
 
     def download(self, name: str, size_bytes: int) -> Iterator[bytes]:

@@ -34,19 +34,19 @@ from quiesce.storage.folder.reader import manifest_bytes, manifest_in
 from quiesce.storage.folder.root import Root, incarnation_name, is_lineage
 from quiesce.storage.format import names
 from quiesce.storage.format.manifest import LIMIT_BYTES, Manifest
-from quiesce.storage.parts.part import NewFile, checked
+from quiesce.storage.parts.part import HashingWriter, verified_chunks
 
 log = logger("quiesce.storage")
 _DATA = re.compile("([0-9]{6,12})/[0-9a-f]{64}")
 _MAX_LISTINGS = 20  # limits the search for the root that the user meant
 
 
-def commit_of(snapshot: str) -> str:
+def commit_name(snapshot: str) -> str:
     """Return the name of a snapshot's commit object."""
     return f"snapshots/{snapshot}.json"
 
 
-def _data_of(incarnation: int, entry: FileEntry) -> str:
+def _data_name(incarnation: int, entry: FileEntry) -> str:
     """Return the name of the object that holds a snapshot file's content."""
     return f"data/{incarnation:06}/{entry.sha256}"
 
@@ -112,7 +112,7 @@ class BucketRoot(Root):
 
     def replace_manifest(self, snapshot: str, data: bytes) -> None:
         """Overwrite a snapshot's manifest in the bucket, and then in the local copy."""
-        self.bucket.replace(commit_of(snapshot), data)
+        self.bucket.replace(commit_name(snapshot), data)
         super().replace_manifest(snapshot, data)
 
     def _refresh_manifest(self, snapshot: str) -> None:
@@ -120,7 +120,7 @@ class BucketRoot(Root):
         with contextlib.suppress(SnapshotRejected):
             self.manifest(snapshot)
             return
-        data = self.bucket.read(commit_of(snapshot))
+        data = self.bucket.read(commit_name(snapshot))
         with contextlib.suppress(FileNotFoundError):
             if data and data != manifest_bytes(self.path / snapshot):
                 super().replace_manifest(snapshot, data)
@@ -159,7 +159,7 @@ class BucketRoot(Root):
         return durable.exists(self.path / snapshot)
 
     def is_published(self, snapshot: str) -> bool:
-        return self.bucket.read(commit_of(snapshot)) is not None
+        return self.bucket.read(commit_name(snapshot)) is not None
 
     def _pull_lineage(self) -> None:
         """Download the files in `lineage` that the local copy lacks."""
@@ -175,7 +175,7 @@ class BucketRoot(Root):
 
     def _pull_manifest(self, snapshot: str) -> None:
         """Create a local folder for the snapshot that holds only its downloaded manifest."""
-        data = self.bucket.read(commit_of(snapshot))
+        data = self.bucket.read(commit_name(snapshot))
         if data:
             folder = self._draft(Fence(self.uuid, *names.order_of(snapshot)))
             durable.write_file(folder / names.MANIFEST, data)
@@ -212,7 +212,7 @@ class BucketRoot(Root):
         """Check that the local folder is this bucket's copy, and bring its metadata up to date."""
         self._let_go = False
         file = self.path / "root.json"
-        if durable.exists(file) and not (durable.status_of(file).st_size or self.snapshots()):
+        if durable.exists(file) and not (durable.stat_path(file).st_size or self.snapshots()):
             # An empty file in a copy without snapshots is safe to replace.
             durable.remove_file(file)
         super()._identify()
@@ -251,7 +251,7 @@ class BucketRoot(Root):
     def claim(self, name: str, *, durably: bool = False) -> bool:
         """Delete a folder and, for a snapshot, its commit object. `sweep` deletes its data."""
         if names.is_snapshot(name):
-            self.bucket.delete([commit_of(name)])
+            self.bucket.delete([commit_name(name)])
         return super().claim(name, durably=durably)
 
     def put_aside(self, rejected: Sequence[SnapshotRejected]) -> None:
@@ -297,11 +297,13 @@ class BucketRoot(Root):
             raise SnapshotRejected(manifest.id, repr(entry.path), "not a path in a snapshot")
         fd = durable.open_below(self.path, (folder, *above), make_from=1)
         try:
-            file = NewFile(durable.create_file(name, fd), entry.path, CancellableLock(lambda: None))
+            file = HashingWriter(
+                durable.create_file(name, fd), entry.path, CancellableLock(lambda: None)
+            )
         finally:
             durable.close(fd)
         try:
-            source = _data_of(manifest.fence.incarnation, entry)
+            source = _data_name(manifest.fence.incarnation, entry)
             for piece in self.bucket.download(source, entry.size_bytes):
                 if self._let_go:
                     raise OSError(errno.ECANCELED, "given up: its store is closed", entry.path)
@@ -317,10 +319,10 @@ class BucketRoot(Root):
 
     def upload(self, draft: FolderDraft) -> set[str]:
         """Upload the draft's new files, and return their object names to pass to `uploaded`."""
-        wanted = {_data_of(draft.fence.incarnation, entry): entry for entry in draft.files}
+        wanted = {_data_name(draft.fence.incarnation, entry): entry for entry in draft.files}
         new = wanted.keys() - self._uploaded
         run_parallel([partial(self._upload, draft, name, wanted[name]) for name in sorted(new)])
-        durable.point("uploaded")
+        durable.crash_point("uploaded")
         return new
 
     def uploaded(self, new: set[str]) -> None:
@@ -339,7 +341,7 @@ class BucketRoot(Root):
     def _content(self, draft: FolderDraft, entry: FileEntry) -> Iterator[bytes]:
         """Yield a draft file's bytes. Raises OSError for a wrong digest or a failed draft."""
         try:
-            for piece in checked(self.path, draft.name, entry):
+            for piece in verified_chunks(self.path, draft.name, entry):
                 draft.check_whole()  # Stop once the draft has failed.
                 yield piece
         except SnapshotRejected as error:
@@ -372,5 +374,5 @@ class BucketRoot(Root):
                     spared.add(names.incarnation_of(name))
                 else:
                     of = manifest.fence.incarnation
-                    named |= {_data_of(of, entry) for entry in manifest.files}
+                    named |= {_data_name(of, entry) for entry in manifest.files}
         return named, spared

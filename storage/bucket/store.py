@@ -19,7 +19,7 @@ from obstore.store import ObjectStore
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.store import Draft, Fence, SavedSnapshot
 from quiesce.storage.bucket.requests import Bucket
-from quiesce.storage.bucket.root import BucketRoot, commit_of
+from quiesce.storage.bucket.root import BucketRoot, commit_name
 from quiesce.storage.disk import durable
 from quiesce.storage.folder.access import Access
 from quiesce.storage.folder.draft import FolderDraft, Publisher
@@ -45,18 +45,18 @@ class BucketPublisher(Publisher):
         manifest = durable.read_file(draft.path / names.MANIFEST, LIMIT_BYTES)
         if hashlib.sha256(manifest).hexdigest() != draft.digest:
             raise OSError(errno.EIO, "not the manifest that was written", str(draft.path))
-        self.bucket.create(commit_of(draft.id), manifest)
+        self.bucket.create(commit_name(draft.id), manifest)
 
     def _claim(self, draft: FolderDraft) -> bool:
         """Block publishing with an empty commit object, or return False if that is too late."""
-        won = self.bucket.create(commit_of(draft.id), b"")
+        won = self.bucket.create(commit_name(draft.id), b"")
         if won:
             self.root.claim(draft.name)
         return won
 
     def _is_there(self, draft: FolderDraft) -> bool:
         """Return whether the bucket holds this draft's manifest as its commit object."""
-        data = self.bucket.read(commit_of(draft.id))
+        data = self.bucket.read(commit_name(draft.id))
         return data is not None and hashlib.sha256(data).hexdigest() == draft.digest
 
     def _make_durable(self, draft: FolderDraft) -> bool:

@@ -68,7 +68,7 @@ _HOW_TO_LOCK = (
 SHARED = 0o660  # the bits of a folder's mode that its files inherit
 
 
-def point(name: str) -> None:
+def crash_point(name: str) -> None:
     """Kill this process if QUIESCE_CRASH_AT equals `name`. Crash tests use these points."""
     if os.environ.get("QUIESCE_CRASH_AT") == name:
         os.kill(os.getpid(), signal.SIGKILL)
@@ -78,7 +78,7 @@ _RETRY_PAUSES_S = (0.01, 0.05, 0.25)
 
 
 @contextlib.contextmanager
-def step(what: str, path: object) -> Iterator[None]:
+def error_context(what: str, path: object) -> Iterator[None]:
     """Add the step's name and path to any OSError that the block raises, keeping its errno."""
     try:
         yield
@@ -107,15 +107,15 @@ def _warn_once(message: str) -> None:
 
 def make_directory(path: Path, mode: int = 0o700) -> None:
     """Create a directory with exactly this mode, ignoring the umask. Its parent must exist."""
-    with step("make directory", path):
+    with error_context("make directory", path):
         _make(path, mode)
 
 
 def _make(path: Path | str, mode: int, directory_fd: int | None = None) -> None:
     """Create a directory with exactly this mode, ignoring the umask."""
     os.mkdir(path, mode & 0o777, dir_fd=directory_fd)
-    with opened(os.open(path, DIRECTORY, dir_fd=directory_fd)) as fd:
-        set_mode_of(fd, mode)
+    with closing(os.open(path, DIRECTORY, dir_fd=directory_fd)) as fd:
+        set_fd_mode(fd, mode)
 
 
 def set_mode(path: Path, mode: int, directory_fd: int | None = None) -> None:
@@ -124,11 +124,11 @@ def set_mode(path: Path, mode: int, directory_fd: int | None = None) -> None:
     If `directory_fd` is given, the last component of `path` is opened relative to it.
     """
     name = path if directory_fd is None else path.name
-    with step("set mode", path), opened(os.open(name, _READ, dir_fd=directory_fd)) as fd:
-        set_mode_of(fd, mode)
+    with error_context("set mode", path), closing(os.open(name, _READ, dir_fd=directory_fd)) as fd:
+        set_fd_mode(fd, mode)
 
 
-def mode_in(directory: Path | int) -> int:
+def inherited_mode(directory: Path | int) -> int:
     """Return the mode for a new folder inside `directory`.
 
     The group inherits its permissions only if `directory` is setgid. Others get none (F7).
@@ -137,7 +137,7 @@ def mode_in(directory: Path | int) -> int:
     return mode & (stat.S_ISGID | 0o770) if mode & stat.S_ISGID else 0o700
 
 
-def set_mode_of(fd: int, mode: int) -> None:
+def set_fd_mode(fd: int, mode: int) -> None:
     """Set an open file's mode, unless another user owns it or the file system has no modes.
 
     The setgid bit is preserved, so that new files still belong to the root's group.
@@ -151,20 +151,20 @@ def set_mode_of(fd: int, mode: int) -> None:
 
 def names_in(path: Path) -> list[str]:
     """Return the sorted names of a directory's entries."""
-    with step("list directory", path):
+    with error_context("list directory", path):
         return sorted(os.listdir(path))
 
 
 def fsync_directory(path: Path) -> None:
     """Make a directory's entries durable. If this raises OSError, do not retry it (F1)."""
-    with step("fsync directory", path), opened(os.open(path, DIRECTORY)) as fd:
+    with error_context("fsync directory", path), closing(os.open(path, DIRECTORY)) as fd:
         _fsync_entries(fd)
 
 
 def fsync_root(path: Path) -> None:
     """Fsync a root or its parent, which unlike other directories may be a symlink (F5.2)."""
     fd = open_below(path, ())
-    with step("fsync directory", path), opened(fd):
+    with error_context("fsync directory", path), closing(fd):
         _fsync_entries(fd)
 
 
@@ -187,7 +187,7 @@ def open_below(root: Path, parts: tuple[str, ...], *, make_from: int | None = No
 
     Each component is opened relative to the previous one. This is portable, and as strict as
     openat2(RESOLVE_BENEATH | RESOLVE_NO_SYMLINKS) provided that no part is ".." or contains "/",
-    which `names.check_parts` ensures. `root` itself may be a symlink.
+    which `names.split_path` ensures. `root` itself may be a symlink.
 
     Missing components from index `make_from` on are created, all with the mode inherited from the
     directory above them. The caller closes the returned descriptor.
@@ -204,12 +204,12 @@ def open_below(root: Path, parts: tuple[str, ...], *, make_from: int | None = No
 def _open_below(root: Path, parts: tuple[str, ...], make_from: int | None) -> int:
     """Make one attempt at `open_below`, and return the directory's descriptor."""
     mode = None  # Read only once, because a directory still being created has the wrong mode.
-    with step("open directory", root):
+    with error_context("open directory", root):
         fd = os.open(root, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     for index, part in enumerate(parts):
-        with opened(fd), step("open directory", root.joinpath(*parts[: index + 1])):
+        with closing(fd), error_context("open directory", root.joinpath(*parts[: index + 1])):
             if make_from is not None and index >= make_from:
-                mode = mode or mode_in(fd)
+                mode = mode or inherited_mode(fd)
                 with contextlib.suppress(FileExistsError):
                     _make(part, mode, fd)
             fd = os.open(part, DIRECTORY, dir_fd=fd)
@@ -236,20 +236,20 @@ def create_file(path: Path | str, directory_fd: int | None = None, mode: int | N
     If `directory_fd` is given, the last component of `path` is created relative to it. `mode`
     ignores the umask. By default it is derived from the folder's, and gives others no access.
     """
-    with step("create file", path):
+    with error_context("create file", path):
         if mode is None:
             folder = Path(path).parent if directory_fd is None else directory_fd
-            mode = mode_in(folder) & SHARED
+            mode = inherited_mode(folder) & SHARED
         name = path if directory_fd is None else Path(path).name
         fd = os.open(name, _NEW, mode, dir_fd=directory_fd)
-        with or_closed(fd):
-            set_mode_of(fd, mode)
+        with close_on_error(fd):
+            set_fd_mode(fd, mode)
     return fd
 
 
 def append_to(path: Path | str, directory_fd: int) -> int:
     """Reopen the last component of `path` for appending, relative to `directory_fd`."""
-    with step("open again", path):
+    with error_context("open again", path):
         return os.open(Path(path).name, _READ | os.O_RDWR | os.O_APPEND, dir_fd=directory_fd)
 
 
@@ -259,12 +259,12 @@ def unnamed_file(directory_fd: int, path: Path) -> int:
     The file disappears with its last descriptor, however the process ends. Without O_TMPFILE, as on
     NFS, it has a hidden name in this folder until then.
     """
-    with step("create a file in", path):
+    with error_context("create a file in", path):
         with _ignoring(_NO_UNNAMED):
             return os.open(".", os.O_RDWR | os.O_TMPFILE | os.O_CLOEXEC, 0o600, dir_fd=directory_fd)
         name = f"unnamed_{secrets.token_hex(8)}"
         fd = os.open(name, _NEW, 0o600, dir_fd=directory_fd)
-        with or_closed(fd):
+        with close_on_error(fd):
             os.unlink(name, dir_fd=directory_fd)
         return fd
 
@@ -274,21 +274,21 @@ def link(fd: int, name: str, directory_fd: int) -> bool:
 
     Raises OSError, including FileExistsError, for errors that do not just mean "cannot link".
     """
-    with step("link", name):
+    with error_context("link", name):
         try:
             os.link(f"/proc/self/fd/{fd}", name, dst_dir_fd=directory_fd, follow_symlinks=True)
         except OSError as error:
             if error.errno in _NO_LINK:
                 return False
             raise
-        set_mode_of(fd, mode_in(directory_fd) & SHARED)
+        set_fd_mode(fd, inherited_mode(directory_fd) & SHARED)
     return True
 
 
-def content_of(fd: int, path: object) -> Iterator[bytes]:
+def read_open_file(fd: int, path: object) -> Iterator[bytes]:
     """Yield an open file's content in chunks, from the beginning."""
     offset = 0
-    with step("read", path):
+    with error_context("read", path):
         while chunk := os.pread(fd, 1 << 20, offset):
             yield chunk
             offset += len(chunk)
@@ -301,23 +301,23 @@ def has_name(fd: int) -> bool:
     return False
 
 
-def opened_again(fd: int, path: object) -> int:
+def duplicate(fd: int, path: object) -> int:
     """Return a duplicate of the descriptor."""
-    with step("open again", path):
+    with error_context("open again", path):
         return os.dup(fd)
 
 
 def write_all(fd: int, data: bytes | bytearray | memoryview, path: object) -> None:
     """Write all of `data`, continuing after short writes."""
     rest = memoryview(data)
-    with step("write", path):
+    with error_context("write", path):
         while rest:
             rest = rest[os.write(fd, rest) :]
 
 
 def fsync_and_close(fd: int, path: object) -> None:
     """Make a file's data durable, and close it even if the fsync fails."""
-    with step("fsync file", path):
+    with error_context("fsync file", path):
         try:
             os.fsync(fd)
         finally:
@@ -332,7 +332,7 @@ def close(fd: int) -> None:
 
 def fsync_file(path: Path) -> None:
     """Fsync a file that other code wrote."""
-    with step("open file", path):
+    with error_context("open file", path):
         fd = os.open(path, _READ)
     fsync_and_close(fd, path)
 
@@ -340,16 +340,16 @@ def fsync_file(path: Path) -> None:
 def write_file(path: Path, data: bytes, mode: int | None = None) -> None:
     """Create, write and fsync a new file. `mode` and errors are as for `create_file`."""
     fd = create_file(path, mode=mode)
-    with or_closed(fd):
+    with close_on_error(fd):
         write_all(fd, data, path)
     fsync_and_close(fd, path)
 
 
-def chunks_of(name: str, directory_fd: int | None = None) -> Iterator[bytes]:
+def read_chunks(name: str, directory_fd: int | None = None) -> Iterator[bytes]:
     """Yield a file's content in chunks. Raises OSError for a symlink or a non-regular file."""
-    with step("read", name):
+    with error_context("read", name):
         fd = os.open(name, _READ, dir_fd=directory_fd)
-        with opened(fd):
+        with closing(fd):
             if not stat.S_ISREG(os.fstat(fd).st_mode):
                 raise OSError(errno.EINVAL, "not a file")
             while chunk := os.read(fd, 1 << 20):
@@ -358,7 +358,7 @@ def chunks_of(name: str, directory_fd: int | None = None) -> Iterator[bytes]:
 
 def open_file(name: str, directory_fd: int) -> int:
     """Return a descriptor for reading. It does not follow a link."""
-    with step("read", name):
+    with error_context("read", name):
         return os.open(name, _READ, dir_fd=directory_fd)
 
 
@@ -372,7 +372,7 @@ def is_own_file(fd: int, size_bytes: int) -> bool:
 def read_file(path: Path | str, limit_bytes: int, directory_fd: int | None = None) -> bytes:
     """Return the content of a small file. Raises OSError(EFBIG) above `limit_bytes`."""
     data = bytearray()
-    for chunk in chunks_of(str(path), directory_fd):
+    for chunk in read_chunks(str(path), directory_fd):
         data += chunk
         if len(data) > limit_bytes:
             raise OSError(errno.EFBIG, f"longer than {limit_bytes} bytes", str(path))
@@ -380,25 +380,28 @@ def read_file(path: Path | str, limit_bytes: int, directory_fd: int | None = Non
 
 
 def remove_file(path: Path) -> None:
-    with step("delete", path):
+    with error_context("delete", path):
         os.unlink(path)
 
 
 def remove_below(root: Path, parts: tuple[str, ...]) -> None:
     """Delete the file `root/parts...` without following a link below `root`."""
-    with opened(open_below(root, parts[:-1])) as fd, step("delete", root.joinpath(*parts)):
+    with (
+        closing(open_below(root, parts[:-1])) as fd,
+        error_context("delete", root.joinpath(*parts)),
+    ):
         os.unlink(parts[-1], dir_fd=fd)
 
 
-def status_of(path: Path) -> os.stat_result:
+def stat_path(path: Path) -> os.stat_result:
     """Stat a root or a file in it. This follows symlinks, because a root may be one."""
-    with step("look at", path):
+    with error_context("look at", path):
         return os.stat(path)
 
 
 def exists(path: Path) -> bool:
     """Return whether the name exists, even as a dangling link. Raises OSError if unknown."""
-    with step("look at", path), contextlib.suppress(FileNotFoundError):
+    with error_context("look at", path), contextlib.suppress(FileNotFoundError):
         os.lstat(path)
         return True
     return False
@@ -406,7 +409,7 @@ def exists(path: Path) -> bool:
 
 def set_modified(path: Path, since_epoch_s: float) -> None:
     """Set a file's modification time, if the file system allows it."""
-    with step("set time", path), _ignoring(_NO_ATTRIBUTES):
+    with error_context("set time", path), _ignoring(_NO_ATTRIBUTES):
         os.utime(path, (since_epoch_s, since_epoch_s), follow_symlinks=False)
 
 
@@ -420,7 +423,7 @@ def rename_noreplace(source: Path, target: Path) -> None:
     the target, and then renames. That is safe because a root has one writer and ids are never
     reused (F6).
     """
-    with step("rename", f"{source} -> {target}"):
+    with error_context("rename", f"{source} -> {target}"):
         code = renameat2(os.fspath(source), os.fspath(target))
         if code in _NO_NOREPLACE:
             _warn_once(f"{target.parent}: no RENAME_NOREPLACE here; looking first instead")
@@ -433,16 +436,16 @@ def rename_noreplace(source: Path, target: Path) -> None:
 
 def replace_content(fd: int, data: bytes, path: object) -> None:
     """Overwrite an informational file, without making it durable."""
-    with step("write", path):
+    with error_context("write", path):
         os.ftruncate(fd, 0)
         os.pwrite(fd, data, 0)
 
 
 def lock_file(path: Path, mode: int) -> int:
     """Lock a file exclusively, creating it if needed. Raises BlockingIOError if it is held."""
-    with step("lock", path):
+    with error_context("lock", path):
         fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC, mode)
-        with or_closed(fd):
+        with close_on_error(fd):
             try:
                 fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
             except OSError as error:
@@ -452,12 +455,12 @@ def lock_file(path: Path, mode: int) -> int:
                     why = f"{error.strerror} (on SMB: it is in use by another process)"
                     raise OSError(error.errno, why) from error
                 raise
-            set_mode_of(fd, mode)
+            set_fd_mode(fd, mode)
     return fd
 
 
 @contextlib.contextmanager
-def or_closed(fd: int) -> Iterator[None]:
+def close_on_error(fd: int) -> Iterator[None]:
     """Close the descriptor if the block raises."""
     try:
         yield
@@ -467,7 +470,7 @@ def or_closed(fd: int) -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def opened(fd: int) -> Iterator[int]:
+def closing(fd: int) -> Iterator[int]:
     """Close the descriptor after the block, ignoring errors. Use it for directories and reads."""
     try:
         yield fd

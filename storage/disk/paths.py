@@ -15,7 +15,7 @@ _URL = re.compile(r"\s*[A-Za-z][A-Za-z0-9+]+:/")  # `Path` collapses "//" to "/"
 _VARIABLE = re.compile(r"\$[A-Za-z_]\w*|\$\{[^}]*\}|\$\([^)]*\)|%[A-Z_]{3,}%")
 
 
-def given_path(given: os.PathLike[str] | str) -> Path:
+def resolve_user_path(given: os.PathLike[str] | str) -> Path:
     """Return the absolute path with `~` expanded, or raise ValueError for an obvious mistake.
 
     A suspicious path that exists is used as is, with a warning, because it may hold snapshots.

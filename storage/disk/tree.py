@@ -83,15 +83,15 @@ def set_modes(path: Path, mode: int, opened_fd: int | None = None) -> None:
     for files, _, fd in _walk(path, opened_fd):
         for file, _ in files:
             durable.set_mode(file, mode & durable.SHARED, fd)
-        durable.set_mode_of(fd, mode)
+        durable.set_fd_mode(fd, mode)
 
 
 def fsync_tree(path: Path) -> None:
     """Fsync `path` and every directory below it."""
-    run_all(fsyncs_of(path))
+    run_all(directory_fsyncs(path))
 
 
-def fsyncs_of(path: Path, *others: Path) -> list[Callable[[], None]]:
+def directory_fsyncs(path: Path, *others: Path) -> list[Callable[[], None]]:
     """Return one fsync function for each of `path`, the directories below it, and `others`."""
     below = (directory for _, directory, _ in _walk(path))
     return [partial(durable.fsync_directory, directory) for directory in (*below, *others)]
@@ -111,9 +111,9 @@ def move_within(folder: Path, source: str, target: str) -> None:
     """Rename a file below `folder` without following symlinks, creating the target's parents."""
     old, new = Path(folder.name, source), Path(folder.name, target)
     with (
-        durable.opened(durable.open_below(folder.parent, old.parent.parts)) as old_fd,
-        durable.opened(durable.open_below(folder.parent, new.parent.parts, make_from=1)) as new_fd,
-        durable.step("move", folder / source),
+        durable.closing(durable.open_below(folder.parent, old.parent.parts)) as old_fd,
+        durable.closing(durable.open_below(folder.parent, new.parent.parts, make_from=1)) as new_fd,
+        durable.error_context("move", folder / source),
     ):
         os.rename(old.name, new.name, src_dir_fd=old_fd, dst_dir_fd=new_fd)
 
@@ -122,12 +122,12 @@ def replace_file(folder: Path, name: str, data: bytes) -> None:
     """Replace a file atomically and durably. It keeps its mode and, under sudo, its owner."""
     new = folder / f"{name}.new"
     folder_fd = durable.open_below(folder.parent, (folder.name,))
-    with durable.opened(folder_fd), durable.step("replace", folder / name):
+    with durable.closing(folder_fd), durable.error_context("replace", folder / name):
         old = os.stat(name, dir_fd=folder_fd, follow_symlinks=False)
         with contextlib.suppress(FileNotFoundError):
             os.unlink(new.name, dir_fd=folder_fd)
         fd = durable.create_file(new, folder_fd, old.st_mode & 0o666)
-        with durable.or_closed(fd):
+        with durable.close_on_error(fd):
             if os.geteuid() == 0 and os.fstat(fd).st_uid != old.st_uid:
                 os.fchown(fd, old.st_uid, old.st_gid)
             durable.write_all(fd, data, new)
@@ -144,30 +144,30 @@ def _walk(
     Each directory is opened relative to its parent, so a symlink that replaces it is never followed
     (F5.2).
     """
-    with durable.step("list directory", path):
+    with durable.error_context("list directory", path):
         fd = os.open(path if opened_fd is None else ".", durable.DIRECTORY, dir_fd=opened_fd)
-    with durable.opened(fd):
-        yield from _below(path, fd, MAX_LEVELS, strict=strict)
+    with durable.closing(fd):
+        yield from _walk_below(path, fd, MAX_LEVELS, strict=strict)
 
 
-def _below(
+def _walk_below(
     path: Path, fd: int, levels: int, *, strict: bool
 ) -> Iterator[tuple[list[tuple[Path, int]], Path, int]]:
     """Recurse for `_walk` from the open directory `fd`, at most `levels` deep."""
     if not levels:
         raise OSError(errno.ELOOP, f"folders are nested more than {MAX_LEVELS} deep", str(path))
     files: list[tuple[Path, int]] = []
-    with durable.step("list directory", path):
+    with durable.error_context("list directory", path):
         names = sorted(os.listdir(fd))
     for name in names:
         child = path / name
-        with durable.step("look at", child):
+        with durable.error_context("look at", child):
             status = os.stat(name, dir_fd=fd, follow_symlinks=False)
         if stat.S_ISDIR(status.st_mode):
-            with durable.step("open directory", child):
+            with durable.error_context("open directory", child):
                 child_fd = os.open(name, durable.DIRECTORY, dir_fd=fd)
-            with durable.opened(child_fd):
-                yield from _below(child, child_fd, levels - 1, strict=strict)
+            with durable.closing(child_fd):
+                yield from _walk_below(child, child_fd, levels - 1, strict=strict)
         elif stat.S_ISREG(status.st_mode):
             files.append((child, status.st_size))
         elif not strict:
@@ -182,7 +182,7 @@ def remove_tree(path: Path) -> None:
 
     Rename the folder to trash before calling this (F4).
     """
-    with durable.step("delete", path):
+    with durable.error_context("delete", path):
         try:
             shutil.rmtree(path, ignore_errors=True)
             if durable.exists(path):

@@ -34,14 +34,14 @@ MODES: Mapping[Access, Modes] = {
 }
 
 
-def modes_of(access: Access) -> Modes:
+def modes_for(access: Access) -> Modes:
     """Return the modes for an access setting, or raise ValueError for an unknown one."""
     if access not in MODES:
         raise ValueError(f"access must be one of {', '.join(MODES)}, not {access!r}")
     return MODES[access]
 
 
-def whose(root: os.stat_result, uid: int) -> str:
+def describe_owner(root: os.stat_result, uid: int) -> str:
     """Describe a file's owner and mode for a message, or return "" if `uid` owns it."""
     if root.st_uid == uid:
         return ""
@@ -52,7 +52,7 @@ def whose(root: os.stat_result, uid: int) -> str:
     )
 
 
-def misgivings(root: os.stat_result, access: Access, uid: int) -> list[str]:
+def access_warnings(root: os.stat_result, access: Access, uid: int) -> list[str]:
     """Return warnings, with fixes, if an existing root's owner or mode does not suit `access`.
 
     The root's own owner, group and mode are up to the operator, and are never changed.
@@ -61,11 +61,11 @@ def misgivings(root: os.stat_result, access: Access, uid: int) -> list[str]:
     if access == "private":
         if root.st_uid != uid:
             said.append(
-                f"the root is {whose(root, uid)}, who alone can read what is written here now; for "
-                f"a root that is shared use access='group' or 'group_write'"
+                f"the root is {describe_owner(root, uid)}, who alone can read what is written "
+                f"here now; for a root that is shared use access='group' or 'group_write'"
             )
         return said
-    wanted = modes_of(access).directory & (stat.S_ISGID | 0o070)
+    wanted = modes_for(access).directory & (stat.S_ISGID | 0o070)
     if missing := wanted & ~root.st_mode:
         bits = "".join(
             letter
@@ -79,10 +79,10 @@ def misgivings(root: os.stat_result, access: Access, uid: int) -> list[str]:
     return said
 
 
-def access_of(root: Path) -> Access:
+def infer_access(root: Path) -> Access:
     """Infer a root's access setting from the mode of `root.json`, defaulting to "private"."""
     identity = root / "root.json"
-    mode = durable.status_of(identity).st_mode if durable.exists(identity) else 0
+    mode = durable.stat_path(identity).st_mode if durable.exists(identity) else 0
     return next((access for access, its in MODES.items() if its.file == mode & 0o660), "private")
 
 
@@ -96,14 +96,14 @@ def how_to_sign(root: Path | str) -> str:
     return f"set QUIESCE_KEY_FILE and run: {sign_command(root)}"
 
 
-def open_to_others(root: Path, access: Access, *, signed: bool, name: str = "") -> str:
+def exposure_warning(root: Path, access: Access, *, signed: bool, name: str = "") -> str:
     """Return a warning if unintended users can write to the root or replace it, or else "".
 
     The warning names the folders, the risk and the commands that fix it. It is not an error,
     because container volumes are often world-writable (F7.6). `name` is the bucket's URL if `root`
     is its local copy.
     """
-    found = dict(_open_places(root, access))
+    found = dict(_exposed_folders(root, access))
     if not found:
         return ""
     can = "run code where a snapshot is restored"
@@ -115,30 +115,34 @@ def open_to_others(root: Path, access: Access, *, signed: bool, name: str = "") 
     return f"others may write to {', '.join(found)}, and so {can}: {ends}"
 
 
-def _open_places(root: Path, access: Access) -> Iterator[tuple[str, str]]:
+def _exposed_folders(root: Path, access: Access) -> Iterator[tuple[str, str]]:
     """Yield each folder that unintended users can write to, with the command that fixes it."""
-    its = durable.status_of(root)
+    its = durable.stat_path(root)
     team = its.st_gid if access == "group_write" else None
-    if (mode := _open_mode(root, team)) is not None:
-        yield f"{root} (mode {mode:04o})", f"chmod {modes_of(access).directory:o} {root}"
+    if (mode := _exposed_mode(root, team)) is not None:
+        yield f"{root} (mode {mode:04o})", f"chmod {modes_for(access).directory:o} {root}"
     for path in dict.fromkeys((*root.parents, *root.resolve().parents)):
-        mode = _open_mode(path, team)
+        mode = _exposed_mode(path, team)
         # With the sticky bit, users can rename only their own entries.
         if mode is not None and not mode & stat.S_ISVTX:
             yield f"{path} (mode {mode:04o})", f"chmod +t {path}"
 
 
-def _open_mode(path: Path, team: int | None) -> int | None:
+def _exposed_mode(path: Path, team: int | None) -> int | None:
     """Return the mode if users besides the owner and the group `team` can write, or else None."""
     try:
-        status = durable.status_of(path)
+        status = durable.stat_path(path)
     except OSError:  # It does not exist yet, or is not accessible.
         return None
-    group = bool(status.st_mode & stat.S_IWGRP) and status.st_gid != team and not _is_of_one(status)
+    group = (
+        bool(status.st_mode & stat.S_IWGRP)
+        and status.st_gid != team
+        and not _has_private_group(status)
+    )
     return stat.S_IMODE(status.st_mode) if group or status.st_mode & stat.S_IWOTH else None
 
 
-def _is_of_one(status: os.stat_result) -> bool:
+def _has_private_group(status: os.stat_result) -> bool:
     """Return whether the file's group is its owner's private group, as many systems set up."""
     try:
         owner, group = pwd.getpwuid(status.st_uid).pw_name, grp.getgrgid(status.st_gid)

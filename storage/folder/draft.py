@@ -21,7 +21,7 @@ from quiesce.storage.folder.reader import manifest_bytes
 from quiesce.storage.folder.root import Root
 from quiesce.storage.format import names
 from quiesce.storage.format.jsontext import line
-from quiesce.storage.parts.log import Log, Writing
+from quiesce.storage.parts.log import SegmentedRecords, SegmentWriter
 from quiesce.storage.parts.part import PartFolder
 
 log = logger("quiesce.storage")
@@ -44,7 +44,11 @@ class FolderDraft(BaseDraft):
     """
 
     def __init__(
-        self, root: Path, fence: Fence, parts: MutableSet[PartFolder], logs: dict[str, Log]
+        self,
+        root: Path,
+        fence: Fence,
+        parts: MutableSet[PartFolder],
+        logs: dict[str, SegmentedRecords],
     ) -> None:
         super().__init__(fence)
         self.root, self.parts, self.logs = root, parts, logs
@@ -70,9 +74,9 @@ class FolderDraft(BaseDraft):
     def write_manifest(self, data: bytes) -> None:
         """Write the manifest, then fsync all directories of the draft."""
         durable.write_file(self.path / names.MANIFEST, data)
-        durable.point("manifest_written")
+        durable.crash_point("manifest_written")
         tree.fsync_tree(self.path)
-        durable.point("sealed")
+        durable.crash_point("sealed")
 
 
 class FolderPart(PartFolder):
@@ -85,8 +89,8 @@ class FolderPart(PartFolder):
     def __init__(self, draft: FolderDraft, part: str) -> None:
         super().__init__(draft.root, draft.name, part)
         self._draft = draft
-        self._logs: list[Log] = []
-        self._writing: dict[Log, Writing] = {}
+        self._logs: list[SegmentedRecords] = []
+        self._writing: dict[SegmentedRecords, SegmentWriter] = {}
         self._given_up = False
 
     def keyed(
@@ -96,7 +100,7 @@ class FolderPart(PartFolder):
         if len(self._logs) == MAX_LOGS:
             return self._unshared(name, versions)
         self._draft.carried.add(place := f"{self._part}/{name}")
-        self._logs.append(log := self._draft.logs.setdefault(place, Log(name)))
+        self._logs.append(log := self._draft.logs.setdefault(place, SegmentedRecords(name)))
         if self._given_up:  # The log may belong to the next writer by now.
             raise OSError(errno.ECANCELED, "this part was given up", place)
         if restored is not None:
@@ -118,7 +122,7 @@ class FolderPart(PartFolder):
         append = self.records(name)
         return list(versions), lambda _, record: append(record)
 
-    def _begin_segment(self, log: Log) -> Writing:
+    def _begin_segment(self, log: SegmentedRecords) -> SegmentWriter:
         """Start a new file for the log's changed records, and return its writer."""
         self._writing[log] = writing = log.writing(self.unnamed())
         if self._given_up:  # `_abandon` may have run meanwhile and missed this segment.
@@ -157,7 +161,7 @@ class FolderPart(PartFolder):
         """Link the shared record files into the part, fsync it, and return its entries."""
         self._end_segments()
         for log in self._logs:
-            log.carry(self)
+            log.link_into(self)
         files = super().finish()
         for log in self._logs:
             log.forget_if_small()
@@ -183,7 +187,7 @@ class FolderPart(PartFolder):
         # Close the files in a thread, because a hung disk must not block the event loop.
         asyncio.get_running_loop().run_in_executor(DAEMONS, self._close, abandoned)
 
-    def _close(self, abandoned: list[Log]) -> None:
+    def _close(self, abandoned: list[SegmentedRecords]) -> None:
         """Close all files without an fsync, and empty the abandoned logs."""
         for writing in list(self._writing.values()):
             writing.drop()
@@ -220,9 +224,9 @@ class _FolderPrecopy(FolderPart):
 # once its folder has moved to the trash, where a late rename cannot find it.
 
 
-LOOK_AGAIN_S = 1.0
+POLL_EVERY_S = 1.0
 # These errors mean that the final name holds nothing, or something that is not our snapshot.
-_SOMETHING_ELSE = {errno.ENOENT, errno.ENOTDIR, errno.ELOOP, errno.EINVAL, errno.EFBIG}
+_NOT_OUR_SNAPSHOT = {errno.ENOENT, errno.ENOTDIR, errno.ELOOP, errno.EINVAL, errno.EFBIG}
 
 
 @frozen
@@ -245,7 +249,7 @@ class Publisher:
             published: bool | None = await self.off_loop(self._outcome, draft)
             if published is not None:
                 return published
-            await asyncio.sleep(LOOK_AGAIN_S)
+            await asyncio.sleep(POLL_EVERY_S)
 
     def _rename(self, draft: FolderDraft) -> str:
         """Try the rename, and return the reason if it appears to have failed, or else "".
@@ -260,7 +264,7 @@ class Publisher:
                 log.error("%s is not published: %s", draft.id, why)
                 return why
             self._move(draft)
-            durable.point("renamed")
+            durable.crash_point("renamed")
         except OSError as error:
             log.warning("%s: looking what became of the rename: %s", draft.id, error)
             return str(error)
@@ -294,7 +298,7 @@ class Publisher:
         try:
             data = manifest_bytes(self.root.path / draft.id)
         except OSError as error:
-            if error.errno in _SOMETHING_ELSE:
+            if error.errno in _NOT_OUR_SNAPSHOT:
                 return False
             raise
         return hashlib.sha256(data).hexdigest() == draft.digest
@@ -307,5 +311,5 @@ class Publisher:
             log.warning("%s is published, but not known to be durable: %s", draft.id, error)
             self.root.doubtful.add(draft.id)
             return False
-        durable.point("parent_synced")
+        durable.crash_point("parent_synced")
         return True

@@ -15,7 +15,7 @@ from pathlib import Path
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.secrets import KEY, environment
 from quiesce.storage.disk import durable
-from quiesce.storage.disk.paths import given_path
+from quiesce.storage.disk.paths import resolve_user_path
 from quiesce.storage.format.manifest import is_blank, normalized
 
 log = logger("quiesce.storage")
@@ -26,7 +26,7 @@ _LIMIT_BYTES = 4096
 _LOOKS_LIKE_A_KEY = re.compile(r"\W*([0-9a-fA-F]{32,}|[\w+/-]{20,}=)\W*")
 
 
-def key_of(given: bytes | Path | str | None, root: Path | None = None) -> bytes | None:
+def load_key(given: bytes | Path | str | None, root: Path | None = None) -> bytes | None:
     """Return the signing key, or None if none is configured.
 
     `given` is the key or the path of its file. If it is None, QUIESCE_KEY is used, or else
@@ -34,17 +34,17 @@ def key_of(given: bytes | Path | str | None, root: Path | None = None) -> bytes 
     `root`, where a forger could read it.
     """
     if isinstance(given, bytes):
-        return _checked(given, "key")
+        return _validated_key(given, "key")
     if given is not None:
-        return _read(given, "key file", root)
+        return _read_key_file(given, "key file", root)
     variables = environment()
     if variables.get(KEY):
-        key = _checked(os.fsencode(variables[KEY]), KEY)
+        key = _validated_key(os.fsencode(variables[KEY]), KEY)
         if variables.get(KEY_FILE) and not _file_contains_key(variables[KEY_FILE], key):
             log.warning("%s and %s differ; using %s. Unset one of them", KEY, KEY_FILE, KEY)
         return key
     if variables.get(KEY_FILE):
-        return _read(variables[KEY_FILE], KEY_FILE, root)
+        return _read_key_file(variables[KEY_FILE], KEY_FILE, root)
     for name in (KEY, KEY_FILE):
         if name in variables:  # A secret that failed to arrive must not turn signing off.
             raise OSError(errno.EINVAL, "set but empty: fill it in, or unset it", name)
@@ -53,33 +53,33 @@ def key_of(given: bytes | Path | str | None, root: Path | None = None) -> bytes 
 
 def _file_contains_key(file: str, key: bytes) -> bool:
     with contextlib.suppress(OSError):
-        return normalized(_read(file, KEY_FILE)) == normalized(key)
+        return normalized(_read_key_file(file, KEY_FILE)) == normalized(key)
     return False
 
 
-def _read(file: Path | str, source: str, root: Path | None = None) -> bytes:
+def _read_key_file(file: Path | str, source: str, root: Path | None = None) -> bytes:
     """Read a key file that must be private and outside `root`. `source` labels errors."""
     if _LOOKS_LIKE_A_KEY.fullmatch(os.fspath(file)) and not os.path.exists(file):
         why = f"this looks like a key, not a path: put it in {KEY}, or pass it as bytes"
         raise FileNotFoundError(errno.ENOENT, why, source)
     try:
-        path = given_path(file)
+        path = resolve_user_path(file)
     except ValueError as error:
         raise FileNotFoundError(errno.ENOENT, str(error), source) from None
     if root is not None and path.resolve().is_relative_to(root.resolve()):
         raise ValueError(f"the key {path} lies in the snapshot root {root}: keep it elsewhere")
     if not durable.exists(path):
         raise FileNotFoundError(errno.ENOENT, f"No such file; {MAKE_ONE}", str(path))
-    mode = durable.status_of(path).st_mode
+    mode = durable.stat_path(path).st_mode
     if stat.S_ISDIR(mode):
         raise IsADirectoryError(errno.EISDIR, "a folder; name the key file itself", str(path))
     if mode & 0o077:
         why = f"others may use this key, mode {stat.S_IMODE(mode):04o}: chmod 600 it"
         raise PermissionError(errno.EPERM, why, str(path))
-    return _checked(durable.read_file(path.resolve(), _LIMIT_BYTES), str(path))
+    return _validated_key(durable.read_file(path.resolve(), _LIMIT_BYTES), str(path))
 
 
-def _checked(key: bytes, source: str) -> bytes:
+def _validated_key(key: bytes, source: str) -> bytes:
     """Strip trailing line breaks and reject an empty key.
 
     Nothing else is stripped, because existing manifests may be signed with those exact bytes.

@@ -10,7 +10,7 @@ from pathlib import Path
 
 from quiesce.fsm.ports.logs import logger
 from quiesce.storage.disk import durable
-from quiesce.storage.disk.paths import given_path, is_root
+from quiesce.storage.disk.paths import is_root, resolve_user_path
 from quiesce.storage.format import names
 from quiesce.storage.format.manifest import FIRST_BYTES
 
@@ -27,7 +27,7 @@ def root_path(given: Path | str) -> Path:
     """
     path = Path(given).absolute()
     try:
-        path = given_path(given)
+        path = resolve_user_path(given)
         _check_outside_snapshots(Path(os.path.realpath(path)))
     except ValueError as error:
         if not (is_root(path) and any(map(names.is_snapshot, durable.names_in(path)))):
@@ -58,7 +58,7 @@ def _has_manifest(folder: Path) -> bool:
     """Return whether the folder has a quiesce manifest, and not just a file of that name."""
     file = folder / names.MANIFEST
     with contextlib.suppress(OSError):
-        return file.is_file() and next(durable.chunks_of(str(file)), b"").startswith(FIRST_BYTES)
+        return file.is_file() and next(durable.read_chunks(str(file)), b"").startswith(FIRST_BYTES)
     return False
 
 

@@ -15,7 +15,7 @@ from quiesce.fsm.ports.outcome import SnapshotRejected
 from quiesce.storage.disk import durable, tree
 from quiesce.storage.folder.access import sign_command
 from quiesce.storage.folder.reader import (
-    Summary,
+    SnapshotSummary,
     check_files,
     list_snapshots,
     manifest_bytes,
@@ -25,7 +25,7 @@ from quiesce.storage.folder.reader import (
 )
 from quiesce.storage.folder.root import Root, read_identity, read_records
 from quiesce.storage.format import names
-from quiesce.storage.format.lineage import Record, eligible, left_behind, surplus
+from quiesce.storage.format.lineage import LineageRecord, abandoned_snapshots, eligible, prunable
 from quiesce.storage.format.manifest import Manifest, check_root, encode, is_signed
 
 # --------------------------------------------------------------------------------------------------
@@ -67,7 +67,7 @@ class Abandonment:
 class CatalogEntry:
     """One snapshot. `left` is None on the current line, and `durable` is None if unknown."""
 
-    summary: Summary
+    summary: SnapshotSummary
     left: Abandonment | None
     durable: bool | None
 
@@ -113,13 +113,13 @@ def read_catalog(path: Path, key: bytes | None = None) -> Catalog:
     on_line = tuple(eligible([summary.id for summary in found], records))
     left = {
         entry.snapshot: entry.by
-        for entry in left_behind([summary.id for summary in found], records)
+        for entry in abandoned_snapshots([summary.id for summary in found], records)
     }
     last = max((record.at[0] for record in records), default=0)
     seen = []
     for summary in found:
         if summary.id in left:
-            seen.append(CatalogEntry(summary, _left(left[summary.id]), None))
+            seen.append(CatalogEntry(summary, _abandonment(left[summary.id]), None))
         else:
             # A later controller fsynced the root at its start, before it recorded anything (F6).
             is_durable = True if names.order_of(summary.id)[0] < last else None
@@ -132,7 +132,7 @@ def utc(seconds: float) -> str:
     return datetime.fromtimestamp(seconds, UTC).isoformat(timespec="seconds")
 
 
-def _left(by: Record | None) -> Abandonment:
+def _abandonment(by: LineageRecord | None) -> Abandonment:
     """Return why and when a snapshot was abandoned, given the lineage record that did it."""
     if by is None:
         return Abandonment(AbandonReason.UNKNOWN)
@@ -148,7 +148,7 @@ def _left(by: Record | None) -> Abandonment:
 
 
 @frozen
-class Rule:
+class PruneRule:
     """Selects the snapshots to delete.
 
     Attributes:
@@ -175,7 +175,7 @@ class Rule:
         if found.newest is None:  # Only abandoned snapshots exist, so retain them.
             return []
         keep = len(found.eligible) if self.keep is None else self.keep
-        beyond = surplus(found.eligible, found.newest, keep, frozenset(), lambda _: None)
+        beyond = prunable(found.eligible, found.newest, keep, frozenset(), lambda _: None)
         return [
             entry
             for entry in found.snapshots
@@ -206,7 +206,7 @@ class Pruned:
     problem: str | None = None
 
 
-def prune(path: Path, rule: Rule, now_s: float, *, key: bytes | None = None) -> list[Pruned]:
+def prune(path: Path, rule: PruneRule, now_s: float, *, key: bytes | None = None) -> list[Pruned]:
     """Delete the snapshots that `rule` selects, under the root's lock.
 
     Raises:
@@ -221,10 +221,12 @@ def prune(path: Path, rule: Rule, now_s: float, *, key: bytes | None = None) -> 
         chosen = would_prune(path, rule, now_s, key=key)
         if chosen:
             durable.fsync_root(path)  # Make the newest durable before deleting older ones (F4).
-        return [_let_go(root, pruned) for pruned in chosen]
+        return [_delete(root, pruned) for pruned in chosen]
 
 
-def would_prune(path: Path, rule: Rule, now_s: float, *, key: bytes | None = None) -> list[Pruned]:
+def would_prune(
+    path: Path, rule: PruneRule, now_s: float, *, key: bytes | None = None
+) -> list[Pruned]:
     """Return what `prune` would delete, without the lock and without changing anything.
 
     Raises like `prune`.
@@ -241,7 +243,7 @@ def _size_bytes(folder: Path) -> int:
     return sum(size for size in sizes if size != tree.NOT_A_FILE)
 
 
-def _let_go(root: Root, pruned: Pruned) -> Pruned:
+def _delete(root: Root, pruned: Pruned) -> Pruned:
     """Delete the snapshot, and return its entry, with `problem` set if that failed."""
     try:
         root.claim(pruned.seen.id, durably=True)
@@ -369,7 +371,7 @@ def sign(
                 else:
                     manifest = read_manifest(root.path / snapshot)
                     if not only and (old_key or signed.intersection(found[index:])):
-                        raise _suspicious(root, snapshot)
+                        raise _unsigned_error(root, snapshot)
                 check_root(manifest, identity)
                 root.check(manifest)
             except SnapshotRejected as error:
@@ -396,7 +398,7 @@ def _authenticated(root: Root, snapshot: str, key: bytes, old_key: bytes | None)
     return read_manifest(root.path / snapshot, key)
 
 
-def _suspicious(root: Root, snapshot: str) -> SnapshotRejected:
+def _unsigned_error(root: Root, snapshot: str) -> SnapshotRejected:
     """Return the error for an unsigned snapshot in a root that already had a key."""
     why = (
         f"unsigned in a root that already had a key, so it may be forged. If you know that it is "

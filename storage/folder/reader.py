@@ -24,7 +24,7 @@ log = logger("quiesce.storage")
 
 
 @frozen
-class Summary:
+class SnapshotSummary:
     """One entry in a list of snapshots. It comes from the manifest, and no file is verified.
 
     Attributes:
@@ -42,12 +42,12 @@ class Summary:
     problem: str | None = None
 
 
-def opened(manifest: Manifest, root: Path) -> SavedSnapshot:
+def open_snapshot(manifest: Manifest, root: Path) -> SavedSnapshot:
     """Return a reader for a verified snapshot below `root`."""
     return manifest.verified(lambda part: SavedFolder(root, manifest.id, part, manifest.files))
 
 
-def list_snapshots(root: Path | str, key: bytes | None = None) -> list[Summary]:
+def list_snapshots(root: Path | str, key: bytes | None = None) -> list[SnapshotSummary]:
     """Summarize every published snapshot below `root`, oldest first. Raises OSError."""
     path = Path(root)
     found = sorted(filter(names.is_snapshot, durable.names_in(path)), key=names.order_of)
@@ -103,7 +103,7 @@ def verify_snapshot(path: Path | str, key: bytes | None = None) -> Manifest:
     return manifest
 
 
-def verify_aside(folder: Path, key: bytes | None = None) -> None:
+def verify_any_name(folder: Path, key: bytes | None = None) -> None:
     """Verify a snapshot like `verify_snapshot`, but accept any folder name."""
     check_files(folder, manifest_in(folder, key))
 
@@ -131,13 +131,13 @@ def check_files(folder: Path, manifest: Manifest, read: Iterable[FileEntry] | No
     check_bytes(folder.parent, folder.name, manifest.files if read is None else read)
 
 
-def _summary(folder: Path, key: bytes | None) -> Summary:
+def _summary(folder: Path, key: bytes | None) -> SnapshotSummary:
     """Summarize a snapshot from its manifest, or report why that cannot be read."""
     try:
         manifest = read_manifest(folder, key)
     except SnapshotRejected as error:
-        return Summary(folder.name, problem=f"{error.what}: {error.why}")
-    return Summary(
+        return SnapshotSummary(folder.name, problem=f"{error.what}: {error.why}")
+    return SnapshotSummary(
         manifest.id,
         manifest.created_at,
         manifest.anchor,
@@ -170,7 +170,7 @@ def strays_in(folder: Path, manifest: Manifest) -> list[str]:
         reject(folder.name, str(error.filename or folder), error)
 
 
-def described(strays: Sequence[str]) -> str:
+def describe_strays(strays: Sequence[str]) -> str:
     """Return a warning that names the first few unlisted files."""
     more = f" and {len(strays) - _MAX_NAMED} more" if len(strays) > _MAX_NAMED else ""
     text = f"ignoring files that are not in the manifest: {', '.join(strays[:_MAX_NAMED])}{more}"
@@ -179,12 +179,12 @@ def described(strays: Sequence[str]) -> str:
     return text
 
 
-def in_part(strays: Sequence[str], part: str) -> list[str]:
+def strays_in_part(strays: Sequence[str], part: str) -> list[str]:
     """Return the unlisted files that are in this participant's folder."""
     return [path for path in strays if f"{path}/".startswith(f"{part}/")]
 
 
-def clear_parts(folder: Path, manifest: Manifest) -> None:
+def move_strays_out_of_parts(folder: Path, manifest: Manifest) -> None:
     """Warn about stray files, and move them out of the participants' folders.
 
     A participant may load everything that its folder contains.
@@ -192,7 +192,7 @@ def clear_parts(folder: Path, manifest: Manifest) -> None:
     if not (strays := strays_in(folder, manifest)):
         return
     aside = f"{ASIDE}/{secrets.token_hex(4)}"
-    exposed = [path for part in manifest.formats for path in in_part(strays, part)]
+    exposed = [path for part in manifest.formats for path in strays_in_part(strays, part)]
     for path in exposed:
         try:
             tree.move_within(folder, path, f"{aside}/{path}")
@@ -200,4 +200,4 @@ def clear_parts(folder: Path, manifest: Manifest) -> None:
             why = f"not in the manifest, and a participant could load it ({error.strerror})"
             raise SnapshotRejected(manifest.id, path, why, "remove that file") from error
     moved = f"; moved {len(exposed)} out of participants' folders, to {aside}" if exposed else ""
-    log.warning("%s: %s%s", folder, described(strays), moved)
+    log.warning("%s: %s%s", folder, describe_strays(strays), moved)

@@ -33,24 +33,24 @@ from quiesce.storage.base.root import BaseRoot
 from quiesce.storage.disk import durable, tree
 from quiesce.storage.folder.access import (
     Access,
+    access_warnings,
+    describe_owner,
+    exposure_warning,
     how_to_sign,
-    misgivings,
-    modes_of,
-    open_to_others,
+    modes_for,
     sign_command,
-    whose,
 )
 from quiesce.storage.folder.location import root_near
 from quiesce.storage.folder.reader import (
     check_files,
-    clear_parts,
     manifest_bytes,
-    opened,
+    move_strays_out_of_parts,
+    open_snapshot,
     read_manifest,
 )
 from quiesce.storage.format import names
 from quiesce.storage.format.jsontext import strict_loads
-from quiesce.storage.format.lineage import Record
+from quiesce.storage.format.lineage import LineageRecord
 from quiesce.storage.format.manifest import SIGN_COMMAND, Manifest, claims_to_be
 
 log = logger("quiesce.storage")
@@ -62,12 +62,12 @@ log = logger("quiesce.storage")
 # keep the root locked after its trainer has died, so children close their copy.
 
 
-LIMIT_BYTES = 4096
+_LOCK_LIMIT_BYTES = 4096
 # The lock file's content is untrusted, so messages quote it only if it matches this.
 _TEXT = re.compile(r"pid ([0-9]{1,10}) on ([\w.-]{1,255}) since [0-9 :+-]{1,40}")
 
 
-class Lock:
+class RootLock:
     """A root's lock file. `taken` says whether this process holds it."""
 
     def __init__(self, path: Path) -> None:
@@ -86,8 +86,8 @@ class Lock:
         try:
             fd = durable.lock_file(self._path, mode)
         except BlockingIOError as error:
-            text = durable.read_file(self._path, LIMIT_BYTES).decode(errors="replace").strip()
-            said = described(text, holders(self._path), socket.gethostname(), self._path)
+            text = durable.read_file(self._path, _LOCK_LIMIT_BYTES).decode(errors="replace").strip()
+            said = describe_holder(text, holders(self._path), socket.gethostname(), self._path)
             raise BlockingIOError(errno.EAGAIN, f"in use by {said}") from error
         self._fd = fd
         _inheritable.add(self)
@@ -106,23 +106,23 @@ class Lock:
             _inheritable.discard(self)
 
 
-_inheritable: weakref.WeakSet[Lock] = weakref.WeakSet()
+_inheritable: weakref.WeakSet[RootLock] = weakref.WeakSet()
 
 
-def _not_mine() -> None:
+def _close_after_fork() -> None:
     """Close a forked child's copies of the locks, which leaves the parent's locks held."""
     for lock in list(_inheritable):
         lock.release()
 
 
-os.register_at_fork(after_in_child=_not_mine)
+os.register_at_fork(after_in_child=_close_after_fork)
 
 
 def holders(path: Path) -> Mapping[int, str]:
     """Return {pid: command} for the lock's holders that are visible in /proc."""
     found, real = {}, os.path.realpath(path)
-    for pid in _numbers("/proc"):
-        for fd in _numbers(f"/proc/{pid}/fd"):
+    for pid in _numeric_entries("/proc"):
+        for fd in _numeric_entries(f"/proc/{pid}/fd"):
             try:
                 # Compare paths, because a stat could block on a hung file system.
                 if os.readlink(f"/proc/{pid}/fd/{fd}") != real:
@@ -135,7 +135,7 @@ def holders(path: Path) -> Mapping[int, str]:
     return found
 
 
-def _numbers(folder: str) -> Iterator[int]:
+def _numeric_entries(folder: str) -> Iterator[int]:
     """Yield the folder's numeric entry names as ints, or nothing if it cannot be listed."""
     try:
         names = os.listdir(folder)
@@ -144,7 +144,7 @@ def _numbers(folder: str) -> Iterator[int]:
     yield from (int(name) for name in names if name.isdigit())
 
 
-def described(text: str, found: Mapping[int, str], here: str, path: Path) -> str:
+def describe_holder(text: str, found: Mapping[int, str], here: str, path: Path) -> str:
     """Describe who holds a lock, since when, and how to inspect that process.
 
     `text` is the lock file's content, `found` comes from `holders`, and `here` is this host's name.
@@ -193,10 +193,10 @@ class Root(BaseRoot):
 
     def __init__(self, path: Path, access: Access = "private", key: bytes | None = None) -> None:
         super().__init__(path, key)
-        self.access, self.modes = access, modes_of(access)
+        self.access, self.modes = access, modes_for(access)
         self._lineage = path / "lineage"
-        self._lock = Lock(path / "lock")
-        self._read: dict[str, Record] = {}
+        self._lock = RootLock(path / "lock")
+        self._read: dict[str, LineageRecord] = {}
         self._undeleted: set[Path] = set()
 
     @property
@@ -210,7 +210,7 @@ class Root(BaseRoot):
 
         A restore that is moving to another process can therefore still continue afterwards (F6.6).
         """
-        mode = durable.status_of(self.path / "root.json").st_mode & 0o660
+        mode = durable.stat_path(self.path / "root.json").st_mode & 0o660
         self._locked(lambda: self._lock.take(mode))
         try:
             yield
@@ -258,7 +258,7 @@ class Root(BaseRoot):
             return ""
         for path in (self.path / "lock", self.path):
             with contextlib.suppress(OSError):
-                if said := whose(durable.status_of(path), os.geteuid()):
+                if said := describe_owner(durable.stat_path(path), os.geteuid()):
                     return f". {path} is {said}: its user lets a group in by access='group_write'"
         return ""
 
@@ -284,7 +284,7 @@ class Root(BaseRoot):
             durable.make_directory(self._lineage, mode)
         # Refuse a symlink (F5.2).
         durable.close(durable.open_below(self.path, (self._lineage.name,)))
-        has = durable.status_of(self._lineage)
+        has = durable.stat_path(self._lineage)
         if has.st_uid == os.geteuid() and (has.st_mode ^ mode) & 0o772:
             tree.set_modes(self._lineage, mode)
             if durable.exists(self.path / "root.json"):
@@ -293,13 +293,13 @@ class Root(BaseRoot):
     def _warn_of_access(self) -> None:
         """Log warnings if the root's permissions are unsafe or do not match `access`."""
         signed = self.key is not None
-        others = open_to_others(self.path, self.access, signed=signed, name=self.name)
+        others = exposure_warning(self.path, self.access, signed=signed, name=self.name)
         if not (others or signed) and (writers := self._other_writers()):
             others = (
                 f"snapshots are not signed, so {writers} can run code where one is restored: "
                 f"{how_to_sign(self.name)}"
             )
-        said = misgivings(durable.status_of(self.path), self.access, os.geteuid())
+        said = access_warnings(durable.stat_path(self.path), self.access, os.geteuid())
         said.append(others)
         for why in filter(None, said):
             log.warning("%s: %s", self.path, why)
@@ -328,7 +328,7 @@ class Root(BaseRoot):
         """Return the ids of all published snapshots."""
         return [name for name in durable.names_in(self.path) if names.is_snapshot(name)]
 
-    def records(self) -> list[Record]:
+    def records(self) -> list[LineageRecord]:
         """Return the lineage records, which say what each trainer start continued from."""
         return read_records(self.path, self._read)
 
@@ -338,7 +338,7 @@ class Root(BaseRoot):
         name = f"restored_{self.incarnation:06}-{sequence:06}_{what}"
         self._enter(name, _ON_PURPOSE if on_purpose else b"")
         if on_purpose:
-            durable.point("going_back")
+            durable.crash_point("going_back")
 
     def _enter(self, name: str, data: bytes = b"") -> None:
         """Durably add a file to `lineage`. Raises FileExistsError."""
@@ -376,8 +376,8 @@ class Root(BaseRoot):
 
     def saved(self, manifest: Manifest) -> SavedSnapshot:
         """Move stray files out of a verified snapshot's parts, and return a reader for it."""
-        clear_parts(self.path / manifest.id, manifest)
-        return opened(manifest, self.path)
+        move_strays_out_of_parts(self.path / manifest.id, manifest)
+        return open_snapshot(manifest, self.path)
 
     def put_aside(self, rejected: Sequence[SnapshotRejected]) -> None:
         """Rename rejected snapshots to `quarantine_<id>`, which is never deleted (F4.3)."""
@@ -399,7 +399,7 @@ class Root(BaseRoot):
             return False
         if durably:
             durable.fsync_root(self.path)
-            durable.point("pruned_to_trash")
+            durable.crash_point("pruned_to_trash")
         self._delete(trash)
         return True
 
@@ -410,7 +410,7 @@ class Root(BaseRoot):
             durable.rename_noreplace(self.path / name, trash)
         except FileNotFoundError:
             return None
-        durable.point("claimed")
+        durable.crash_point("claimed")
         return trash
 
     def _delete(self, trash: Path) -> None:
@@ -503,7 +503,7 @@ def is_lineage(name: str) -> bool:
     return bool(_INCARNATION.fullmatch(name) or _RESTORED.fullmatch(name))
 
 
-def read_records(root: Path, known: dict[str, Record] | None = None) -> list[Record]:
+def read_records(root: Path, known: dict[str, LineageRecord] | None = None) -> list[LineageRecord]:
     """Read a root's lineage records. This needs no lock, so commands can use it too.
 
     `known` caches records by file name, which is safe because the files never change.
@@ -515,8 +515,8 @@ def read_records(root: Path, known: dict[str, Record] | None = None) -> list[Rec
         if name not in known and (match := _RESTORED.fullmatch(name)):
             restored = None if match[3] == "nothing" else f"snapshot_{match[3]}"
             on_purpose = durable.read_file(lineage / name, _LIMIT_BYTES) == _ON_PURPOSE
-            made_s = durable.status_of(lineage / name).st_mtime
-            record = Record((int(match[1]), int(match[2])), restored, on_purpose, made_s)
+            made_s = durable.stat_path(lineage / name).st_mtime
+            record = LineageRecord((int(match[1]), int(match[2])), restored, on_purpose, made_s)
             known[name] = record
     return [known[name] for name in there if name in known]
 

@@ -25,12 +25,12 @@ from quiesce.storage.base.store import BaseStore
 from quiesce.storage.disk import durable
 from quiesce.storage.folder.access import Access
 from quiesce.storage.folder.draft import FolderDraft, Publisher
-from quiesce.storage.folder.key import key_of
+from quiesce.storage.folder.key import load_key
 from quiesce.storage.folder.location import root_path
 from quiesce.storage.folder.root import Root, read_records
 from quiesce.storage.format import names
 from quiesce.storage.format.manifest import normalized
-from quiesce.storage.parts.log import Log
+from quiesce.storage.parts.log import SegmentedRecords
 from quiesce.storage.parts.part import PartFolder
 
 log = logger("quiesce.storage")
@@ -137,8 +137,8 @@ class FolderStore(BaseStore[FolderDraft]):
         key: bytes | Path | None = None,
     ) -> None:
         path = root_path(root)
-        super().__init__(Root(path, access, key_of(key, path)), keep_latest)
-        self._logs: dict[str, Log] = {}
+        super().__init__(Root(path, access, load_key(key, path)), keep_latest)
+        self._logs: dict[str, SegmentedRecords] = {}
         self._unused: set[str] = set()  # logs that the last snapshot did not use
         self._executor = DiskExecutor()
         self._publisher = Publisher(self._root, self._run)
@@ -182,9 +182,11 @@ class FolderStore(BaseStore[FolderDraft]):
         """Create the unpublished folder for the save with this fence."""
         draft = FolderDraft(self.root, fence, self._executor.parts, self._logs)
         if durable.exists(self.root / draft.id):  # It appeared after the fence was issued.
-            raise FileExistsError(errno.EEXIST, names.said_of([draft.id]), str(self.root))
+            raise FileExistsError(
+                errno.EEXIST, names.foreign_ids_message([draft.id]), str(self.root)
+            )
         durable.make_directory(draft.path, self._root.modes.directory)
-        durable.point("begun")
+        durable.crash_point("begun")
         return draft
 
     def _seal(self, draft: FolderDraft, body: Mapping[str, Any]) -> None:

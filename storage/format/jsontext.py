@@ -17,7 +17,7 @@ from quiesce.fsm.ports.strict import encoded
 MAX_NAMED = 10  # duplicate keys to list in an error message
 
 
-def as_read(value: Any) -> Any:
+def round_trip(value: Any) -> Any:
     """Return the value as it would be after a round trip through JSON.
 
     Keys become strings, which sort differently from numbers. Raises like `canonical`, and also

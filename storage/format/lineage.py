@@ -16,7 +16,7 @@ from typing import TypeVar
 from attrs import field, frozen
 
 from quiesce.fsm.ports.outcome import Anchor, SnapshotRejected
-from quiesce.fsm.ports.store import Fence, Wanted
+from quiesce.fsm.ports.store import Fence, SnapshotSelector
 from quiesce.storage.format.names import Order, order_of
 
 T = TypeVar("T")
@@ -25,11 +25,11 @@ T = TypeVar("T")
 # Computes the current line, the snapshots that a plain restore may choose from (F6).
 
 
-_ANEW = "call restore() without the token, which is used up"
+_RETRY_HINT = "call restore() without the token, which is used up"
 
 
 @frozen(order=True)
-class Record:
+class LineageRecord:
     """A lineage record, which says which snapshot an incarnation continues from.
 
     Attributes:
@@ -46,7 +46,7 @@ class Record:
 
 
 @frozen
-class Left:
+class AbandonedSnapshot:
     """A snapshot that is not on the current line.
 
     Attributes:
@@ -55,7 +55,7 @@ class Left:
     """
 
     snapshot: str
-    by: Record | None
+    by: LineageRecord | None
 
     @property
     def on_purpose(self) -> bool:
@@ -63,16 +63,16 @@ class Left:
         return self.by is not None and self.by.on_purpose
 
 
-def eligible(snapshots: Iterable[str], records: Iterable[Record]) -> list[str]:
+def eligible(snapshots: Iterable[str], records: Iterable[LineageRecord]) -> list[str]:
     """Return the ids on the current line, newest first.
 
     Raises ValueError if a record claims to have restored a snapshot newer than itself.
     """
     in_order = sorted(records, key=_at)
-    by_record: dict[Record | None, list[Order]] = {}
+    by_record: dict[LineageRecord | None, list[Order]] = {}
     ids = {order_of(snapshot): snapshot for snapshot in snapshots}
     for order in ids:
-        by_record.setdefault(_record_of(order, in_order), []).append(order)
+        by_record.setdefault(_governing_record(order, in_order), []).append(order)
     chain: list[Order] = []
     record = in_order[-1] if in_order else None
     limit: Order | None = None
@@ -85,22 +85,26 @@ def eligible(snapshots: Iterable[str], records: Iterable[Record]) -> list[str]:
             raise ValueError(
                 f"record {record.at} says that it restored {record.restored}, a later one"
             )
-        record = _record_of(limit, in_order)
+        record = _governing_record(limit, in_order)
         # A restored snapshot is on the line even if it has no record of its own.
         if record is None and limit in ids:
             chain.append(limit)
     return [ids[order] for order in sorted(chain, reverse=True)]
 
 
-def left_behind(snapshots: Iterable[str], records: Iterable[Record]) -> list[Left]:
+def abandoned_snapshots(
+    snapshots: Iterable[str], records: Iterable[LineageRecord]
+) -> list[AbandonedSnapshot]:
     """Return the snapshots off the current line, newest first, with what abandoned each."""
     everything, in_order = set(snapshots), sorted(records, key=_at)
     off = everything - set(eligible(everything, in_order))
     newest_first = sorted(off, key=order_of, reverse=True)
-    return list(map(Left, newest_first, _left_by(newest_first, in_order)))
+    return list(map(AbandonedSnapshot, newest_first, _abandoning_records(newest_first, in_order)))
 
 
-def _left_by(newest_first: Iterable[str], in_order: list[Record]) -> Iterator[Record | None]:
+def _abandoning_records(
+    newest_first: Iterable[str], in_order: list[LineageRecord]
+) -> Iterator[LineageRecord | None]:
     """Yield for each snapshot the record that took it off the line for the last time.
 
     Yields None for a snapshot that was never on the line. All snapshots share one pass, because
@@ -110,7 +114,7 @@ def _left_by(newest_first: Iterable[str], in_order: list[Record]) -> Iterator[Re
         (limit, number, under)
         for number, record in enumerate(in_order)
         if record.restored is not None
-        and (under := _number_of(limit := order_of(record.restored), in_order)) is not None
+        and (under := _governing_index(limit := order_of(record.restored), in_order)) is not None
         and under < number
     ]
     # For each record, the last record whose line passes through it.
@@ -124,7 +128,7 @@ def _left_by(newest_first: Iterable[str], in_order: list[Record]) -> Iterator[Re
         while back and back[-1][0] >= order:
             _, number, under = back.pop()
             last_with[under] = max(last_with[under], last[number])
-        taken_under = _number_of(order, in_order)
+        taken_under = _governing_index(order, in_order)
         yield None if taken_under is None else in_order[last_with[taken_under] + 1]
 
 
@@ -141,19 +145,21 @@ def check_take_over(fence: Fence, root: str, incarnation: int, done: Iterable[Or
     if fence.incarnation != incarnation:
         raise ValueError(
             f"controller {incarnation} began after the restore of controller {fence.incarnation}: "
-            f"{_ANEW}"
+            f"{_RETRY_HINT}"
         )
     if any(order > (fence.incarnation, fence.sequence) for order in done):
-        raise ValueError(f"this restore was taken over, and activated or finished already: {_ANEW}")
+        raise ValueError(
+            f"this restore was taken over, and activated or finished already: {_RETRY_HINT}"
+        )
 
 
-def _record_of(order: Order, in_order: list[Record]) -> Record | None:
+def _governing_record(order: Order, in_order: list[LineageRecord]) -> LineageRecord | None:
     """Return the last record of the snapshot's incarnation that precedes it, if any."""
-    number = _number_of(order, in_order)
+    number = _governing_index(order, in_order)
     return None if number is None else in_order[number]
 
 
-def _number_of(order: Order, in_order: list[Record]) -> int | None:
+def _governing_index(order: Order, in_order: list[LineageRecord]) -> int | None:
     """Return the index of the last record of the same incarnation up to `order`, or None."""
     number = bisect_right(in_order, order, key=_at) - 1
     return number if number >= 0 and in_order[number].at[0] == order[0] else None
@@ -167,7 +173,7 @@ _at = attrgetter("at")
 
 
 @frozen
-class Before:
+class StateBeforeRestore:
     """The store's state before a restore, which is reinstated if the restore is rolled back.
 
     Attributes:
@@ -183,7 +189,7 @@ class Before:
     chosen: bool
 
 
-def first_whole(
+def newest_intact(
     eligible: Sequence[str], verified: Callable[[str], T], if_bad: str
 ) -> tuple[T | None, list[SnapshotRejected]]:
     """Return the result of `verified` for the newest intact snapshot, and the newer rejections.
@@ -206,7 +212,7 @@ def first_whole(
 
 
 def candidates(
-    wanted: Wanted,
+    wanted: SnapshotSelector,
     eligible: Sequence[str],
     everything: Sequence[str],
     anchor_of: Callable[[str], Anchor | None],
@@ -241,7 +247,7 @@ def candidates(
     return found
 
 
-def surplus(
+def prunable(
     eligible: Sequence[str],
     newest_durable: str | None,
     keep_latest: int,
@@ -273,7 +279,7 @@ def surplus(
     return [snapshot for snapshot in eligible if snapshot not in kept]
 
 
-def left_surplus(left: Sequence[Left], keep_latest: int) -> list[str]:
+def prunable_abandoned(left: Sequence[AbandonedSnapshot], keep_latest: int) -> list[str]:
     """Return the abandoned snapshots of `left` (newest first) that retention may delete.
 
     Only those abandoned by explicitly going back qualify, and the newest `keep_latest` of them are

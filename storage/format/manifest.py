@@ -28,14 +28,14 @@ from quiesce.fsm.ports.store import (
 )
 from quiesce.fsm.ports.strict import read, write
 from quiesce.storage.format import names
-from quiesce.storage.format.jsontext import as_read, canonical, strict_loads
+from quiesce.storage.format.jsontext import canonical, round_trip, strict_loads
 from quiesce.storage.format.names import MANIFEST
 
 # --------------------------------------------------------------------------------------------------
 # Hashes and compares topologies, which must be equal at save and at restore.
 
 
-_AT_MOST = 5  # differences to list; the rest are only counted
+_MAX_DIFFERENCES = 5  # differences to list; the rest are only counted
 
 
 def fingerprint(topology: Mapping[str, Any]) -> str:
@@ -43,16 +43,16 @@ def fingerprint(topology: Mapping[str, Any]) -> str:
 
     Raises ValueError or TypeError for a value that JSON cannot represent.
     """
-    return hashlib.sha256(canonical(as_read(topology))).hexdigest()
+    return hashlib.sha256(canonical(round_trip(topology))).hexdigest()
 
 
 def difference(saved: Mapping[str, Any], now: Mapping[str, Any]) -> str:
     """Describe how two topologies differ, or return "" if they are equal."""
-    found = list(_differences(as_read(saved), as_read(now), ""))
+    found = list(_differences(round_trip(saved), round_trip(now), ""))
     if not found:
         return ""
-    more = f"; and {len(found) - _AT_MOST} more" if len(found) > _AT_MOST else ""
-    return "; ".join(found[:_AT_MOST]) + more
+    more = f"; and {len(found) - _MAX_DIFFERENCES} more" if len(found) > _MAX_DIFFERENCES else ""
+    return "; ".join(found[:_MAX_DIFFERENCES]) + more
 
 
 def _differences(saved: Any, now: Any, path: str) -> Iterator[str]:
@@ -83,7 +83,7 @@ _ENCODINGS = {
 }
 _INVISIBLE = re.compile("[\ufeff\u200b]|\x1a\\Z")
 _QUOTES = ('""', "''", "\u201c\u201d", "\u2018\u2019")
-_DOUBTS = {
+_KEY_MISTAKES = {
     r"\A\Z": "has only blanks or quotes",
     r"\A\{\\rtf": "was saved as rich text",
     r"\n": "has several lines",
@@ -97,23 +97,23 @@ _DOUBTS = {
 
 def normalized(key: bytes) -> bytes:
     """Return the bytes to sign with, which are a text key's bare UTF-8 or a binary key as is."""
-    text = _text(key)
+    text = _key_text(key)
     return text.encode() if text else key
 
 
 def is_blank(key: bytes) -> bool:
     """Return whether the key is text with nothing but blanks or a pair of quotes."""
-    return _text(key) == ""
+    return _key_text(key) == ""
 
 
-def doubt(key: bytes) -> str | None:
+def suspected_key_mistake(key: bytes) -> str | None:
     """Return why this may not be the intended key, or None. The reason never quotes the key."""
-    if (text := _text(key)) is None:
+    if (text := _key_text(key)) is None:
         return "is not plain text"
-    return next((why for pattern, why in _DOUBTS.items() if re.search(pattern, text)), None)
+    return next((why for pattern, why in _KEY_MISTAKES.items() if re.search(pattern, text)), None)
 
 
-def _text(key: bytes) -> str | None:
+def _key_text(key: bytes) -> str | None:
     """Return the key as text without surrounding blanks or quotes, or None if it is binary."""
     wide = next((name for start, name in _ENCODINGS.items() if re.match(start, key)), None)
     try:
@@ -192,7 +192,7 @@ class Manifest(Body):
         return SavedSnapshot(self.id, self.fence, self.anchor, self.facts, self.formats, part)
 
 
-def body_of(data: Any) -> Body:
+def parse_body(data: Any) -> Body:
     """Validate the body that was passed to `seal`. Raises `BadInput` naming every bad key."""
     return read(Body, write(data), "the manifest's body")
 
@@ -207,7 +207,7 @@ def encode(manifest: Manifest, key: bytes | None = None) -> bytes:
 
 def _encode(manifest: Manifest, key: bytes | None) -> bytes:
     """Encode the manifest like `encode`, but sign with the key exactly as given."""
-    body = as_read(write(manifest))
+    body = round_trip(write(manifest))
     whole = {**body, "digest": _digest(canonical(body), key)}
     try:  # This gives the same bytes as the fallback below, ten times as fast.
         plain = json.dumps(whole, sort_keys=True, allow_nan=False).encode()
@@ -216,7 +216,7 @@ def _encode(manifest: Manifest, key: bytes | None) -> bytes:
         return json.dumps(whole, indent=1, sort_keys=True, allow_nan=False).encode() + b"\n"
 
 
-def to_publish(manifest: Manifest, key: bytes | None = None) -> bytes:
+def encode_checked(manifest: Manifest, key: bytes | None = None) -> bytes:
     """Encode a manifest, and check that it can be decoded again.
 
     Raises ValueError if it cannot, because the snapshot could never be restored. If it is too long,
@@ -224,7 +224,7 @@ def to_publish(manifest: Manifest, key: bytes | None = None) -> bytes:
     """
     data = encode(manifest, key)
     if len(data) > LIMIT_BYTES:
-        shares = _shares(manifest)
+        shares = _bytes_by_participant(manifest)
         most = max(shares, key=shares.__getitem__, default=None)
         whose = f"most of it is {most}'s facts, topology and names of files"
         raise BadValue(MANIFEST, f"{len(data)} bytes, and {whose}; {TOO_LONG}", most)
@@ -232,7 +232,7 @@ def to_publish(manifest: Manifest, key: bytes | None = None) -> bytes:
     return data
 
 
-def _shares(manifest: Manifest) -> Counter[str]:
+def _bytes_by_participant(manifest: Manifest) -> Counter[str]:
     """Estimate how many bytes of the manifest each participant accounts for."""
     shares = Counter[str]()
     for said in (manifest.facts, manifest.topology):
@@ -246,7 +246,7 @@ def decode(data: bytes, key: bytes | None = None) -> Manifest:
     """Parse a manifest. Raises `BadManifest` for anything that `encode` did not write."""
     try:
         manifest = read(Manifest, strict_loads(_authenticated(data, key)), MANIFEST)
-        whole = any(_encode(manifest, form) == data for form in _forms(key))
+        whole = any(_encode(manifest, form) == data for form in _key_variants(key))
     except BadManifest:
         raise
     except (ValueError, TypeError, RecursionError) as error:
@@ -255,12 +255,12 @@ def decode(data: bytes, key: bytes | None = None) -> Manifest:
         raise BadManifest("not byte for byte what this program writes")
     if manifest.fingerprint != fingerprint(manifest.topology):
         raise BadManifest("the fingerprint in it is not that of its topology")
-    if manifest.counts != counts_of(manifest.files):
+    if manifest.counts != file_counts(manifest.files):
         raise BadManifest("its counts are not those of the files that it names")
     return manifest
 
 
-def _forms(key: bytes | None) -> Iterable[bytes | None]:
+def _key_variants(key: bytes | None) -> Iterable[bytes | None]:
     """Return the normalized key and the raw key, since a signature by either is valid (F10.2)."""
     return dict.fromkeys((key and normalized(key), key))
 
@@ -292,8 +292,10 @@ def _authenticated(data: bytes, key: bytes | None) -> bytes:
     if not (version and digest):
         raise BadManifest("no schema version or no digest in it: cut off, or another program's")
     body = _without_spaces(data, digest)
-    if not any(hmac.compare_digest(digest[1], _digest(body, k).encode()) for k in _forms(key)):
-        raise BadManifest(*_why(digest[1], key))
+    if not any(
+        hmac.compare_digest(digest[1], _digest(body, k).encode()) for k in _key_variants(key)
+    ):
+        raise BadManifest(*_explain_digest_mismatch(digest[1], key))
     return body
 
 
@@ -306,7 +308,7 @@ def _without_spaces(data: bytes, digest: re.Match[bytes]) -> bytes:
         return _LINE.sub(rb"\1", body)  # equivalent, but thirty times as slow
 
 
-def counts_of(files: Iterable[FileEntry]) -> dict[str, int]:
+def file_counts(files: Iterable[FileEntry]) -> dict[str, int]:
     """Return the number of files and their total size, as `files` and `bytes`."""
     sizes = [entry.size_bytes for entry in files]
     return {"files": len(sizes), "bytes": sum(sizes)}
@@ -319,7 +321,7 @@ def _digest(body: bytes, key: bytes | None) -> str:
     return "hmac-sha256:" + hmac.new(key, body, hashlib.sha256).hexdigest()
 
 
-def _why(digest: bytes, key: bytes | None) -> tuple[str, str]:
+def _explain_digest_mismatch(digest: bytes, key: bytes | None) -> tuple[str, str]:
     """Return why the digest does not match, and what the user should do."""
     if digest.startswith(b"hmac-") and key is None:
         return "it is signed, and no key is configured", GIVE_KEY
@@ -327,7 +329,7 @@ def _why(digest: bytes, key: bytes | None) -> tuple[str, str]:
         return "it is not signed, and a key is configured", NOT_SIGNED
     if key is None:
         return "its digest does not match: changed after it was written", DAMAGED
-    cause = f", which {why}" if (why := doubt(key)) else ""
+    cause = f", which {why}" if (why := suspected_key_mistake(key)) else ""
     return (
         f"its signature does not match the key{cause}: it was signed with another key, or edited",
         f"{GIVE_KEY}. If the key is right, {DAMAGED}",
@@ -344,19 +346,19 @@ OTHER_ROOT = (
 OTHER_TOPOLOGY = "start the job as it was, or start from the trainer's checkpoint"
 
 
-def check_fit(
+def check_compatible(
     manifest: Manifest, root: str, topology: Mapping[str, Any], formats: Mapping[str, int]
 ) -> None:
     """Raise `SnapshotRejected` if the root, a format version or the topology differs."""
     check_root(manifest, root)
     check_formats(manifest, formats, sorted(manifest.formats.keys() | formats.keys()))
-    topology = _as_far_as_saved(topology, manifest.topology)
+    topology = _with_saved_restart_only(topology, manifest.topology)
     if manifest.fingerprint != fingerprint(topology):
         why = difference(manifest.topology, topology)
         raise SnapshotRejected(manifest.id, "topology", why, OTHER_TOPOLOGY)
 
 
-def _as_far_as_saved(now: Any, saved: Any) -> Any:
+def _with_saved_restart_only(now: Any, saved: Any) -> Any:
     """Return the topology `now`, with `restart_only` wherever the saved one has that mode.
 
     A snapshot holds no state of a `restart_only` server, so its current mode is irrelevant (R10).
@@ -365,7 +367,7 @@ def _as_far_as_saved(now: Any, saved: Any) -> Any:
         return now
     if saved.get("mode") == "restart_only":
         return {**now, "mode": saved["mode"]}
-    return {name: _as_far_as_saved(facts, saved.get(name)) for name, facts in now.items()}
+    return {name: _with_saved_restart_only(facts, saved.get(name)) for name, facts in now.items()}
 
 
 def check_root(manifest: Manifest, root: str) -> None:

@@ -91,7 +91,7 @@ def order_of(snapshot: str) -> Order:
     return int(match[1]), int(match[2])
 
 
-def in_the_way(snapshots: Iterable[str], incarnation: int, sequence: int) -> list[str]:
+def foreign_ids(snapshots: Iterable[str], incarnation: int, sequence: int) -> list[str]:
     """Return, in order, the existing ids that this incarnation has yet to issue.
 
     `sequence` is the last one that it issued, so something else created these snapshots. An id with
@@ -103,7 +103,7 @@ def in_the_way(snapshots: Iterable[str], incarnation: int, sequence: int) -> lis
     )
 
 
-def said_of(found: list[str]) -> str:
+def foreign_ids_message(found: list[str]) -> str:
     """Return a message that names the foreign snapshots in `found` and says what to do."""
     more = f" and {len(found) - 1} more" if len(found) > 1 else ""
     return (
@@ -136,7 +136,7 @@ def split_url(url: str) -> tuple[str, str | None]:
     return (match[1], match[2]) if match else (url, None)
 
 
-def id_of(snapshot: str, root: Path) -> str:
+def resolve_id(snapshot: str, root: Path) -> str:
     """Return the full id for a snapshot given by id or by path, or raise ValueError."""
     name = long_id(name_in(root, snapshot))
     order_of(name)
@@ -155,7 +155,7 @@ def check_draft(name: str) -> str:
     return name
 
 
-def check_parts(path: str) -> tuple[str, ...]:
+def split_path(path: str) -> tuple[str, ...]:
     """Split a path inside a snapshot, such as "gym/agent/agent0", into validated components.
 
     Raises ValueError unless there are at most 16, each made of letters, digits, "_", "." and "-",
@@ -173,12 +173,12 @@ def check_parts(path: str) -> tuple[str, ...]:
 # -- records in several files (F8) -----------------------------------------------------------------
 
 
-def segment_of(records: str, number: int) -> str:
+def segment_name(records: str, number: int) -> str:
     """Return the file name of a collection's segment, such as `journals-000003.jsonl`."""
     return f"{records}-{number:06}.jsonl"
 
 
-def index_of(records: str) -> str:
+def index_name(records: str) -> str:
     """Return the name of the file that lists a collection's segments and their dead lines."""
     return f"{records}.index.jsonl"
 

@@ -23,7 +23,7 @@ from quiesce.storage.base.root import BaseRoot
 from quiesce.storage.base.store import BaseDraft, BaseStore
 from quiesce.storage.format import names
 from quiesce.storage.format.jsontext import appender, line
-from quiesce.storage.format.lineage import Record
+from quiesce.storage.format.lineage import LineageRecord
 from quiesce.storage.format.manifest import BadManifest, Manifest, decode
 from quiesce.storage.parts.part import SavedFolder
 
@@ -192,21 +192,21 @@ class MemoryDraft(BaseDraft):
     def put(self, path: str, content: bytes) -> FileEntry:
         """Add a file as a server would, and return its entry for the caller to `note`."""
         self.content[path] = content
-        return entry_of(path, content)
+        return file_entry(path, content)
 
 
 class MemoryPart:
     """A PartWriter in memory."""
 
     def __init__(self, folder: str, draft: MemoryDraft, faults: Faults) -> None:
-        names.check_parts(folder)
+        names.split_path(folder)
         self._folder, self._draft, self._faults = folder, draft, faults
         self._open: dict[str, bytearray] = {}
 
     @property
     def path(self) -> Path:
         """Always raises `io.UnsupportedOperation`, because the part is not on disk."""
-        raise _no_path(self._folder)
+        raise _no_path_error(self._folder)
 
     def records(self, name: str) -> Callable[[Any], None]:
         """Return a function that appends one record to the new file `<name>.jsonl`."""
@@ -266,7 +266,7 @@ class _MemoryPrecopy(MemoryPart):
         self._draft.end_part(self._folder)
 
 
-def _no_path(folder: str) -> OSError:
+def _no_path_error(folder: str) -> OSError:
     """Return the error for asking for the path of an in-memory part."""
     return io.UnsupportedOperation(
         f"part {folder!r} is in memory and has no path: a participant that uses paths needs a "
@@ -284,14 +284,14 @@ class MemorySavedPart(SavedFolder):
     @property
     def path(self) -> Path:
         """Always raises `io.UnsupportedOperation`, because the part is not on disk."""
-        raise _no_path(self._part)
+        raise _no_path_error(self._part)
 
     def _content(self, entry: FileEntry) -> Iterator[bytes]:
         """Yield the file's bytes as one chunk."""
         yield self._files[entry.path]
 
 
-def entry_of(path: str, content: bytes) -> FileEntry:
+def file_entry(path: str, content: bytes) -> FileEntry:
     """Return the manifest entry for a file, with its size and SHA-256."""
     return FileEntry(path, len(content), hashlib.sha256(content).hexdigest())
 
@@ -310,7 +310,7 @@ class MemoryDisk:
     root: str = "memory"
     incarnation: int = 0
     holder: MemoryStore | None = None
-    records: list[Record] = field(factory=list)
+    records: list[LineageRecord] = field(factory=list)
     drafts: dict[str, Files] = field(factory=dict)
     snapshots: dict[str, Files] = field(factory=dict)
     quarantine: dict[str, Files] = field(factory=dict)
@@ -367,13 +367,13 @@ class MemoryRoot(BaseRoot):
         """Return the ids of all published snapshots."""
         return list(self._disk.snapshots)
 
-    def records(self) -> list[Record]:
+    def records(self) -> list[LineageRecord]:
         """Return the lineage records, which say what each trainer start continued from."""
         return self._disk.records
 
     def record(self, sequence: int, restored: str | None, *, on_purpose: bool = False) -> None:
         """Record that, from `sequence` on, this incarnation continues from `restored`."""
-        self._disk.records.append(Record((self.incarnation, sequence), restored, on_purpose))
+        self._disk.records.append(LineageRecord((self.incarnation, sequence), restored, on_purpose))
 
     def manifest(self, snapshot: str) -> Manifest:
         """Parse a snapshot's manifest, or raise `SnapshotRejected`."""
@@ -390,7 +390,7 @@ class MemoryRoot(BaseRoot):
         """Verify the size and digest of the snapshot's files, or raise `SnapshotRejected`."""
         content = self._disk.snapshots[manifest.id]
         for entry in manifest.files:
-            if entry_of(entry.path, content.get(entry.path, b"")) != entry:
+            if file_entry(entry.path, content.get(entry.path, b"")) != entry:
                 raise SnapshotRejected(manifest.id, entry.path, "its SHA-256 is not the manifest's")
 
     def saved(self, manifest: Manifest) -> SavedSnapshot:

@@ -23,7 +23,7 @@ from quiesce.fsm.ports.store import FileEntry, RestoredRecords
 from quiesce.storage.disk import durable
 from quiesce.storage.disk.durable import CancellableLock
 from quiesce.storage.format import names
-from quiesce.storage.parts.part import NewFile, PartFolder, SavedFolder
+from quiesce.storage.parts.part import HashingWriter, PartFolder, SavedFolder
 
 SMALL_BYTES = 1 << 17  # A log up to this size is rewritten for each snapshot, as one plain file.
 MAX_SEGMENTS = 8
@@ -31,7 +31,7 @@ _UNKNOWN, _GONE = object(), object()  # sentinels that equal no version
 
 
 @define(eq=False)
-class Lines:
+class RecordBatch:
     """A batch of encoded records in one buffer, which a thread writes at once."""
 
     keys: list[str] = field(factory=list)
@@ -94,10 +94,10 @@ class _Segment:
 _At = tuple[_Segment, int, int]
 
 
-class Log:
+class SegmentedRecords:
     """Tracks which segment holds the newest record of each key. It is not thread-safe.
 
-    `carry` does disk I/O. A log of at most `small_bytes` is not shared between snapshots.
+    `link_into` does disk I/O. A log of at most `small_bytes` is not shared between snapshots.
     """
 
     def __init__(self, name: str, small_bytes: int = SMALL_BYTES) -> None:
@@ -194,12 +194,12 @@ class Log:
         for key, (version, (path, offset, length)) in restored.records.items():
             self._at[key], self._versions[key] = (segments[path], offset, length), version
 
-    def writing(self, fd: int) -> Writing:
+    def writing(self, fd: int) -> SegmentWriter:
         """Begin a new segment in the anonymous file `fd`."""
         self._number += 1
-        return Writing(self, self._number, fd)
+        return SegmentWriter(self, self._number, fd)
 
-    def _take(self, segment: _Segment, written: Lines) -> None:
+    def _take(self, segment: _Segment, written: RecordBatch) -> None:
         """Add a finished segment. `written` lists all of its records, without their bytes."""
         if written.keys:
             self._segments.append(segment)
@@ -210,15 +210,15 @@ class Log:
         self._at.update(zip(written.keys, places, strict=True))
         self._versions.update(zip(written.keys, written.versions, strict=True))
 
-    def carry(self, part: PartFolder) -> None:
+    def link_into(self, part: PartFolder) -> None:
         """Link or copy all segments into a snapshot's part, with an index if one is needed."""
         alone = len(self._segments) <= 1 and not any(segment.dead for segment in self._segments)
-        index = None if alone else part.records(names.index_of(self.name).removesuffix(".jsonl"))
+        index = None if alone else part.records(names.index_name(self.name).removesuffix(".jsonl"))
         if not self._segments:
             part.create(f"{self.name}.jsonl")
         for segment in self._segments:
-            file = f"{self.name}.jsonl" if alone else names.segment_of(self.name, segment.number)
-            copy = part.carry(file, segment.fd, segment.entry)
+            file = f"{self.name}.jsonl" if alone else names.segment_name(self.name, segment.number)
+            copy = part.link_or_copy(file, segment.fd, segment.entry)
             if copy is not None:
                 weakref.finalize(segment, durable.close, copy)
                 segment.fd = copy  # The copy has a name, so the next snapshot can link it.
@@ -256,20 +256,20 @@ class Log:
         return sum(segment.entry.size_bytes for segment in self._segments)
 
 
-class Writing:
+class SegmentWriter:
     """A segment that is being written. It can be dropped while another thread writes to it."""
 
-    def __init__(self, log: Log, number: int, fd: int) -> None:
-        self._log, self._number, self._written = log, number, Lines()
+    def __init__(self, log: SegmentedRecords, number: int, fd: int) -> None:
+        self._log, self._number, self._written = log, number, RecordBatch()
         self._lock = CancellableLock(lambda: file.drop())  # noqa: PLW0108  there is no file yet
-        self._file = file = NewFile(fd, f"{log.name}.jsonl", self._lock)
+        self._file = file = HashingWriter(fd, f"{log.name}.jsonl", self._lock)
 
     def add(self, key: str, version: Any, line: bytes) -> None:
         """Append one encoded record to the segment, and track its key and version."""
         self._file.write(line)
         self._written.note(key, version, len(line))
 
-    def add_all(self, lines: Lines) -> None:
+    def add_all(self, lines: RecordBatch) -> None:
         """Append a batch of encoded records to the segment."""
         self._file.write(lines.data)
         self._written.keys += lines.keys
@@ -281,7 +281,7 @@ class Writing:
         with self._lock:
             kept_fd = self._file.keep()
             # Close it now, since a later close might block the event loop.
-            with durable.or_closed(kept_fd):
+            with durable.close_on_error(kept_fd):
                 segment = _Segment(self._number, kept_fd, self._file.finish())
             self._log._take(segment, self._written)
 

@@ -33,7 +33,7 @@ Data = bytes | bytearray | memoryview
 BUFFER_BYTES = 1 << 20
 
 
-class NewFile:
+class HashingWriter:
     """A new file that is hashed while it is written. It is valid only after `finish` returns.
 
     It takes ownership of `fd`, which must refer to an empty file.
@@ -64,10 +64,10 @@ class NewFile:
     def close(self) -> None:
         """Flush, fsync and close the file. After an OSError it must not be used (F1)."""
         self._flush(self._buffer)
-        durable.point("file_written")
+        durable.crash_point("file_written")
         fd, self._fd = self._fd, -1
         durable.fsync_and_close(fd, self._path)
-        durable.point("sealed_file")
+        durable.crash_point("sealed_file")
 
     def finish(self) -> FileEntry:
         """Close the file for the last time, and return its manifest entry."""
@@ -78,7 +78,7 @@ class NewFile:
     def keep(self) -> int:
         """Return a duplicate descriptor, which the caller must close."""
         self.open()
-        return durable.opened_again(self._fd, self._path)
+        return durable.duplicate(self._fd, self._path)
 
     def drop(self) -> None:
         """Close the file without flushing or fsyncing it. Safe to repeat."""
@@ -101,7 +101,7 @@ class NewFile:
 MAX_OPEN = 128  # open files per part; a process is often limited to 1,024 in total
 LARGE_BYTES = 1 << 22  # files at least this large are hashed in parallel
 # These errors mean that the file is bad. Others, such as EMFILE, are the process's problem.
-_ABOUT_THE_FILE = {
+_BAD_FILE_ERRNOS = {
     errno.ENOENT, errno.ENOTDIR, errno.EISDIR, errno.ELOOP, errno.EINVAL, errno.EFBIG, errno.EIO,
 }  # fmt: skip
 
@@ -114,7 +114,7 @@ class Segment:
     dead: tuple[tuple[int, int], ...]
 
 
-class _PartFile(NewFile):
+class _PartFile(HashingWriter):
     """A lazily opened file, because a part may have thousands.
 
     It is created when its buffer fills or the part finishes, and is closed when too many are open.
@@ -155,7 +155,7 @@ class PartFolder:
 
     def __init__(self, root: Path | str, folder: str, part: str) -> None:
         self._root, self._part = Path(root), part
-        self._parts = (names.check_draft(folder), *names.check_parts(part))
+        self._parts = (names.check_draft(folder), *names.split_path(part))
         self._fd = -1
         self._lock = CancellableLock(self._let_go)
         self._files: dict[str, _PartFile] = {}
@@ -195,15 +195,15 @@ class PartFolder:
         self.create(f"{name}.json").write(data)
 
     def unnamed(self) -> int:
-        """Create an anonymous file that `carry` can link later, and return its descriptor.
+        """Create an anonymous file that `link_or_copy` can link later, and return its descriptor.
 
         It is created in the root, because on NFS it has a hidden name that must not end up in a
         snapshot (F8.6).
         """
-        with self._lock, durable.opened(durable.open_below(self._root, ())) as root_fd:
+        with self._lock, durable.closing(durable.open_below(self._root, ())) as root_fd:
             return durable.unnamed_file(root_fd, self._root)
 
-    def carry(self, name: str, fd: int, written: FileEntry) -> int | None:
+    def link_or_copy(self, name: str, fd: int, written: FileEntry) -> int | None:
         """Add a complete, fsynced file to the part, by a hard link or else by copying it.
 
         `written` gives its size and digest. Returns a descriptor of the copy, or None if it was
@@ -215,7 +215,7 @@ class PartFolder:
                 self._entries[path] = evolve(written, path=path)
                 return None
         copy = self.create(name)
-        for chunk in durable.content_of(fd, path):
+        for chunk in durable.read_open_file(fd, path):
             copy.write(chunk)
         with self._lock:
             return copy.keep()
@@ -223,7 +223,7 @@ class PartFolder:
     def adopt(self) -> None:
         """Hash, fsync and register files that other code wrote below `path`. Refuses symlinks."""
         with self._lock:
-            tree.set_modes(self.path, durable.mode_in(self._fd), self._fd)
+            tree.set_modes(self.path, durable.inherited_mode(self._fd), self._fd)
             for name in tree.files_below(self.path, self._fd):
                 path = f"{self._part}/{name}"
                 if path not in self._files and path not in self._entries:
@@ -241,7 +241,7 @@ class PartFolder:
                     file.open()  # It must exist before its folder is fsynced.
                     files.append(file.finish)
                 above = (self._parts[:depth] for depth in range(1, len(self._parts)))
-                folders = tree.fsyncs_of(
+                folders = tree.directory_fsyncs(
                     self.path, *(self._root.joinpath(*folder) for folder in above)
                 )
                 entries += run_all([*files, *folders])
@@ -282,7 +282,7 @@ class PartFolder:
         else:
             self.drop()
 
-    def create(self, name: str) -> NewFile:
+    def create(self, name: str) -> HashingWriter:
         """Return a new file of this part, which is registered when the part finishes."""
         path = self._path_of(name)
         with self._lock:
@@ -312,14 +312,14 @@ class PartFolder:
         """Validate a file name for this open part, and return its path in the snapshot."""
         if self._fd < 0:
             raise ValueError(f"part {self._part!r} is not open: use it as a context manager")
-        if len(names.check_parts(name)) != 1:
+        if len(names.split_path(name)) != 1:
             raise ValueError(f"{name!r} must be a file name, not a path")
         return f"{self._part}/{name}"
 
     def _digested(self, path: str, file: Path) -> FileEntry:
         """Hash and fsync `file`, and return its manifest entry under `path`."""
         digest, size_bytes = hashlib.sha256(), 0
-        for chunk in durable.chunks_of(str(file)):
+        for chunk in durable.read_chunks(str(file)):
             self._lock.check()
             digest.update(chunk)
             size_bytes += len(chunk)
@@ -341,7 +341,7 @@ class SavedFolder:
         if not names.is_snapshot(snapshot):
             raise ValueError(f"{snapshot!r} is not a snapshot id; ask for an id, not a path")
         self._root, self._snapshot, self._part = Path(root), snapshot, part
-        self._parts = (snapshot, *names.check_parts(part))
+        self._parts = (snapshot, *names.split_path(part))
         self._entries = {e.path: e for e in files if e.path.startswith(f"{part}/")}
 
     @property
@@ -363,14 +363,14 @@ class SavedFolder:
 
     def segments(self, name: str) -> dict[str, dict[int, int]]:
         """Return the files that hold these records, each with its dead lines' lengths by offset."""
-        if f"{self._part}/{names.index_of(name)}" not in self._entries:
+        if f"{self._part}/{names.index_name(name)}" not in self._entries:
             return {f"{name}.jsonl": {}}
         found = {}
-        for number, (data, _) in enumerate(list(self._records(names.index_of(name))), start=1):
+        for number, (data, _) in enumerate(list(self._records(names.index_name(name))), start=1):
             try:
                 segment = read(Segment, data, f"line {number}")
             except BadInput as error:
-                where = f"{self._part}/{names.index_of(name)}"
+                where = f"{self._part}/{names.index_name(name)}"
                 raise SnapshotRejected(self._snapshot, where, str(error)) from error
             file = name[: name.rfind("/") + 1] + segment.file  # Segments are next to their index.
             found[file] = dict(segment.dead)
@@ -380,7 +380,7 @@ class SavedFolder:
         """Return a descriptor for reading one of the part's files, and its entry."""
         entry = self._entry(file)
         *folders, name = entry.path.split("/")
-        with durable.opened(durable.open_below(self._root, (self._snapshot, *folders))) as folder:
+        with durable.closing(durable.open_below(self._root, (self._snapshot, *folders))) as folder:
             return durable.open_file(name, folder), entry
 
     def _records(
@@ -414,7 +414,7 @@ class SavedFolder:
 
     def _entry(self, name: str) -> FileEntry:
         """Return the manifest entry of a file in this part, or raise `SnapshotRejected`."""
-        names.check_parts(name)
+        names.split_path(name)
         path = f"{self._part}/{name}"
         if path not in self._entries:
             raise SnapshotRejected(self._snapshot, path, "the manifest names no such file")
@@ -422,10 +422,10 @@ class SavedFolder:
 
     def _content(self, entry: FileEntry) -> Iterator[bytes]:
         """Yield a file's bytes, then raise `SnapshotRejected` if its size or digest is wrong."""
-        return checked(self._root, self._snapshot, entry)
+        return verified_chunks(self._root, self._snapshot, entry)
 
 
-def checked(root: Path, snapshot: str, entry: FileEntry) -> Iterator[bytes]:
+def verified_chunks(root: Path, snapshot: str, entry: FileEntry) -> Iterator[bytes]:
     """Yield a file's content, then raise `SnapshotRejected` if its size or digest is wrong."""
     digest, size_bytes = hashlib.sha256(), 0
     for chunk in _content(root, snapshot, entry.path):
@@ -447,7 +447,7 @@ def check_bytes(root: Path, snapshot: str, entries: Iterable[FileEntry]) -> None
     """
 
     def check(entry: FileEntry) -> None:
-        for _ in checked(root, snapshot, entry):
+        for _ in verified_chunks(root, snapshot, entry):
             pass
 
     large = []
@@ -465,7 +465,7 @@ def _content(root: Path, snapshot: str, path: str) -> Iterator[bytes]:
     try:
         fd = durable.open_below(root, (snapshot, *folders))
         try:
-            yield from durable.chunks_of(name, fd)
+            yield from durable.read_chunks(name, fd)
         finally:
             durable.close(fd)
     except OSError as error:
@@ -474,7 +474,7 @@ def _content(root: Path, snapshot: str, path: str) -> Iterator[bytes]:
 
 def reject(snapshot: str, path: str, error: OSError) -> NoReturn:
     """Raise `SnapshotRejected` if the error is about the file, else the error itself."""
-    if error.errno in _ABOUT_THE_FILE:
+    if error.errno in _BAD_FILE_ERRNOS:
         raise SnapshotRejected(snapshot, path, str(error)) from error
     raise error
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 from attrs import frozen
 
-from quiesce.fsm.ports.store import Draft, Publication, Wanted
+from quiesce.fsm.ports.store import Draft, Publication, SnapshotSelector
 from quiesce.storage.folder.maintenance import read_catalog
 from quiesce.storage.folder.reader import verify_snapshot
 from quiesce.storage.folder.root import Root
@@ -85,7 +85,7 @@ class Life:
 
     async def go_back(self) -> None:
         """To the oldest snapshot, on purpose."""
-        wanted = Wanted(snapshot=read_catalog(self.root).eligible[-1])
+        wanted = SnapshotSelector(snapshot=read_catalog(self.root).eligible[-1])
         oldest = await self.store.newest(TOPOLOGY, FORMATS, if_bad="raise", wanted=wanted)
         await self.store.begin_restore(oldest)
         await self.store.restored(oldest)

@@ -28,7 +28,7 @@ MOST_REQUESTS = 200  # a controller that starts, restores, saves and prunes has 
 
 @pytest.fixture(autouse=True)
 def _look_again_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(draft, "LOOK_AGAIN_S", 0.0)
+    monkeypatch.setattr(draft, "POLL_EVERY_S", 0.0)
 
 
 async def controller(objects: Objects, disk: Path) -> BucketStore:

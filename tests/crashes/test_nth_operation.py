@@ -23,7 +23,7 @@ from quiesce.fsm.ports.outcome import (
     Skipped,
     SnapshotRejected,
 )
-from quiesce.storage.folder.maintenance import Pruned, Rule, prune
+from quiesce.storage.folder.maintenance import Pruned, PruneRule, prune
 from quiesce.storage.folder.reader import verify_snapshot
 from quiesce.storage.folder.store import FolderStore
 from tests.cluster import ROLLOUTS, TURNS, Cluster
@@ -171,7 +171,7 @@ def test_a_prune(tmp_path: Path, kind: str, sample: Sample, tried: Callable[[], 
         with pytest.MonkeyPatch.context() as patch:
             disk.install(patch)
             try:
-                pruned = prune(root, Rule(keep=1), now_s=0.0)
+                pruned = prune(root, PruneRule(keep=1), now_s=0.0)
             except (OSError, SnapshotRejected) as error:
                 says_what_failed(str(error), disk)
         there = folders(root, "snapshot")
@@ -180,7 +180,7 @@ def test_a_prune(tmp_path: Path, kind: str, sample: Sample, tried: Callable[[], 
         for entry in pruned:
             left = [name for name in os.listdir(root) if entry.seen.id in name]
             assert (entry.problem is None) == (left == []), (entry, left)
-        prune(root, Rule(keep=1), now_s=0.0)
+        prune(root, PruneRule(keep=1), now_s=0.0)
         assert asyncio.run(newest_id(root)) == newest
         assert folders(root, "snapshot") == [newest]
         assert folders(root, "trash") == descriptors(root) == []

@@ -86,7 +86,9 @@ PLANTED = {
     "nothing is swept": Planted(
         Root, "_sweep", lambda _: None, first("fsync"), Fault(errno.EIO, FOR_EVER)
     ),
-    "an error does not say what failed": Planted(durable, "step", silent, last_before_publish, EIO),
+    "an error does not say what failed": Planted(
+        durable, "error_context", silent, last_before_publish, EIO
+    ),
 }
 
 

@@ -19,7 +19,7 @@ import pytest
 from quiesce.fsm.ports.outcome import SnapshotRejected
 from quiesce.storage.disk import durable
 from quiesce.storage.folder.root import Root
-from quiesce.storage.parts.part import NewFile
+from quiesce.storage.parts.part import HashingWriter
 from tests import sampling
 from tests.crashes.disk import FILE_SYSTEMS, Disk, State, skip_without
 from tests.crashes.life import Life, Step, check
@@ -86,7 +86,7 @@ def test_whole_or_absent_and_durable_is_there(
     with disk:
         lived = Life(disk.live / "root", disk.now)
         with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(durable, "point", neighbour(disk, chance))
+            patch.setattr(durable, "crash_point", neighbour(disk, chance))
             asyncio.run(lived.live(LIVES[life]))
         disk.unplug()
         states = list(disk.states(chance))
@@ -124,15 +124,15 @@ def no_fsync_at_the_start(patch: pytest.MonkeyPatch) -> None:
 
 
 def a_buffer_is_flushed_after_the_fsync(patch: pytest.MonkeyPatch) -> None:
-    finish = NewFile.finish
+    finish = HashingWriter.finish
 
-    def hasty(file: NewFile) -> object:
+    def hasty(file: HashingWriter) -> object:
         with pytest.MonkeyPatch.context() as meanwhile:
             meanwhile.setattr(durable, "fsync_and_close", lambda fd, path: os.close(fd))
             fsync(file._fd)
             return finish(file)
 
-    patch.setattr(NewFile, "finish", hasty)
+    patch.setattr(HashingWriter, "finish", hasty)
 
 
 def the_disk_ignores_flushes(patch: pytest.MonkeyPatch) -> None:

@@ -12,7 +12,7 @@ from pathlib import Path
 from quiesce.fsm.ports.outcome import Saved, SaveOutcome, Unresolved
 from quiesce.fsm.tables import hold
 from quiesce.storage.disk import durable
-from quiesce.storage.folder.draft import LOOK_AGAIN_S
+from quiesce.storage.folder.draft import POLL_EVERY_S
 from quiesce.storage.folder.reader import verify_snapshot
 from quiesce.storage.folder.store import FolderStore
 from quiesce.storage.parts.part import SavedFolder
@@ -55,7 +55,7 @@ class Trainer:
     async def check(self, outcome: SaveOutcome, known: list[str]) -> None:
         """After a save that a fault disturbed; the disk is well again. known: ids before it."""
         if isinstance(outcome, Unresolved):
-            await asyncio.sleep(2 * LOOK_AGAIN_S)
+            await asyncio.sleep(2 * POLL_EVERY_S)
         there = folders(self.root, "snapshot")
         new = sorted(set(there) - set(known))
         if isinstance(outcome, Saved):

@@ -19,7 +19,7 @@ from attrs import evolve, frozen
 
 from quiesce.cli import main
 from quiesce.fsm.ports.outcome import Saved
-from quiesce.storage.parts.log import Log
+from quiesce.storage.parts.log import SegmentedRecords
 from tests.gym_world import Upstream
 from tests.http_faults import scenarios
 from tests.http_faults.job import CONFIG, GROUP, MODEL, TRAINER, Job, Trainer, result_of
@@ -101,7 +101,7 @@ def simulated(test: Callable[[], Coroutine[Any, Any, None]]) -> None:
     try:
         with (
             mock.patch.object(scenarios, "RESULTS", results),
-            mock.patch.object(Log.__init__, "__defaults__", (0,)),
+            mock.patch.object(SegmentedRecords.__init__, "__defaults__", (0,)),
         ):
             run(test(), seed=1)
     finally:

@@ -31,7 +31,7 @@ async def one_saved(root: Path) -> None:
 
 @pytest.fixture(autouse=True)
 def _look_again_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(draft, "LOOK_AGAIN_S", 0.0)
+    monkeypatch.setattr(draft, "POLL_EVERY_S", 0.0)
 
 
 def test_no_operation_escapes_the_shim() -> None:

@@ -16,7 +16,7 @@ import pytest
 from quiesce._monitoring import history
 from quiesce.storage.folder.root import Root
 from quiesce.storage.folder.store import FolderStore
-from quiesce.storage.format.lineage import Record, left_behind
+from quiesce.storage.format.lineage import LineageRecord, abandoned_snapshots
 from quiesce.storage.parts import part
 from tests.folders import body, went_back
 
@@ -41,17 +41,17 @@ def snapshot(incarnation: int) -> str:
     return f"snapshot_{incarnation:06}-000002"
 
 
-def started(times: int) -> list[Record]:
+def started(times: int) -> list[LineageRecord]:
     """Each start went on from what the one before had saved; the last one went back."""
-    records = [Record((1, 0), None)]
-    records += [Record((n, 1), snapshot(n - 1)) for n in range(2, times)]
-    return [*records, Record((times, 1), snapshot(1), on_purpose=True)]
+    records = [LineageRecord((1, 0), None)]
+    records += [LineageRecord((n, 1), snapshot(n - 1)) for n in range(2, times)]
+    return [*records, LineageRecord((times, 1), snapshot(1), on_purpose=True)]
 
 
 def test_what_was_left_behind_is_found_in_one_pass_over_the_starts() -> None:
     def looking(starts: int) -> int:
         there, records = list(map(snapshot, range(1, starts + 1))), started(starts)
-        return calls(lambda: left_behind(there, records))
+        return calls(lambda: abandoned_snapshots(there, records))
 
     assert looking(2000) < 15 * looking(200)
 
@@ -78,8 +78,10 @@ def test_the_last_thing_that_happened_is_read_from_the_end(tmp_path: Path) -> No
             for number in range(saves):
                 line = {"outcome": "saved", "snapshot": snapshot(number), "trace": ["x" * 1000]}
                 file.write(json.dumps(line) + "\n")
-        assert history.taken_away(tmp_path) == snapshot(saves - 1)
-        return calls(lambda: (history.taken_away(tmp_path), history.saving_of(tmp_path, None)))
+        assert history.deleted_latest_snapshot(tmp_path) == snapshot(saves - 1)
+        return calls(
+            lambda: (history.deleted_latest_snapshot(tmp_path), history.save_entry(tmp_path, None))
+        )
 
     assert looking(3000) == looking(300)
 

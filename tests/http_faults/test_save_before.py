@@ -10,7 +10,7 @@ import pytest
 from starlette.requests import Request
 
 from quiesce import Aborted, Config, Saved, SaveOutcome
-from quiesce._monitoring.watch import described
+from quiesce._monitoring.watch import outcome_to_json
 from quiesce.participants.gym.protocol import wire
 from quiesce.storage.folder.maintenance import read_catalog
 from tests.gym_world import Counter
@@ -114,7 +114,7 @@ def test_a_silent_server_without_a_replica_is_named_in_time(tmp_path: Path, peri
             stuck = trainer.process.start(trainer.engine.save())
             await asyncio.sleep(3)
             assert not stuck.done(), "a plain save waits for the server"
-        assert "server 'tools'" in described(await last_save(trainer))["detail"]
+        assert "server 'tools'" in outcome_to_json(await last_save(trainer))["detail"]
         assert len(read_catalog(job.root).eligible) == 1
         await finish_elsewhere(job, before.snapshot)
 

@@ -50,13 +50,13 @@ class Places:
 
     def install(self) -> None:
         """The places that the storage has itself."""
-        point: Any = durable.point
+        point: Any = durable.crash_point
 
         def also(name: str) -> None:
             self.reach(f"disk.{name}")
             point(name)
 
-        durable.point = also
+        durable.crash_point = also
 
     def around(self, app: Any) -> Any:
         """Of a server: each route, when it is asked, and before it answers."""

@@ -8,11 +8,18 @@ from collections.abc import Iterator
 
 import pytest
 
-from quiesce.fsm.checking.explore import EVERY_TABLE, NEVER_FIRED, TABLES, Check, Result, explore
-from quiesce.fsm.checking.model.hand_over import HandOver
-from quiesce.fsm.checking.model.protocol import ALL_GUARDS, Protocol
-from quiesce.fsm.checking.model.rollout import Rollout
-from quiesce.fsm.checking.model.world import Guard, Server, World
+from quiesce.fsm.checking.explore import (
+    EVERY_TABLE,
+    NEVER_FIRED,
+    TABLES,
+    Check,
+    ExplorationResult,
+    explore,
+)
+from quiesce.fsm.checking.model.hand_over import SplitRestoreModel
+from quiesce.fsm.checking.model.protocol import ALL_GUARDS, ProtocolModel
+from quiesce.fsm.checking.model.rollout import RolloutModel
+from quiesce.fsm.checking.model.world import ProtocolGuard, ProtocolWorld, ServerState
 from quiesce.fsm.tables.restore import RESTORE
 from quiesce.fsm.tables.save import SAVE
 
@@ -82,7 +89,7 @@ with_everything = pytest.mark.xdist_group("everything")
 
 
 @pytest.fixture(scope="module")
-def everything() -> tuple[Check, list[Result]]:
+def everything() -> tuple[Check, list[ExplorationResult]]:
     """What `quiesce check` runs, once."""
     check = Check()
     return check, list(check.results())
@@ -90,7 +97,7 @@ def everything() -> tuple[Check, list[Result]]:
 
 @pytest.mark.slow
 @with_everything
-def test_every_table_holds_in_every_size(everything: tuple[Check, list[Result]]) -> None:
+def test_every_table_holds_in_every_size(everything: tuple[Check, list[ExplorationResult]]) -> None:
     _, results = everything
     broken = [result.counterexample() for result in results if result.problem]
     assert not broken, "\n\n".join(broken)
@@ -103,7 +110,7 @@ def test_every_table_holds_in_every_size(everything: tuple[Check, list[Result]])
 
 @pytest.mark.slow
 @with_everything
-def test_every_row_fires_somewhere(everything: tuple[Check, list[Result]]) -> None:
+def test_every_row_fires_somewhere(everything: tuple[Check, list[ExplorationResult]]) -> None:
     check, _ = everything
     assert check.never_fired() == []
     fired = {f"{table}: {row}" for table, row in check.fired}
@@ -131,7 +138,7 @@ FAULTS_WANTED = {
 
 
 def test_every_kind_of_fault_happens() -> None:
-    labels = _labels(Protocol(SAVE, 2, 1))
+    labels = _labels(ProtocolModel(SAVE, 2, 1))
     missing = [kind for kind, label in FAULTS_WANTED.items() if not re.search(label, labels)]
     assert missing == []
 
@@ -151,18 +158,18 @@ HAND_OVER_WANTED = {
 
 
 def test_every_kind_of_fault_happens_to_a_hand_over() -> None:
-    labels = _labels(HandOver(2, 1))
+    labels = _labels(SplitRestoreModel(2, 1))
     missing = [kind for kind, label in HAND_OVER_WANTED.items() if not re.search(label, labels)]
     assert missing == []
 
 
 def test_a_late_message_arrives_after_the_release_that_overtook_it() -> None:
     """The hardest one to get right: prepare is under way when its own abort is over (H1)."""
-    labels = _labels(Protocol(SAVE, 2, 1))
+    labels = _labels(ProtocolModel(SAVE, 2, 1))
     assert "agent-1 answers prepare: no" in labels
 
 
-def _labels(model: Protocol) -> str:
+def _labels(model: ProtocolModel) -> str:
     """Everything that can happen in any world of the model, one a line."""
     labels, seen, todo = set(), {model.start()}, [model.start()]
     while todo:
@@ -175,17 +182,19 @@ def _labels(model: Protocol) -> str:
     return "\n".join(sorted(labels))
 
 
-class AsTheyAre(Protocol):
+class AsTheyAre(ProtocolModel):
     """Servers keep their places."""
 
-    def canonical(self, world: World) -> World:
+    def canonical(self, world: ProtocolWorld) -> ProtocolWorld:
         return world
 
 
-@pytest.mark.parametrize("guards", [ALL_GUARDS, ALL_GUARDS - {Guard.CHECK_PHASE}])
-def test_taking_alike_servers_for_one_another_hides_nothing(guards: frozenset[Guard]) -> None:
+@pytest.mark.parametrize("guards", [ALL_GUARDS, ALL_GUARDS - {ProtocolGuard.CHECK_PHASE}])
+def test_taking_alike_servers_for_one_another_hides_nothing(
+    guards: frozenset[ProtocolGuard],
+) -> None:
     """Fewer worlds, the same verdict and the same rows."""
-    merged, plain = (kind(RESTORE, 3, 1, guards=guards) for kind in (Protocol, AsTheyAre))
+    merged, plain = (kind(RESTORE, 3, 1, guards=guards) for kind in (ProtocolModel, AsTheyAre))
     fewer, all_of_them = explore(merged), explore(plain)
     assert fewer.problem == all_of_them.problem
     assert fewer.worlds < all_of_them.worlds
@@ -195,7 +204,7 @@ def test_taking_alike_servers_for_one_another_hides_nothing(guards: frozenset[Gu
 
 def test_a_story_keeps_its_names_and_reads_as_one() -> None:
     """Without the fence of an ended hold, a late prepare closes a server for ever after."""
-    result = explore(Protocol(SAVE, 4, 1, guards=ALL_GUARDS - {Guard.ENDED_FENCE}))
+    result = explore(ProtocolModel(SAVE, 4, 1, guards=ALL_GUARDS - {ProtocolGuard.ENDED_FENCE}))
     assert result.problem == "H1: a server is closed by a hold that has ended"
     story = "\n".join(result.story)
     assert re.search(rf"save: {SAVE.state_of('prepare').name} --\w+--> aborting", story)
@@ -204,16 +213,16 @@ def test_a_story_keeps_its_names_and_reads_as_one() -> None:
 
 
 def test_worlds_are_counted_the_same_way_each_time() -> None:
-    first, second = (explore(Protocol(RESTORE, 2, 1)) for _ in range(2))
+    first, second = (explore(ProtocolModel(RESTORE, 2, 1)) for _ in range(2))
     assert (first.worlds, first.edges) == (second.worlds, second.edges)
 
 
 def test_one_server_is_a_size_too() -> None:
-    assert explore(Protocol(SAVE, 1, 1)).problem == ""
-    assert Protocol(SAVE, 1, 1).start().servers == (Server(callee=False),)
+    assert explore(ProtocolModel(SAVE, 1, 1)).problem == ""
+    assert ProtocolModel(SAVE, 1, 1).start().servers == (ServerState(callee=False),)
 
 
 def test_one_rollout_loses_nothing_and_does_nothing_twice() -> None:
-    result = explore(Rollout(2))
+    result = explore(RolloutModel(2))
     assert result.problem == ""
     assert result.outcomes.keys() == {"saved", "saved without it"}

@@ -23,7 +23,7 @@ from hypothesis.stateful import (
 from quiesce.fsm.ports.outcome import RestoreFailed, Saved, SnapshotRejected
 from quiesce.participants.testing.memory import Fault
 from quiesce.participants.testing.virtual_time import VirtualTimeLoop
-from quiesce.storage.format.lineage import left_behind
+from quiesce.storage.format.lineage import abandoned_snapshots
 from tests.world import CONFIG, NAMES, World
 
 HOOK = st.sampled_from(["fence", "restore", "reconcile", "resume", "rollback"])
@@ -176,7 +176,10 @@ class GoingBack(RuleBasedStateMachine):
         self.die()
         if self.head is not None:
             self.restore()
-            left = {entry.snapshot for entry in left_behind(self.parents, self.world.disk.records)}
+            left = {
+                entry.snapshot
+                for entry in abandoned_snapshots(self.parents, self.world.disk.records)
+            }
             assert left == self.parents.keys() - set(self.line())
         for task in asyncio.all_tasks(self.loop):
             task.cancel()

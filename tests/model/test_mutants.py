@@ -15,16 +15,21 @@ import pytest
 from attrs import evolve
 
 from quiesce.fsm.checking.explore import EVERY_TABLE, TABLES, explore
-from quiesce.fsm.checking.model.hand_over import HandOver
-from quiesce.fsm.checking.model.protocol import ALL_GUARDS, Protocol
-from quiesce.fsm.checking.model.rollout import ALL_CARE, Care, Rollout
-from quiesce.fsm.checking.model.world import RESTORE_PROGRAMS, SAVE_PROGRAMS, Guard, Programs
+from quiesce.fsm.checking.model.hand_over import SplitRestoreModel
+from quiesce.fsm.checking.model.protocol import ALL_GUARDS, ProtocolModel
+from quiesce.fsm.checking.model.rollout import ALL_ROLLOUT_GUARDS, RolloutGuard, RolloutModel
+from quiesce.fsm.checking.model.world import (
+    RESTORE_PROGRAMS,
+    SAVE_PROGRAMS,
+    Programs,
+    ProtocolGuard,
+)
 from quiesce.fsm.tables.hold import HOLD
 from quiesce.fsm.tables.recover import RECOVER
 from quiesce.fsm.tables.restore import RESTORE, RESTORE_HANDING_OVER, RESTORE_TAKING_OVER
 from quiesce.fsm.tables.run import RUN
 from quiesce.fsm.tables.save import SAVE
-from quiesce.fsm.tables.table import Row, State, Table, TableError, check
+from quiesce.fsm.tables.table import Row, StateTable, TableError, TableState, check
 
 # Servers and faults. Most mutants die in the small sizes already; the last one is the measure.
 SIZES = ((2, 0), (1, 1), (2, 1))
@@ -73,7 +78,7 @@ def say(request: pytest.FixtureRequest, capsys: pytest.CaptureFixture[str]) -> S
 # -- rows ------------------------------------------------------------------------------------------
 
 
-def _with_row(table: Table, row: Row, target: str | None) -> Table:
+def _with_row(table: StateTable, row: Row, target: str | None) -> StateTable:
     """The table with one row dropped or redirected, built past its own checks."""
     mutant = copy.copy(table)
     lines = tuple(_changed(line, row, target) for line in table.lines)
@@ -81,21 +86,21 @@ def _with_row(table: Table, row: Row, target: str | None) -> Table:
     return mutant
 
 
-def _changed(line: State, row: Row, target: str | None) -> State:
+def _changed(line: TableState, row: Row, target: str | None) -> TableState:
     if line.name != row.source:
         return line
     moves = {event: to for event, to in line.moves.items() if event != row.event}
     return evolve(line, moves=moves if target is None else moves | {row.event: target})
 
 
-def row_mutants(table: Table, row: Row) -> Iterator[tuple[str, Table]]:
+def row_mutants(table: StateTable, row: Row) -> Iterator[tuple[str, StateTable]]:
     yield f"drop {row}", _with_row(table, row, None)
     for target in table.states:
         if target != row.target:
             yield f"{row} redirected to {target}", _with_row(table, row, target)
 
 
-def _import_check(table: Table) -> str:
+def _import_check(table: StateTable) -> str:
     try:
         check(table)
     except TableError as error:
@@ -104,13 +109,13 @@ def _import_check(table: Table) -> str:
 
 
 def _explorer(
-    table: Table,
+    table: StateTable,
     *,
-    hold: Table = HOLD,
+    hold: StateTable = HOLD,
     programs: Programs | None = None,
-    guards: frozenset[Guard] = ALL_GUARDS,
+    guards: frozenset[ProtocolGuard] = ALL_GUARDS,
 ) -> str:
-    kind = _hand_over(table) or partial(Protocol, table)
+    kind = _hand_over(table) or partial(ProtocolModel, table)
     for size in SIZES:
         model = kind(*size, hold_table=hold, programs=programs, guards=guards)
         if problem := explore(model).problem:
@@ -118,16 +123,16 @@ def _explorer(
     return ""
 
 
-def _hand_over(table: Table) -> Callable[..., Protocol] | None:
+def _hand_over(table: StateTable) -> Callable[..., ProtocolModel] | None:
     """A table of R8 is explored with its other half."""
     if table.name == RESTORE_HANDING_OVER.name:
-        return partial(HandOver, tables=(table, RESTORE_TAKING_OVER))
+        return partial(SplitRestoreModel, tables=(table, RESTORE_TAKING_OVER))
     if table.name == RESTORE_TAKING_OVER.name:
-        return partial(HandOver, tables=(RESTORE_HANDING_OVER, table))
+        return partial(SplitRestoreModel, tables=(RESTORE_HANDING_OVER, table))
     return None
 
 
-def _explorer_against(table: Table, hold: Table) -> str:
+def _explorer_against(table: StateTable, hold: StateTable) -> str:
     return _explorer(table, hold=hold)
 
 
@@ -135,10 +140,10 @@ def _first(mutant: T, killers: Iterable[Callable[[T], str]]) -> str:
     return next((found for killer in killers if (found := killer(mutant))), "")
 
 
-def _own_rows() -> list[tuple[Table, Row]]:
+def _own_rows() -> list[tuple[StateTable, Row]]:
     """A line that a table takes over from an earlier one is mutated there."""
-    own: list[tuple[Table, Row]] = []
-    known: list[State] = []
+    own: list[tuple[StateTable, Row]] = []
+    known: list[TableState] = []
     for table in [table for table in EVERY_TABLE if table not in (HOLD, RUN, RECOVER)]:
         new = [line for line in table.lines if line not in known]
         known += new
@@ -151,7 +156,7 @@ def _own_rows() -> list[tuple[Table, Row]]:
 @pytest.mark.parametrize(
     ("table", "row"), [pytest.param(*own, id=f"{own[0].name}: {own[1]}") for own in _own_rows()]
 )
-def test_row_mutants_are_killed(table: Table, row: Row, say: Say) -> None:
+def test_row_mutants_are_killed(table: StateTable, row: Row, say: Say) -> None:
     """The cheap check goes first, but for dropped rows, which the explorer must miss itself."""
     for name, mutant in row_mutants(table, row):
         order = (_explorer, _import_check)
@@ -177,7 +182,7 @@ def test_the_trap_of_publish_is_told_as_a_story() -> None:
     """S2: a plain deadline row aborts attempts whose folder is, or will be, published."""
     publish = SAVE.state_of("publish")
     trap = _with_row(SAVE, Row(publish.name, "late", publish.moves["late"]), "aborting")
-    result = explore(Protocol(trap, 2, 0))
+    result = explore(ProtocolModel(trap, 2, 0))
     assert result.problem.startswith("S2: an attempt is undone whose folder is, or may become")
     assert result.story[-1] == (
         f"the deadline of 'publish' passes\n    save: {publish.name} --late--> aborting"
@@ -187,11 +192,11 @@ def test_the_trap_of_publish_is_told_as_a_story() -> None:
 # -- actions ---------------------------------------------------------------------------------------
 
 
-def _programs(table: Table) -> Programs:
+def _programs(table: StateTable) -> Programs:
     return RESTORE_PROGRAMS if "restore_gym" in table.deadlines else SAVE_PROGRAMS
 
 
-def _steps() -> list[tuple[Table, str]]:
+def _steps() -> list[tuple[StateTable, str]]:
     """The other steps of a restore that is taken over are those of RESTORE. The abort of a pause
     is that of a save, without a folder to claim."""
     return [
@@ -215,7 +220,7 @@ def _action_mutants(program: tuple[str, ...]) -> Iterator[tuple[str, tuple[str, 
     ("table", "step"),
     [pytest.param(table, step, id=f"{table.name}: {step}") for table, step in _steps()],
 )
-def test_step_mutants_are_killed(table: Table, step: str, say: Say) -> None:
+def test_step_mutants_are_killed(table: StateTable, step: str, say: Say) -> None:
     """Each action dropped, and each two neighbours swapped."""
     programs = _programs(table)
     for name, mutant in _action_mutants(programs[step]):
@@ -235,16 +240,16 @@ def test_equivalent_mutants_exist() -> None:
 # -- guards ----------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("guard", Guard, ids=lambda guard: guard.name)
-def test_guard_mutants_are_killed(guard: Guard, say: Say) -> None:
+@pytest.mark.parametrize("guard", ProtocolGuard, ids=lambda guard: guard.name)
+def test_guard_mutants_are_killed(guard: ProtocolGuard, say: Say) -> None:
     left = ALL_GUARDS - {guard}
     killer = _explorer(RESTORE, guards=left) or _explorer(SAVE, guards=left)
     say(f"without: {guard.value}", killer)
     assert killer
 
 
-@pytest.mark.parametrize("care", Care, ids=lambda care: care.name)
-def test_data_guard_mutants_are_killed(care: Care, say: Say) -> None:
-    killer = explore(Rollout(1, ALL_CARE - {care})).problem
+@pytest.mark.parametrize("care", RolloutGuard, ids=lambda care: care.name)
+def test_data_guard_mutants_are_killed(care: RolloutGuard, say: Say) -> None:
+    killer = explore(RolloutModel(1, ALL_ROLLOUT_GUARDS - {care})).problem
     say(f"without: {care.value}", killer)
     assert killer

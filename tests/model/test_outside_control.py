@@ -13,7 +13,7 @@ from attrs import evolve
 from quiesce.fsm.ports.outcome import RestoreFailed, Saved, Skipped, SkipReason
 from quiesce.fsm.tables.restore import RESTORE
 from quiesce.fsm.tables.save import SAVE, SAVE_RELEASE_AT_CUT
-from quiesce.fsm.tables.table import IRREVOCABLE, Table
+from quiesce.fsm.tables.table import IRREVOCABLE, StateTable
 from quiesce.participants.testing.memory import Fault
 from quiesce.participants.testing.virtual_time import run
 from quiesce.storage.memory.store import MemoryStore
@@ -110,7 +110,7 @@ DETOURS = {
 }
 
 
-def states(*tables: Table) -> list[Any]:
+def states(*tables: StateTable) -> list[Any]:
     return [
         pytest.param(table, line.name, id=f"{table.name}-{line.name}")
         for table in tables
@@ -119,14 +119,14 @@ def states(*tables: Table) -> list[Any]:
     ]
 
 
-def is_published(table: Table, state: str) -> bool:
+def is_published(table: StateTable, state: str) -> bool:
     """After a cancellation in `state`. Where nothing can be undone it is only remembered."""
     return state in [line.name for line in way(table) if line.step in IRREVOCABLE]
 
 
 @pytest.mark.parametrize("way", WAYS)
 @pytest.mark.parametrize(("table", "state"), states(SAVE, SAVE_RELEASE_AT_CUT))
-async def test_a_save_stopped_in_any_state(table: Table, state: str, way: Any) -> None:
+async def test_a_save_stopped_in_any_state(table: StateTable, state: str, way: Any) -> None:
     release_at = "publish" if table is SAVE else "cut"
     world = World(evolve(CONFIG, release_at=release_at), LATENCY_S)
     world.work("gym", "turn 1")
@@ -146,7 +146,7 @@ async def test_a_save_stopped_in_any_state(table: Table, state: str, way: Any) -
 
 @pytest.mark.parametrize("way", WAYS)
 @pytest.mark.parametrize(("table", "state"), states(RESTORE))
-async def test_a_restore_stopped_in_any_state(table: Table, state: str, way: Any) -> None:
+async def test_a_restore_stopped_in_any_state(table: StateTable, state: str, way: Any) -> None:
     """R1: all of it or nothing of it; R5: the next one gives what was saved."""
     world = World(latency_s=LATENCY_S)
     for name in NAMES:

@@ -17,12 +17,12 @@ from hypothesis import Phase, seed, settings
 from hypothesis.stateful import run_state_machine_as_test
 
 from quiesce.fsm.ports.outcome import Aborted, AbortReason, RestoreFailed, Saved
-from quiesce.fsm.ports.participant import hook_of
+from quiesce.fsm.ports.participant import overridden_hook
 from quiesce.fsm.ports.store import Fence, Publication
 from quiesce.fsm.running.engine import SnapshotEngine
 from quiesce.fsm.running.execution import UNSTOPPABLE, Execution
 from quiesce.fsm.running.operation import HookFailed, Operation
-from quiesce.fsm.running.operation_steps import Release
+from quiesce.fsm.running.operation_steps import ParticipantRelease
 from quiesce.fsm.running.restore_steps import RestoreSteps
 from quiesce.fsm.running.save_steps import SaveSteps
 from quiesce.participants.testing.memory import Fault, MemoryParticipant
@@ -85,7 +85,7 @@ def told_after_sent(patch: pytest.MonkeyPatch) -> None:
         self: Operation, participant: Any, name: str, seen: Any, *, tell: bool = False
     ) -> Any:
         answer = await call(self, participant, name, seen)
-        if tell and hook_of(participant, name) is not None:
+        if tell and overridden_hook(participant, name) is not None:
             self.told.setdefault(participant.name, participant)
         return answer
 
@@ -102,25 +102,25 @@ def epoch_not_checked(patch: pytest.MonkeyPatch) -> None:
 
 
 def resume_order_reversed(patch: pytest.MonkeyPatch) -> None:
-    one_round = Release.one_round
+    one_round = ParticipantRelease.one_round
 
-    async def reversed_round(self: Release, waiting: Any) -> bool:
+    async def reversed_round(self: ParticipantRelease, waiting: Any) -> bool:
         self.operation.ranks.reverse()
         try:
             return await one_round(self, waiting)
         finally:
             self.operation.ranks.reverse()
 
-    patch.setattr(Release, "one_round", reversed_round)
+    patch.setattr(ParticipantRelease, "one_round", reversed_round)
 
 
 def dispatch_opened_before_gym_confirms(patch: pytest.MonkeyPatch) -> None:
-    async def at_once(self: Release, _: Any) -> bool:
+    async def at_once(self: ParticipantRelease, _: Any) -> bool:
         told = self.operation.told.values()
         await asyncio.gather(*(self._let_go(participant, frozenset()) for participant in told))
         return not self.operation.unreleased
 
-    patch.setattr(Release, "one_round", at_once)
+    patch.setattr(ParticipantRelease, "one_round", at_once)
 
 
 def hold_not_checked_after_the_cut(patch: pytest.MonkeyPatch) -> None:

@@ -5,33 +5,33 @@ from __future__ import annotations
 import pytest
 
 from quiesce.fsm.checking.explore import explore
-from quiesce.fsm.checking.model.recovery import ALL_GUARDS, FAULTS, Guard, Recovery
+from quiesce.fsm.checking.model.recovery import ALL_GUARDS, FAULTS, RecoveryGuard, RecoveryModel
 from quiesce.fsm.tables.recover import RECOVER
 from quiesce.fsm.tables.table import Row
 from tests.model.test_mutants import row_mutants
 
 
 def test_a_rollout_gets_to_its_end_and_every_row_fires() -> None:
-    model = Recovery(FAULTS)
+    model = RecoveryModel(FAULTS)
     result = explore(model)
     assert not result.problem, result.counterexample()
     assert model.rows_fired == {(RECOVER.name, row) for row in RECOVER.rows()}
 
 
 WITHOUT = {  # the faults that it takes, and what breaks
-    Guard.KEPT_REPLIES: (1, "L4: work is done twice"),
-    Guard.CHAIN: (2, "L5: a sealed answer is of another history"),
-    Guard.STALE_REFUSAL: (1, "L6: the run number goes back"),
-    Guard.PRESENT_RUN: (1, "L6: training rows of runs (0,), and the ledger has 1"),
-    Guard.ONE_WRITER: (1, "L6: a sealed capture row is not what the loop heard"),
-    Guard.FORGETTING: (2, "L7: a snapshot has the rollout on two agent servers"),
+    RecoveryGuard.KEPT_REPLIES: (1, "L4: work is done twice"),
+    RecoveryGuard.CHAIN: (2, "L5: a sealed answer is of another history"),
+    RecoveryGuard.STALE_REFUSAL: (1, "L6: the run number goes back"),
+    RecoveryGuard.PRESENT_RUN: (1, "L6: training rows of runs (0,), and the ledger has 1"),
+    RecoveryGuard.ONE_WRITER: (1, "L6: a sealed capture row is not what the loop heard"),
+    RecoveryGuard.FORGETTING: (2, "L7: a snapshot has the rollout on two agent servers"),
 }
 
 
-@pytest.mark.parametrize("guard", Guard, ids=lambda guard: guard.name)
-def test_each_guard_is_needed(guard: Guard) -> None:
+@pytest.mark.parametrize("guard", RecoveryGuard, ids=lambda guard: guard.name)
+def test_each_guard_is_needed(guard: RecoveryGuard) -> None:
     faults, problem = WITHOUT[guard]
-    assert explore(Recovery(faults, guards=ALL_GUARDS - {guard})).problem.startswith(problem)
+    assert explore(RecoveryModel(faults, guards=ALL_GUARDS - {guard})).problem.startswith(problem)
 
 
 @pytest.mark.parametrize(
@@ -51,4 +51,4 @@ def test_a_changed_row_is_found(
 ) -> None:
     row = Row(state, event, RECOVER.next(state, event) or "")
     table = dict(row_mutants(RECOVER, row))[f"{row} redirected to {target}"]
-    assert problem in explore(Recovery(faults, table)).problem
+    assert problem in explore(RecoveryModel(faults, table)).problem

@@ -20,7 +20,7 @@ from quiesce.fsm.ports.outcome import (
 )
 from quiesce.fsm.ports.participant import Attempt, Restore
 from quiesce.fsm.running.engine import SnapshotEngine
-from quiesce.fsm.running.operation import bounded
+from quiesce.fsm.running.operation import with_hard_timeout
 from quiesce.participants.testing.memory import Fault, MemoryParticipant
 from quiesce.storage.memory.store import MemoryStore
 from tests.model.test_engine import CONFIG
@@ -219,7 +219,7 @@ async def test_a_call_that_fails_as_nobody_waits_any_more_is_seen() -> None:
         failing.set()
         raise Refused("hold_lost")
 
-    waiting = asyncio.create_task(bounded(fails(), 5, told.append))
+    waiting = asyncio.create_task(with_hard_timeout(fails(), 5, told.append))
     await failing.wait()
     waiting.cancel()
     await asyncio.wait({waiting})

@@ -5,14 +5,14 @@ from __future__ import annotations
 import pytest
 
 from quiesce.fsm.checking.explore import RUN_FAULTS, explore
-from quiesce.fsm.checking.model.run import Run
+from quiesce.fsm.checking.model.run import RunModel
 from quiesce.fsm.tables.run import RUN
 from quiesce.fsm.tables.table import Row
 from tests.model.test_mutants import row_mutants
 
 
 def test_a_run_gets_to_its_end_and_every_row_fires() -> None:
-    model = Run(RUN_FAULTS)
+    model = RunModel(RUN_FAULTS)
     assert explore(model).problem == ""
     assert model.rows_fired == {(RUN.name, row) for row in RUN.rows()}
 
@@ -20,4 +20,4 @@ def test_a_run_gets_to_its_end_and_every_row_fires() -> None:
 @pytest.mark.parametrize("row", list(RUN.rows()), ids=str)
 def test_row_mutants_of_run_are_killed(row: Row) -> None:
     for name, mutant in row_mutants(RUN, row):
-        assert explore(Run(RUN_FAULTS, mutant)).problem, f"nobody notices: {name}"
+        assert explore(RunModel(RUN_FAULTS, mutant)).problem, f"nobody notices: {name}"

@@ -7,7 +7,7 @@ import itertools
 import pytest
 from attrs import evolve
 
-from quiesce.fsm.checking.model.world import SAVE_PROGRAMS, must_know
+from quiesce.fsm.checking.model.world import SAVE_PROGRAMS, _check_programs
 from quiesce.fsm.running.machine import IllegalEvent, Machine
 from quiesce.fsm.running.save_steps import SaveSteps
 from quiesce.fsm.tables.hold import HOLD
@@ -15,23 +15,34 @@ from quiesce.fsm.tables.pause import PAUSE
 from quiesce.fsm.tables.restore import RESTORES
 from quiesce.fsm.tables.run import RUN
 from quiesce.fsm.tables.save import SAVE, SAVE_RELEASE_AT_CUT, SAVES
-from quiesce.fsm.tables.table import NO_DEADLINE, PARKED, STAY, Row, Rules, State, Table, TableError
+from quiesce.fsm.tables.table import (
+    NO_DEADLINE,
+    PARKED,
+    STAY,
+    Row,
+    Rules,
+    StateTable,
+    TableError,
+    TableState,
+)
 
 TABLES = [*SAVES, PAUSE, *RESTORES, HOLD, RUN]
 OVER = {"ok": STAY, "failed": STAY}
 DEADLINES = {"work": "work_timeout_s", "release": NO_DEADLINE, "publish": NO_DEADLINE}
 
 
-def table(*lines: State, events: tuple[str, ...] = ("ok", "failed"), **more: object) -> Table:
-    return Table("t", "a", events, lines, DEADLINES, **more)  # type: ignore[arg-type]
+def table(
+    *lines: TableState, events: tuple[str, ...] = ("ok", "failed"), **more: object
+) -> StateTable:
+    return StateTable("t", "a", events, lines, DEADLINES, **more)  # type: ignore[arg-type]
 
 
-def end(name: str = "z", **moves: str) -> State:
-    return State(name, OVER | moves, terminal=True)
+def end(name: str = "z", **moves: str) -> TableState:
+    return TableState(name, OVER | moves, terminal=True)
 
 
-def go(**moves: str) -> State:
-    return State("a", moves, "work")
+def go(**moves: str) -> TableState:
+    return TableState("a", moves, "work")
 
 
 RULES = Rules(abort="x", failures=frozenset({"failed"}))
@@ -49,19 +60,21 @@ BROKEN = {
     "unknown event": (lambda: table(go(okay="z"), end()), "a --okay--> z: unknown event 'okay'"),
     "unknown state": (lambda: table(go(ok="y"), end()), "a --ok--> y: unknown state 'y'"),
     "step without a deadline": (
-        lambda: table(State("a", {"ok": "z"}, "wrok"), end()),
+        lambda: table(TableState("a", {"ok": "z"}, "wrok"), end()),
         "table 't': state 'a' runs step 'wrok', which has no deadline: name one",
     ),
     "nothing irrevocable": (
-        lambda: table(go(ok="z", failed="x"), State("x", {"ok": "z"}, "work"), end(), rules=RULES),
+        lambda: table(
+            go(ok="z", failed="x"), TableState("x", {"ok": "z"}, "work"), end(), rules=RULES
+        ),
         "table 't': no way leads to a step that nothing undoes (hand_over, publish, resume)",
     ),
     "terminal state with a step": (
-        lambda: table(go(ok="z"), State("z", OVER, "work", terminal=True)),
+        lambda: table(go(ok="z"), TableState("z", OVER, "work", terminal=True)),
         "terminal state 'z' runs step",
     ),
     "terminal state that says nothing of late events": (
-        lambda: table(go(ok="z"), State("z", {"ok": STAY}, terminal=True)),
+        lambda: table(go(ok="z"), TableState("z", {"ok": STAY}, terminal=True)),
         "z --failed--> ?: a terminal state lists",
     ),
     "row that leaves a terminal state": (
@@ -69,7 +82,7 @@ BROKEN = {
         "z --ok--> a: leaves a terminal state",
     ),
     "state that nothing reaches": (
-        lambda: table(go(ok="z"), State("b", {"ok": "z"}, "work"), end()),
+        lambda: table(go(ok="z"), TableState("b", {"ok": "z"}, "work"), end()),
         "state 'b' is reached by no row",
     ),
     "state that can wait for ever": (
@@ -79,8 +92,8 @@ BROKEN = {
     "failure without a row": (
         lambda: table(
             go(ok="b"),
-            State("b", {"ok": "z", "failed": "x"}, "publish"),
-            State("x", {"ok": "z"}, "work"),
+            TableState("b", {"ok": "z", "failed": "x"}, "publish"),
+            TableState("x", {"ok": "z"}, "work"),
             end(),
             rules=RULES,
         ),
@@ -89,8 +102,8 @@ BROKEN = {
     "failure that does not lead to abort": (
         lambda: table(
             go(ok="b", failed="z"),
-            State("b", {"ok": "z", "failed": "x"}, "publish"),
-            State("x", {"ok": "z"}, "work"),
+            TableState("b", {"ok": "z", "failed": "x"}, "publish"),
+            TableState("x", {"ok": "z"}, "work"),
             end(),
             rules=RULES,
         ),
@@ -106,7 +119,7 @@ BROKEN = {
     ),
     "held rollouts left behind": (
         lambda: table(
-            State("a", {"ok": "z"}, "work", PARKED),
+            TableState("a", {"ok": "z"}, "work", PARKED),
             end(),
             rules=Rules(releasing=frozenset({"release"})),
         ),
@@ -115,7 +128,7 @@ BROKEN = {
 }
 
 
-def _with(base: Table, step: str, **moves: str) -> tuple[State, ...]:
+def _with(base: StateTable, step: str, **moves: str) -> tuple[TableState, ...]:
     return tuple(
         evolve(line, moves={**line.moves, **moves}) if line.step == step else line
         for line in base.lines
@@ -141,13 +154,13 @@ def test_the_point_of_no_return_is_where_the_publishing_step_is() -> None:
         evolve(SAVE, lines=(*_with_ok(before, "weighing"), weighing, *SAVE.lines[len(before) :]))
 
 
-def _with_ok(lines: tuple[State, ...], target: str) -> tuple[State, ...]:
+def _with_ok(lines: tuple[TableState, ...], target: str) -> tuple[TableState, ...]:
     """The last one of them leads to `target`."""
     *others, last = lines
     return (*others, evolve(last, moves={**last.moves, "ok": target}))
 
 
-WORKING = table(State("a", {"ok": "z"}, "work"), end())
+WORKING = table(TableState("a", {"ok": "z"}, "work"), end())
 
 
 def test_a_step_that_the_engine_does_not_have_is_refused_by_name() -> None:
@@ -165,11 +178,11 @@ def test_a_deadline_that_the_configuration_lacks_is_refused_by_name() -> None:
 
 def test_a_step_that_the_model_does_not_know_is_refused_by_name() -> None:
     with pytest.raises(TableError, match="'t': state 'a' runs step 'work', which the model does"):
-        must_know(SAVE_PROGRAMS, [WORKING])
+        _check_programs(SAVE_PROGRAMS, [WORKING])
 
 
 @pytest.mark.parametrize("fsm_table", TABLES, ids=lambda t: t.name)
-def test_every_state_and_event_has_the_documented_answer(fsm_table: Table) -> None:
+def test_every_state_and_event_has_the_documented_answer(fsm_table: StateTable) -> None:
     """The full product: the row of the table, or the one named error with nothing changed."""
     for state, event in itertools.product(fsm_table.states, fsm_table.events):
         machine = Machine(evolve(fsm_table, initial=fsm_table.initial))
@@ -200,7 +213,7 @@ def _bring(machine: Machine, state: str) -> None:
 
 
 @pytest.mark.parametrize("fsm_table", TABLES, ids=lambda t: t.name)
-def test_terminal_states_list_every_late_event(fsm_table: Table) -> None:
+def test_terminal_states_list_every_late_event(fsm_table: StateTable) -> None:
     for name in fsm_table.terminal:
         assert dict(fsm_table.states[name].moves) == dict.fromkeys(fsm_table.events, STAY)
 

@@ -30,7 +30,7 @@ ROWS = (
     Safeguard(STRICT, "(data)) == value and", "(data)) and",
               "S12: a value that JSON would change is refused",
               f"{OF_STRICT}::test_what_would_not_come_back_is_refused_with_the_path_of_keys"),
-    Safeguard(HEAP, "_NEVER if _waiting else full", "full",
+    Safeguard(HEAP, "_NEVER if _deferring else full", "full",
               "H12: no full garbage collection runs during a save",
               f"{OF_HEAP}::test_a_save_is_undisturbed_from_its_preflight_on"),
 )

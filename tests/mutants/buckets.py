@@ -29,7 +29,7 @@ ROWS = (
               "F9.8: a bulk delete that failed is finished, or reported",
               f"{OF_REQUESTS}::test_what_cannot_be_deleted_is_counted_and_named"),
 
-    Safeguard(STORE, 'self.bucket.create(commit_of(draft.id), b"")', "True",
+    Safeguard(STORE, "self.bucket.create(commit_name(draft.id), b\"\")", "True",
               "F9.3: not published is what can't be published any more",
               f"{OF_BUCKET}::test_a_commit_that_arrives_late_is_too_late"),
     Safeguard(STORE, "== draft.digest", "!= None",

@@ -11,7 +11,7 @@ NEVER_END = f"{OF_COLLECTOR}::test_cycles_of_runs_that_never_end_do_not_pile_up"
 
 # fmt: off
 ROWS = (
-    Safeguard(COLLECTOR, "gc_control.put_off(self)", "pass",
+    Safeguard(COLLECTOR, "gc_control.defer_collections(self)", "pass",
               "H19: turns alone cause no full garbage collection",
               f"{OF_COLLECTOR}::test_many_runs_that_only_take_turns_cause_no_full_collection"),
     Safeguard(COLLECTOR, "self._ended >= TURNOVER * live", "False",
@@ -23,7 +23,7 @@ ROWS = (
               "H19: garbage of a few large buffers is collected", NEVER_END),
     Safeguard(COLLECTOR, "trim(ctypes.c_size_t(0))", "pass",
               "H19: freed memory does not raise the limit", NEVER_END),
-    Safeguard(COLLECTOR, " and not gc_control.put_off_for_others(self)", "",
+    Safeguard(COLLECTOR, " and not gc_control.deferred_by_others(self)", "",
               "H12: a collection that is due waits for the save",
               f"{OF_COLLECTOR}::test_a_collection_that_is_due_waits"),
     Safeguard("participants/gym/servers/agent/runs.py", "self.scheduler.release()", "pass",

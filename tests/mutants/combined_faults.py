@@ -25,7 +25,7 @@ ROWS = (
     Safeguard("fsm/running/engine.py", "!= Unresponsive.CODE or left_s <= 0", "or True",
               "U14: a pause begins again without a silent server",
               f"{BAD}a_pause_lets_the_others_run_until_a_silent_server_is_given_up"),
-    Safeguard("fsm/running/engine.py", "in PASSING or _is_of_servers(outcome)", "in PASSING",
+    Safeguard("fsm/running/engine.py", "in TRANSIENT or _is_server_failure(outcome)", "in TRANSIENT",
               "S16: a save with a deadline begins again without a replica that failed in it",
               f"{BAD}a_notice_yields_a_snapshot_if_a_replica_hangs_in_the_save[commit]"),
     Safeguard(f"{CONTROLLER}/participant.py", '{"restarts": unsaved} if unsaved else {}', "{}",

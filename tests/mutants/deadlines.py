@@ -20,7 +20,7 @@ ROWS = (
               "S14: stragglers are given up before the deadline", RESERVE),
     Safeguard("fsm/running/timing.py", "2 * self.write_s", "0",
               "S14: the reserve follows what writing took", RESERVE),
-    Safeguard(ENGINE, "outcome.reason in PASSING", "False",
+    Safeguard(ENGINE, "outcome.reason in TRANSIENT", "False",
               "S14: an optimizer step does not cost the last snapshot",
               f"{OF_SAVE}::test_it_tries_again_after_an_optimizer_step"),
     Safeguard(ENGINE, "dict.fromkeys(STOPPING, 0.0)", "{}",

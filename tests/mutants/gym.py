@@ -97,7 +97,7 @@ ROWS = (
     Safeguard(HOLD, "self.part.drop()", "pass",
               "H1: what was staged is dropped with its hold",
               f"{OF_GATE}::test_a_newer_fence_ends_the_older_hold_from_any_state"),
-    Safeguard(HOLD_RULES, "Message(RESUME, frozenset({STAGED}))", "Message(RESUME, where(RESUME))",
+    Safeguard(HOLD_RULES, "MessageRule(RESUME, frozenset({STAGED}))", "MessageRule(RESUME, where(RESUME))",
               "R1: a server that lost what it staged does not claim to have activated it",
               f"{OF_OVERTAKEN}::test_nothing_staged_is_not_activated"),
     Safeguard(GATE, "if starts_over else math.inf", "if starts_over else self._give_up_at",

@@ -44,7 +44,7 @@ ROWS = (
     Safeguard(ACTOR, "if refusal.code != wire.UNKNOWN_DELTA:", "if True:",
               "W20: a server that was started anew is told everything at once",
               "tests/http_faults/test_jobs.py::test_a_server_that_dies_before_it_is_held_costs_nobody_else_the_snapshot"),
-    Safeguard("quiesce/_engine/failures.py", "in OUR_REASONS and not refused", "in OUR_REASONS",
+    Safeguard("quiesce/_engine/failures.py", "in TRAINER_REASONS and not refused", "in TRAINER_REASONS",
               "S9: a server's disk never ends the trainer",
               "tests/unit/quiesce/_engine/test_engine.py::test_a_servers_full_disk_never_ends_the_trainer"),
 )

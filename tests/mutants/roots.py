@@ -9,7 +9,7 @@ OF_SIGNING = "tests/unit/quiesce/cli/test_sign.py"
 
 # fmt: off
 ROWS = (
-    Safeguard("storage/folder/root.py", "clear_parts(self.path / manifest.id, manifest)", "pass",
+    Safeguard("storage/folder/root.py", "move_strays_out_of_parts(self.path / manifest.id, manifest)", "pass",
               "F3.10: no participant loads a stray file",
               f"{OF_FOLDER}/test_strays.py::test_a_participant_finds_only_the_files_that_it_saved"),
     Safeguard("storage/disk/paths.py", "if not os.path.lexists(suspicious):", "if False:",
@@ -28,7 +28,7 @@ ROWS = (
     Safeguard("storage/folder/maintenance.py", "root.check(manifest)", "pass",
               "F10.3: only a verified snapshot is signed",
               f"{OF_SIGNING}::test_a_damaged_snapshot_is_not_signed"),
-    Safeguard("storage/folder/maintenance.py", "raise _suspicious(root, snapshot)", "pass",
+    Safeguard("storage/folder/maintenance.py", "raise _unsigned_error(root, snapshot)", "pass",
               "F10.4: an unsigned snapshot after a signed one is signed only by name",
               f"{OF_SIGNING}::test_a_snapshot_that_lost_its_signature_is_signed_only_by_name"),
     Safeguard("storage/bucket/root.py", "self._refresh_manifest(snapshot)", "pass",

@@ -9,7 +9,7 @@ LOGS, OUTCOME, COMMAND = "fsm/ports/logs.py", "fsm/ports/outcome.py", "quiesce/c
 
 # fmt: off
 ROWS = (
-    Safeguard(LOGS, "found.addFilter(_in_plain_text)", "pass",
+    Safeguard(LOGS, "found.addFilter(_escape_record)", "pass",
               "W29: nobody's words make a line of a log",
               f"{OF_TEXT}::test_every_message_of_every_logger_is_one_line"),
     Safeguard(LOGS, "(shown := plain(raised, lines=True)) != raised", "False",

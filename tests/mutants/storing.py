@@ -103,7 +103,7 @@ ROWS = (
     Safeguard(PART, "digest.hexdigest() != entry.sha256", "False",
               "F2.3: digests are checked while reading",
               f"{OF_PART}::test_what_changed_since_the_verification_is_noticed"),
-    Safeguard(PART, "if error.errno in _ABOUT_THE_FILE:", "if True:",
+    Safeguard(PART, "if error.errno in _BAD_FILE_ERRNOS:", "if True:",
               "F3.5: trouble of the process rejects nothing",
               f"{OF_FOLDER}::test_trouble_of_the_process_rejects_nothing"),
 

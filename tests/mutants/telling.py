@@ -14,7 +14,7 @@ OF_TOKENS = f"{OF_SECRETS}::test_a_token_that_could_not_be_sent_is_refused_at_on
 ROWS = (
     Safeguard("fsm/ports/secrets.py", "text != text.strip(_BLANK)", "False",
               "W29: a token with a line break is refused where it is given", OF_TOKENS),
-    Safeguard("fsm/ports/secrets.py", "_IN_NO_HEADER.search(text)", "None",
+    Safeguard("fsm/ports/secrets.py", "_INVALID_IN_HEADER.search(text)", "None",
               "W29: a token that no header can carry is refused where it is given", OF_TOKENS),
     Safeguard("participants/gym/client/actor.py", "bearer(given, name)",
               "pass",

@@ -21,11 +21,11 @@ from attrs import evolve, fields
 
 from quiesce.fsm.ports.outcome import Aborted, QuiesceError, Restored, Saved, Skipped, Unresolved
 from quiesce.fsm.running.engine import SnapshotEngine
-from quiesce.fsm.running.trace import Event, Trace
+from quiesce.fsm.running.trace import Trace, TraceEvent
 from quiesce.fsm.tables.save import OK
 from quiesce.participants.testing.memory import Fault
 from quiesce.participants.testing.virtual_time import VirtualTimeLoop
-from quiesce.storage.format.lineage import left_behind
+from quiesce.storage.format.lineage import abandoned_snapshots
 from quiesce.storage.memory.store import PublishFault
 from tests.world import CONFIG, NAMES, World
 
@@ -181,7 +181,7 @@ class Stage:
     def do_store(self) -> str:
         lines = [f"{len(self.world.disk.drafts)} unpublished"]
         disk = self.world.disk
-        left = {entry.snapshot for entry in left_behind(disk.snapshots, disk.records)}
+        left = {entry.snapshot for entry in abandoned_snapshots(disk.snapshots, disk.records)}
         for snapshot in self.world.snapshots():
             saved = zip(NAMES, self.world.saved_items(snapshot), strict=True)
             parts = [f"{name}: {' '.join(items) or '-'}" for name, items in saved]
@@ -216,15 +216,15 @@ class Stage:
                 yield from shown(event)
 
 
-def _what(event: Event) -> str:
+def _what(event: TraceEvent) -> str:
     return event.what
 
 
-def cancelled(event: Event) -> bool:
+def cancelled(event: TraceEvent) -> bool:
     return bool(event.kind == "call" and event.data["outcome"] == "cancelled")
 
 
-def shown(event: Event) -> Iterator[str]:
+def shown(event: TraceEvent) -> Iterator[str]:
     took = f" {event.data['took_s']:g} s" if event.data.get("took_s") else ""
     if event.kind == "row" and event.data["event"] != OK:  # the others are in specs/save.md
         why = f"  ({event.data['why']})" if event.data.get("why") else ""

@@ -157,14 +157,14 @@ def test_a_key_is_a_file_of_its_owner_or_in_the_environment(
         FolderStore(tmp_path / "root", key=file)
     file.chmod(0o600)
     monkeypatch.setenv(key.KEY_FILE, str(file))
-    assert key.key_of(None) == key.key_of(file) == key.key_of(KEY.encode()) == KEY.encode()
+    assert key.load_key(None) == key.load_key(file) == key.load_key(KEY.encode()) == KEY.encode()
     monkeypatch.setenv(key.KEY, "another")
-    assert key.key_of(None) == b"another"
+    assert key.load_key(None) == b"another"
     with pytest.raises(ValueError, match="lies in the snapshot root"):
         FolderStore(tmp_path, key=file)
     for wrong, said in ((tmp_path / "none", "make one"), (b"\n", "an empty key")):
         with pytest.raises(OSError, match=said):
-            key.key_of(wrong)
+            key.load_key(wrong)
 
 
 def test_without_a_key_a_start_warns_once_and_only_if_others_can_write(

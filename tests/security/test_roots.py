@@ -134,7 +134,7 @@ def test_a_history_is_read_as_far_back_as_one_is_written(
     saved = b'{"outcome": "saved", "snapshot": "%s"}\n'
     begin, end = (saved % name for name in (b"snapshot_000001-000001", b"snapshot_000001-000002"))
     (tmp_path / history.HISTORY).write_bytes(begin + b"\0" * 300_000 + b"\n" + end)
-    assert list(history.told_of_snapshots(tmp_path)) == ["snapshot_000001-000002"]
+    assert list(history.snapshot_logs(tmp_path)) == ["snapshot_000001-000002"]
     tried()
 
 

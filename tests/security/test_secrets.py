@@ -46,7 +46,7 @@ from quiesce.gym import (
 from quiesce.object_store import BucketStore
 from quiesce.participants.gym.client.client import GymClient
 from quiesce.participants.gym.servers.nemo.wrapping import Settings
-from quiesce.storage.folder.key import key_of
+from quiesce.storage.folder.key import load_key
 from tests.gym_world import Rows, Upstream, play
 from tests.integration.http_support import serving
 
@@ -302,7 +302,7 @@ def test_what_a_served_tool_starts_does_not_find_our_secrets(monkeypatch, tried)
     seen = list[Any]()
 
     async def serves(server: uvicorn.Server, sockets: Any) -> None:
-        seen.extend((seen_by_a_child(), dict(os.environ), key_of(None)))
+        seen.extend((seen_by_a_child(), dict(os.environ), load_key(None)))
 
     monkeypatch.setattr(uvicorn.Server, "serve", serves)
     serve(nothing, "127.0.0.1")

@@ -33,7 +33,7 @@ from quiesce.participants.testing.loop_check.report import WRONG, Cut, LoopRepor
 from quiesce.participants.testing.memory import Fault, MemoryParticipant
 from quiesce.participants.testing.session_check.life import Broke
 from quiesce.storage.folder.reader import read_manifest
-from quiesce.storage.format.manifest import counts_of, encode
+from quiesce.storage.format.manifest import encode, file_counts
 from tests.folders import root_with
 from tests.fresh import REPOSITORY
 from tests.unit.test_layout import TOPS, sources
@@ -311,7 +311,7 @@ def test_odd_manifests_are_listed(
     filled_elsewhere(root, HARMLESS)
     manifest = read_manifest(root / SNAPSHOT)
     files = (evolve(manifest.files[0], **changes), *manifest.files[1:])
-    forged = evolve(manifest, files=files, counts=counts_of(files))
+    forged = evolve(manifest, files=files, counts=file_counts(files))
     (root / SNAPSHOT / "manifest.json").write_bytes(encode(forged))
     for command in ("list", "show", "verify"):
         out, err = run([command, str(root)], capsys)

@@ -24,7 +24,7 @@ from quiesce.demo.options import GENERATIONS, Options
 from quiesce.demo.supervisor import Supervisor
 from quiesce.participants.data_plane.plane import TRAIN
 from quiesce.storage.folder.maintenance import read_catalog
-from quiesce.storage.folder.reader import opened, read_manifest
+from quiesce.storage.folder.reader import open_snapshot, read_manifest
 from tests.drill import drill
 from tests.model_servers.servers import Servers, chosen
 from tests.nemo_gym.conftest import GYM_PYTHON
@@ -66,7 +66,9 @@ def trained_on(env: str, vllm: int, folder: Path) -> list[dict[str, Any]]:
     done = drill(folder, options, partial(OnVllm, port=vllm))
     assert done.figures.turns_redone < done.figures.turns_redone_from_prompt
     root = folder / "snapshots"
-    saved = opened(read_manifest(root / read_catalog(root).eligible[0]), root).part("data_plane")
+    saved = open_snapshot(read_manifest(root / read_catalog(root).eligible[0]), root).part(
+        "data_plane"
+    )
     rows = [json.loads(record["row"]) for record in saved.records(TRAIN)]
     assert len(rows) == GENERATIONS
     return rows

@@ -1,8 +1,8 @@
 """A model of a split restore, which runs both of its tables against HOLD in one world (R8).
 
 The first process runs its table until it issues the token, and after that only renews the leases
-(`World.first`). The second process becomes the world's controller when it takes the token. In
-between, there is no controller.
+(`ProtocolWorld.first`). The second process becomes the world's controller when it takes the token.
+In between, there is no controller.
 """
 
 from __future__ import annotations
@@ -11,27 +11,41 @@ from collections.abc import Iterator
 from typing import Any
 
 from quiesce.fsm.checking.model import rules
-from quiesce.fsm.checking.model.protocol import Move, Protocol, left
-from quiesce.fsm.checking.model.world import OFF, ON, OURS, OVER, RELEASING, World, hit, over
+from quiesce.fsm.checking.model.protocol import Move, ProtocolModel, without_pending_reply
+from quiesce.fsm.checking.model.world import (
+    OFF,
+    ON,
+    OURS,
+    OVER,
+    RELEASING,
+    ProtocolWorld,
+    use_fault,
+    without_controller,
+)
 from quiesce.fsm.tables.restore import HANDED_OVER, RESTORE_HANDING_OVER, RESTORE_TAKING_OVER
 from quiesce.fsm.tables.save import CANCELLED, FAILED, HOLD_LOST, LATE, OK
-from quiesce.fsm.tables.table import Row, Table
+from quiesce.fsm.tables.table import Row, StateTable
 
 TABLES = (RESTORE_HANDING_OVER, RESTORE_TAKING_OVER)
 # The token's states: in transit and in use, first for the second process and then for a third.
-GIVEN, TAKEN, GIVEN_AGAIN, TAKEN_AGAIN = "given", "taken", "given again", "taken again"
+ISSUED, TAKEN, REISSUED, TAKEN_AGAIN = "given", "taken", "given again", "taken again"
 
 
-class HandOver(Protocol):
+class SplitRestoreModel(ProtocolModel):
     """Models a restore that one process begins and another one finishes."""
 
     def __init__(
-        self, servers: int, faults: int, *, tables: tuple[Table, Table] = TABLES, **options: Any
+        self,
+        servers: int,
+        faults: int,
+        *,
+        tables: tuple[StateTable, StateTable] = TABLES,
+        **options: Any,
     ) -> None:
-        """Create the model. `options` are passed on to `Protocol`."""
+        """Create the model. `options` are passed on to `ProtocolModel`."""
         first, second = tables
         super().__init__(first, servers, faults, **options)
-        self._second = Protocol(second, servers, faults, **options)
+        self._second = ProtocolModel(second, servers, faults, **options)
         self._second.outcomes = self.outcomes
         self.name = "restore_in_two"
 
@@ -41,19 +55,19 @@ class HandOver(Protocol):
 
     # -- the Model interface -------------------------------------------------------------------
 
-    def ended(self, world: World) -> bool:
+    def ended(self, world: ProtocolWorld) -> bool:
         return world.first != ON and super().ended(world)
 
-    def problem(self, world: World) -> str:
+    def problem(self, world: ProtocolWorld) -> str:
         return self._second.problem(world) if world.first else super().problem(world)
 
-    def _moves(self, world: World) -> Iterator[Move]:
+    def _moves(self, world: ProtocolWorld) -> Iterator[Move]:
         """Yield the next moves of both processes, the servers and the restore token."""
         if not world.first:
             for label, after in super()._moves(world):
                 yield label, self._given(after) if after.state == HANDED_OVER else after
             return
-        if world.token in (GIVEN, GIVEN_AGAIN):
+        if world.token in (ISSUED, REISSUED):
             yield from self._second.surroundings(world)
             yield from self._token_moves(world)
         else:
@@ -64,13 +78,13 @@ class HandOver(Protocol):
 
     # -- the token -----------------------------------------------------------------------------
 
-    def _given(self, world: World) -> World:
+    def _given(self, world: ProtocolWorld) -> ProtocolWorld:
         """Return the world once the token is issued, in which the first process only renews."""
-        return self._waiting(world)._replace(first=ON, token=GIVEN)
+        return self._waiting(world)._replace(first=ON, token=ISSUED)
 
-    def _waiting(self, world: World) -> World:
+    def _waiting(self, world: ProtocolWorld) -> ProtocolWorld:
         """Return the world with an unclaimed token, in which no process awaits responses."""
-        servers = tuple(left(server) for server in world.servers)
+        servers = tuple(without_pending_reply(server) for server in world.servers)
         return world._replace(
             state=self._second.table.initial,
             servers=servers,
@@ -81,18 +95,18 @@ class HandOver(Protocol):
             stale="",
         )
 
-    def _token_moves(self, world: World) -> Iterator[Move]:
+    def _token_moves(self, world: ProtocolWorld) -> Iterator[Move]:
         """Yield the moves in which an unclaimed restore token is refused, taken or lost."""
         if world.newer:
-            yield "the token is refused: another controller began", over(world)
+            yield "the token is refused: another controller began", without_controller(world)
             return
-        token = TAKEN if world.token == GIVEN else TAKEN_AGAIN
+        token = TAKEN if world.token == ISSUED else TAKEN_AGAIN
         taken = self._second.enter(world._replace(token=token))
         yield "another process takes the token", taken
         if world.faults:
-            yield "the token is lost", over(world)
+            yield "the token is lost", without_controller(world)
 
-    def _again(self, world: World) -> Iterator[Move]:
+    def _again(self, world: ProtocolWorld) -> Iterator[Move]:
         """Yield a crash of the second process, after which a third one reuses the token.
 
         That is possible only until the restore is recorded as finished.
@@ -100,7 +114,7 @@ class HandOver(Protocol):
         if world.token != TAKEN or world.state == OVER or not world.faults:
             return
         if rules.RECORD not in world.facts:
-            after = self._waiting(hit(world))._replace(token=GIVEN_AGAIN, facts=self._staged())
+            after = self._waiting(use_fault(world))._replace(token=REISSUED, facts=self._staged())
             yield "the second process crashes, and its token is used again", after
 
     def _staged(self) -> frozenset[str]:
@@ -110,7 +124,7 @@ class HandOver(Protocol):
 
     # -- the first process ---------------------------------------------------------------------
 
-    def _first_moves(self, world: World) -> Iterator[Move]:
+    def _first_moves(self, world: ProtocolWorld) -> Iterator[Move]:
         """Yield the ways in which the first process can stop.
 
         It may be told to stop once the second process renews. Stopping it earlier or in another way
@@ -124,15 +138,15 @@ class HandOver(Protocol):
         if world.state == OVER:
             yield self._first_hears(world, LATE, "the first process has waited too long")
         if world.faults:
-            after = hit(world)
+            after = use_fault(world)
             yield self._first_hears(after, OK, "the first process is told to stop too early")
             yield self._first_hears(after, LATE, "the deadline of 'hand_over' passes")
             yield self._first_hears(after, CANCELLED, "the first process is closed")
             yield self._first_hears(after, FAILED, "'wait' fails in the first process")
             yield "the first process crashes", after._replace(first=OVER)
 
-    def _first_hears(self, world: World, event: str, why: str) -> Move:
+    def _first_hears(self, world: ProtocolWorld, event: str, why: str) -> Move:
         """Deliver an event to the first process, and check that it ends the process."""
         row = self.fire(HANDED_OVER, event)
-        broken = rules.given_away(row) or self.late_events(rules.OUT_OF_HAND)
+        broken = rules.token_issuer_violation(row) or self.late_events(rules.TOKEN_ISSUED)
         return f"{why} ({self.table.name}: {row})", world._replace(first=OVER, broken=broken)

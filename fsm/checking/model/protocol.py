@@ -6,7 +6,6 @@ from collections.abc import Iterator
 
 from quiesce.fsm.checking.model import rules
 from quiesce.fsm.checking.model.world import (
-    ASKED,
     AT_ONCE,
     DOWN,
     LOST,
@@ -18,6 +17,7 @@ from quiesce.fsm.checking.model.world import (
     ON_DISK,
     OURS,
     OVER,
+    PENDING,
     PUBLISHED,
     RANKS,
     RELEASES,
@@ -32,34 +32,38 @@ from quiesce.fsm.checking.model.world import (
     UNPUBLISHED,
     WRITING,
     YES,
-    Broken,
-    Firing,
-    Gate,
-    Guard,
+    GateModel,
     Programs,
-    Server,
-    World,
-    hit,
-    over,
+    ProtocolGuard,
+    ProtocolWorld,
+    RowCoverage,
+    RuleViolation,
+    ServerState,
+    use_fault,
     with_server,
+    without_controller,
 )
 from quiesce.fsm.tables import hold
 from quiesce.fsm.tables.hold import HOLD
 from quiesce.fsm.tables.save import CANCELLED, CLAIMED, FAILED, HOLD_LOST, LATE, OK
-from quiesce.fsm.tables.table import Row, Table
+from quiesce.fsm.tables.table import Row, StateTable
 
 # --------------------------------------------------------------------------------------------------
 # A model of the engine, in which events fire rows of the real table and steps run programs.
 
 
-Move = tuple[str, World]
+Move = tuple[str, ProtocolWorld]
 
 
-class Coordinator(Firing):
+class Coordinator(RowCoverage):
     """Models how the engine runs one table."""
 
     def __init__(
-        self, table: Table, faults: int, programs: Programs | None, guards: frozenset[Guard]
+        self,
+        table: StateTable,
+        faults: int,
+        programs: Programs | None,
+        guards: frozenset[ProtocolGuard],
     ) -> None:
         super().__init__(table)
         self.name, self.terminal, self.faults = table.name, table.terminal, faults
@@ -71,45 +75,47 @@ class Coordinator(Firing):
 
     # -- the current action --------------------------------------------------------------------
 
-    def action(self, world: World) -> str | None:
+    def action(self, world: ProtocolWorld) -> str | None:
         """Return the running step's current action, or None if the step's result is queued."""
         step = self.steps[world.state]
         program = self._programs[step] if step else ()
         return program[world.done] if world.done < len(program) else None
 
-    def verb(self, world: World) -> str:
+    def verb(self, world: ProtocolWorld) -> str:
         """Return the verb of the current action, such as a message that awaits its responses."""
         if world.state == OVER:
             return ""
         return (self.action(world) or "").partition(" ")[0]
 
-    def releasing(self, world: World) -> bool:
+    def releasing(self, world: ProtocolWorld) -> bool:
         """Return whether the running step resumes rollouts or undoes the operation."""
         return self.steps[world.state] in RELEASING
 
     # -- events and actions --------------------------------------------------------------------
 
-    def event(self, world: World, event: str, why: str) -> Move:
+    def event(self, world: ProtocolWorld, event: str, why: str) -> Move:
         """Fire the row for `event`, and return the move's description and the resulting world."""
         row = self.fire(world.state, event)
         if row is None:
             wrong = f"{self.table.name} has no row for {event!r} in {world.state!r}"
             return why, world._replace(broken=wrong)
-        world = rules.remember(world, self.steps[world.state], event)
+        world = rules.record_event(world, self.steps[world.state], event)
         if row.target == row.source:
             if event in (OK, FAILED, LATE):
                 world = world._replace(broken="a step ends or is late, and nothing follows")
             return f"{why} ({self.table.name}: {row})", world
         return f"{why}\n    {self.table.name}: {row}", self._follow(self._leave(world, row))
 
-    def _follow(self, world: World) -> World:
+    def _follow(self, world: ProtocolWorld) -> ProtocolWorld:
         """Begin the new state's step, or in a terminal state, count and check the outcome."""
         if world.state not in self.terminal:
             return self.enter(world)
         self.outcomes[world.state] += 1
         faultless = world.faults == self.faults
-        wrong = rules.end(world, restoring=self.restoring, faultless=faultless)
-        return over(world)._replace(broken=world.broken or wrong or self.late_events(world.state))
+        wrong = rules.outcome_violation(world, restoring=self.restoring, faultless=faultless)
+        return without_controller(world)._replace(
+            broken=world.broken or wrong or self.late_events(world.state)
+        )
 
     def late_events(self, end: str) -> str:
         """Return a problem if any event changes the terminal state `end`, or else ""."""
@@ -119,22 +125,22 @@ class Coordinator(Firing):
                 return f"{event!r} after the end changes {end!r}"
         return ""
 
-    def _leave(self, world: World, row: Row) -> World:
+    def _leave(self, world: ProtocolWorld, row: Row) -> ProtocolWorld:
         """End the step: stop waiting for its responses, and release the barrier (S3)."""
         behind = row.event not in (OK, CLAIMED) and self.action(world) == "rename"
         in_inbox = self.action(world) is None and row.event not in (OK, FAILED)
         if behind and world.folder != TRASH:
-            world = rules.publishing(world)
+            world = rules.check_publish(world)
         return world._replace(
             state=row.target,
             done=0,
-            servers=tuple(left(server) for server in world.servers),
+            servers=tuple(without_pending_reply(server) for server in world.servers),
             barrier=False,
             renaming=world.renaming or behind,
-            stale=OK if in_inbox and Guard.EPOCH not in self._guards else world.stale,
+            stale=OK if in_inbox and ProtocolGuard.EPOCH not in self._guards else world.stale,
         )
 
-    def enter(self, world: World) -> World:
+    def enter(self, world: ProtocolWorld) -> ProtocolWorld:
         """Perform the actions that need no waiting, then send the next messages."""
         while (action := self.action(world)) is not None:
             verb, _, whom = action.partition(" ")
@@ -147,16 +153,16 @@ class Coordinator(Firing):
             world = world._replace(done=world.done + 1, facts=world.facts | {action})
         return world
 
-    def _send(self, world: World, verb: str, targets: list[int]) -> World:
+    def _send(self, world: ProtocolWorld, verb: str, targets: list[int]) -> ProtocolWorld:
         """Return the world with the message `verb` in flight to the servers in `targets`."""
         servers = list(world.servers)
         for number in targets:
-            reply = servers[number].reply or ASKED
+            reply = servers[number].reply or PENDING
             servers[number] = servers[number].sent(verb)._replace(reply=reply)
         world = world._replace(servers=tuple(servers))
-        return rules.activating(world) if verb == "activate" else world
+        return rules.check_activation(world) if verb == "activate" else world
 
-    def _targets(self, world: World, verb: str, whom: str) -> list[int]:
+    def _targets(self, world: ProtocolWorld, verb: str, whom: str) -> list[int]:
         """Return the indexes of the servers in the group `whom` that get this message."""
         if verb == "check" and rules.LOSS_KNOWN in world.facts:
             return []  # a hold is already known to be lost, so the check is skipped
@@ -166,7 +172,7 @@ class Coordinator(Firing):
             if server.callee in RANKS[whom] and (server.told or verb not in RELEASES)
         ]
 
-    def finish(self, world: World) -> World:
+    def finish(self, world: ProtocolWorld) -> ProtocolWorld:
         """Mark the current action as done, and begin the next."""
         action = self.action(world)
         assert action is not None, "a step that has ended finishes nothing"
@@ -174,7 +180,7 @@ class Coordinator(Firing):
             return world._replace(broken=f"{action!r} was done twice in one attempt")
         return self.enter(world._replace(done=world.done + 1, facts=world.facts | {action}))
 
-    def perform(self, world: World, action: str) -> World:
+    def perform(self, world: ProtocolWorld, action: str) -> ProtocolWorld:
         """Apply an action that the controller performs itself, without messages."""
         verb, _, whom = action.partition(" ")
         if action == "start renewal" and world.renewal == ON:
@@ -186,12 +192,14 @@ class Coordinator(Firing):
             )
             return world._replace(servers=tuple(servers))
         if action in ("cut", "load controller"):
-            return rules.one_instant(world, staged=self.restoring)
+            return rules.record_instant(world, staged=self.restoring)
         if action in ("begin block", "end block"):
-            return rules.beginning_block(world) if verb == "begin" else rules.ending_block(world)
+            return (
+                rules.check_block_start(world) if verb == "begin" else rules.record_block_end(world)
+            )
         if action == "claim":
             claimed = world.folder in (UNPUBLISHED, SEALED)
-            return rules.claiming(world)._replace(folder=TRASH if claimed else world.folder)
+            return rules.check_claim(world)._replace(folder=TRASH if claimed else world.folder)
         changes = {
             "start renewal": {"renewal": ON},
             "stop renewal": {"renewal": OFF if world.renewal == ON else world.renewal},
@@ -203,15 +211,15 @@ class Coordinator(Firing):
         }
         return world._replace(**changes.get(action, {}))  # type: ignore[arg-type]
 
-    def rename(self, world: World, *, left_behind: bool = False) -> World:
+    def rename(self, world: ProtocolWorld, *, left_behind: bool = False) -> ProtocolWorld:
         """Publish the snapshot. `left_behind` means that the rename outlived its step."""
         if left_behind:  # the rules were checked when the rename was left running
             folder = TRASH if world.folder == TRASH else PUBLISHED
             return world._replace(renaming=False, folder=folder)
-        return rules.publishing(world)._replace(folder=PUBLISHED)
+        return rules.check_publish(world)._replace(folder=PUBLISHED)
 
 
-def left(server: Server) -> Server:
+def without_pending_reply(server: ServerState) -> ServerState:
     """Return the server as it is once the controller has stopped waiting for its response.
 
     Pending hold checks are dropped, because they change nothing on a server.
@@ -224,10 +232,10 @@ def left(server: Server) -> Server:
 # Generates every possible next move: responses, deadlines, and each fault at any moment.
 
 
-ALL_GUARDS = frozenset(Guard)
+ALL_GUARDS = frozenset(ProtocolGuard)
 
 
-class Protocol(Coordinator):
+class ProtocolModel(Coordinator):
     """Models one table against HOLD, with the given numbers of servers and faults.
 
     Half of the servers are callers (agent servers), and half are callees (policy servers).
@@ -235,35 +243,35 @@ class Protocol(Coordinator):
 
     def __init__(
         self,
-        table: Table,
+        table: StateTable,
         servers: int,
         faults: int,
         *,
-        hold_table: Table = HOLD,
+        hold_table: StateTable = HOLD,
         programs: Programs | None = None,
-        guards: frozenset[Guard] = ALL_GUARDS,
+        guards: frozenset[ProtocolGuard] = ALL_GUARDS,
     ) -> None:
         super().__init__(table, faults, programs, guards)
         self.participants = servers
         callers = servers - servers // 2
         self._names = [f"agent-{number + 1}" for number in range(callers)]
         self._names += [f"policy-{number + 1}" for number in range(servers - callers)]
-        self._gate = Gate(hold_table, guards, self.fired)
+        self._gate = GateModel(hold_table, guards, self.fired)
         if self.pausing:
             self._gate.finished = {hold.HELD}
 
     # -- the Model interface -------------------------------------------------------------------
 
-    def start(self) -> World:
+    def start(self) -> ProtocolWorld:
         """Return the initial state, with all servers open and the first step begun."""
-        servers = tuple(Server(callee=name.startswith("policy")) for name in self._names)
+        servers = tuple(ServerState(callee=name.startswith("policy")) for name in self._names)
         folder, dispatch = ("", False) if self.restoring else (UNPUBLISHED, True)
         folder = NO_FOLDER if self.pausing else folder
         return self.enter(
-            World(self.table.initial, servers, folder, self.faults, dispatch=dispatch)
+            ProtocolWorld(self.table.initial, servers, folder, self.faults, dispatch=dispatch)
         )
 
-    def canonical(self, world: World) -> World:
+    def canonical(self, world: ProtocolWorld) -> ProtocolWorld:
         """Sort the servers, and clear the fields that no move or rule reads any more.
 
         Servers of one rank are interchangeable, so their order does not matter.
@@ -274,17 +282,17 @@ class Protocol(Coordinator):
         ordered = tuple(sorted(servers))
         return world if ordered == world.servers else world._replace(servers=ordered)
 
-    def ended(self, world: World) -> bool:
+    def ended(self, world: ProtocolWorld) -> bool:
         """Return whether the operation is over, with no server paused or message in flight."""
         return world.state == OVER and not any(
             server.box or server.closed for server in world.servers
         )
 
-    def problem(self, world: World) -> str:
+    def problem(self, world: ProtocolWorld) -> str:
         """Return the rule that this state breaks, or ""."""
         return world.broken or rules.problem(world, self.steps.get(world.state))
 
-    def moves(self, world: World) -> Iterator[Move]:
+    def moves(self, world: ProtocolWorld) -> Iterator[Move]:
         """Yield the next moves. After the end, servers are independent and are explored singly."""
         for label, after in self._moves(world):
             if after.state != OVER or len(after.servers) == 1:
@@ -294,14 +302,14 @@ class Protocol(Coordinator):
                 followed = f"{label}\n    from here on: {self._name(after, number)} alone"
                 yield followed, after._replace(servers=(server,))
 
-    def _moves(self, world: World) -> Iterator[Move]:
+    def _moves(self, world: ProtocolWorld) -> Iterator[Move]:
         """Yield every next move of the servers and the controller."""
         yield from self.surroundings(world)
         if world.state != OVER:
             yield from self._step_moves(world)
             yield from self._outside_moves(world)
 
-    def surroundings(self, world: World) -> Iterator[Move]:
+    def surroundings(self, world: ProtocolWorld) -> Iterator[Move]:
         """Yield the moves that can happen with or without a controller."""
         for number, server in enumerate(world.servers):
             if number == 0 or world.servers[number - 1] != server:
@@ -313,7 +321,7 @@ class Protocol(Coordinator):
 
     # -- servers -------------------------------------------------------------------------------
 
-    def _server_moves(self, world: World, number: int) -> Iterator[Move]:
+    def _server_moves(self, world: ProtocolWorld, number: int) -> Iterator[Move]:
         """Yield one server's moves, such as handling a message, a lease expiry or a crash."""
         name, server = self._name(world, number), world.servers[number]
         for message in sorted(set(server.box)):
@@ -327,7 +335,7 @@ class Protocol(Coordinator):
             yield f"the lease of {name} ends", self._lapse(world, number)
         if not world.faults:
             return
-        faulty = hit(world)
+        faulty = use_fault(world)
         if server.closed and kept:
             yield f"the lease of {name} ends", self._lapse(faulty, number)
         if server.still and (server.part or WRITING in server.box):
@@ -335,14 +343,14 @@ class Protocol(Coordinator):
             yield f"something moves on {name}", with_server(faulty, number, moved)
         yield f"{name} crashes", with_server(faulty, number, _crashed(server))
 
-    def _lapse(self, world: World, number: int) -> World:
+    def _lapse(self, world: ProtocolWorld, number: int) -> ProtocolWorld:
         """Return the world after the lease of the server at index `number` has expired."""
         try:
             return with_server(world, number, self._gate.lapse(world.servers[number]))
-        except Broken as broken:
+        except RuleViolation as broken:
             return world._replace(broken=str(broken))
 
-    def _kept(self, world: World, server: Server) -> bool:
+    def _kept(self, world: ProtocolWorld, server: ServerState) -> bool:
         """Return whether a controller is still renewing or releasing this server's lease.
 
         If so, an expiry costs a fault. Otherwise it is the normal way for the server to reopen
@@ -354,16 +362,16 @@ class Protocol(Coordinator):
             return False
         return world.renewal == ON or (self.releasing(world) and not world.hurt)
 
-    def _handled(self, world: World, number: int, message: str) -> Iterator[Move]:
+    def _handled(self, world: ProtocolWorld, number: int, message: str) -> Iterator[Move]:
         """Yield the ways in which a server handles a message, and what happens to its response."""
         name, server = self._name(world, number), world.servers[number].without(message)
         try:
             after, ok = self._gate.handle(server, message)
-        except Broken as broken:
+        except RuleViolation as broken:
             yield f"{name} handles {message}", world._replace(broken=str(broken))
             return
         verb = "commit" if message == WRITING else message
-        asked = server.reply == ASKED and self.verb(world) == verb
+        asked = server.reply == PENDING and self.verb(world) == verb
         reply = server.reply if ok is None or not asked else YES if ok else NO
         told = f"begins to {verb}" if ok is None else f"answers {verb}: {'yes' if ok else 'no'}"
         yield f"{name} {told}", with_server(world, number, after._replace(reply=reply))
@@ -376,11 +384,11 @@ class Protocol(Coordinator):
             yield from self._mishandled(world, number, (server, after), verb)
 
     def _mishandled(
-        self, world: World, number: int, around: tuple[Server, Server], verb: str
+        self, world: ProtocolWorld, number: int, around: tuple[ServerState, ServerState], verb: str
     ) -> Iterator[Move]:
         """Yield the faults of one message. `around` is the server before and after handling it."""
         name = self._name(world, number)
-        refusing, silent = hit(world, hurt=self.releasing(world)), hit(world)
+        refusing, silent = use_fault(world, hurt=self.releasing(world)), use_fault(world)
         before, after = (server._replace(reply=NO) for server in around)
         yield f"{name} refuses {verb}", with_server(refusing, number, before)
         yield f"{name} does {verb}, then fails", with_server(refusing, number, after)
@@ -390,7 +398,7 @@ class Protocol(Coordinator):
 
     # -- the controller's step -----------------------------------------------------------------
 
-    def _step_moves(self, world: World) -> Iterator[Move]:
+    def _step_moves(self, world: ProtocolWorld) -> Iterator[Move]:
         """Yield the ways in which the running step can advance, end or time out."""
         action = self.action(world)
         if action is None:
@@ -402,11 +410,11 @@ class Protocol(Coordinator):
             yield from self._work(world, action)
         yield from self._deadline(world, action)
 
-    def _answers(self, world: World) -> Iterator[Move]:
+    def _answers(self, world: ProtocolWorld) -> Iterator[Move]:
         """Yield the controller's reaction once all responses have arrived, or one is a refusal."""
         verb, releasing = self.verb(world), self.releasing(world)
         replies = {server.reply for server in world.servers} - {""}
-        if replies == {YES} or (releasing and ASKED not in replies):
+        if replies == {YES} or (releasing and PENDING not in replies):
             servers = tuple(server._replace(reply="") for server in world.servers)
             heard = world._replace(servers=servers, incomplete=world.incomplete or replies != {YES})
             yield f"everyone has answered {verb}", self.finish(heard)
@@ -414,7 +422,7 @@ class Protocol(Coordinator):
             event = HOLD_LOST if verb == "check" else FAILED
             yield self.event(world, event, f"the controller hears a no to {verb}")
 
-    def _work(self, world: World, action: str) -> Iterator[Move]:
+    def _work(self, world: ProtocolWorld, action: str) -> Iterator[Move]:
         """Yield the success and the failures of an action that the controller does itself."""
         if action == "rename":
             yield from self._renames(world)
@@ -428,24 +436,26 @@ class Protocol(Coordinator):
         if world.bad_disk and action in ON_DISK:
             yield self.event(world, FAILED, f"the disk fails in {action!r}")
         elif world.faults:
-            after = hit(world, hurt=False)._replace(bad_disk=action in ON_DISK)
+            after = use_fault(world, hurt=False)._replace(bad_disk=action in ON_DISK)
             yield self.event(after, FAILED, f"{action!r} fails")
 
-    def _renames(self, world: World) -> Iterator[Move]:
+    def _renames(self, world: ProtocolWorld) -> Iterator[Move]:
         """Yield the outcomes of the rename.
 
         Only a successful claim, by this controller or a newer one, means "not published" (S2).
         """
-        if world.folder == TRASH and Guard.CLAIMED in self._guards:
+        if world.folder == TRASH and ProtocolGuard.CLAIMED in self._guards:
             yield self.event(world, CLAIMED, "the folder was claimed")
             return
         yield "the folder is renamed", self.finish(self.rename(world))
         if world.bad_disk or world.faults:
-            after = world if world.bad_disk else hit(world, hurt=False)._replace(bad_disk=True)
+            after = (
+                world if world.bad_disk else use_fault(world, hurt=False)._replace(bad_disk=True)
+            )
             after = after._replace(folder=TRASH)
             yield self.event(after, CLAIMED, "the rename fails and the folder is claimed")
 
-    def _deadline(self, world: World, action: str | None) -> Iterator[Move]:
+    def _deadline(self, world: ProtocolWorld, action: str | None) -> Iterator[Move]:
         """Yield the expiry of the step's deadline.
 
         It costs no fault if something is known to hang, or in publish, whose deadline limits only
@@ -455,12 +465,12 @@ class Protocol(Coordinator):
         hangs = any(server.reply == LOST for server in world.servers)
         hangs |= (action in ON_DISK and world.bad_disk) or step == "publish"
         if hangs or world.faults:
-            after = world if hangs else hit(world)
+            after = world if hangs else use_fault(world)
             yield self.event(after, LATE, f"the deadline of {step!r} passes")
 
     # -- events from outside the step ----------------------------------------------------------
 
-    def _outside_moves(self, world: World) -> Iterator[Move]:
+    def _outside_moves(self, world: ProtocolWorld) -> Iterator[Move]:
         """Yield lost holds, late step results, cancellations and controller crashes."""
         if world.renewal == ON and any(self._lost(world, server) for server in world.servers):
             yield "the renewal notices a lost hold", world._replace(renewal=NOTICED)
@@ -471,12 +481,14 @@ class Protocol(Coordinator):
             after = world._replace(stale="")
             yield self.event(after, world.stale, "the late answer of an earlier step arrives")
         if world.cancelled or world.faults:
-            after = world if world.cancelled else hit(world, hurt=False)._replace(cancelled=True)
+            after = (
+                world if world.cancelled else use_fault(world, hurt=False)._replace(cancelled=True)
+            )
             yield self.event(after, CANCELLED, "somebody cancels")
         if world.faults:
             yield "the controller crashes", self._crash(world)
 
-    def _lost(self, world: World, server: Server) -> bool:
+    def _lost(self, world: ProtocolWorld, server: ServerState) -> bool:
         """Return whether a renewal would find the server's hold lost. Only confirmed ones count."""
         if rules.LOSS_KNOWN in world.facts:
             return False  # a pause learns only of its first lost hold
@@ -486,24 +498,24 @@ class Protocol(Coordinator):
         moved = server.part and not server.still
         return server.fence != OURS or bool(server.ended) or not server.closed or moved
 
-    def _crash(self, world: World) -> World:
+    def _crash(self, world: ProtocolWorld) -> ProtocolWorld:
         """Return the world after the controller has crashed, which uses up one fault."""
-        return over(world._replace(faults=world.faults - 1))
+        return without_controller(world._replace(faults=world.faults - 1))
 
-    def _take_over(self, world: World) -> World:
+    def _take_over(self, world: ProtocolWorld) -> ProtocolWorld:
         """Start a newer controller, which claims the draft (F6) and then fences every server."""
-        after = world if world.state == OVER else hit(world)
+        after = world if world.state == OVER else use_fault(world)
         folder = TRASH if world.folder in (UNPUBLISHED, SEALED) else world.folder
         servers = tuple(server.sent(TAKE) for server in world.servers)
         return after._replace(newer=True, folder=folder, servers=servers)
 
-    def _name(self, world: World, number: int) -> str:
+    def _name(self, world: ProtocolWorld, number: int) -> str:
         """Return how a move's description refers to the server at index `number`."""
         return self._names[number] if len(world.servers) > 1 else "the server"
 
 
-def _crashed(server: Server) -> Server:
+def _crashed(server: ServerState) -> ServerState:
     """Return the server without its memory and running handlers. Its part on disk survives."""
     box = tuple(message for message in server.box if message != WRITING)
-    reply = LOST if server.reply == ASKED and WRITING in server.box else server.reply
+    reply = LOST if server.reply == PENDING and WRITING in server.box else server.reply
     return server._replace(phase=DOWN, fence=UNKNOWN, ended="", still=False, box=box, reply=reply)

@@ -17,10 +17,10 @@ from typing import NamedTuple
 
 from attrs import frozen
 
-from quiesce.fsm.checking.model.world import Firing
+from quiesce.fsm.checking.model.world import RowCoverage
 from quiesce.fsm.tables.recover import AWAY, LOST, RECOVER, SILENT
 from quiesce.fsm.tables.save import FAILED, OK
-from quiesce.fsm.tables.table import Table
+from quiesce.fsm.tables.table import StateTable
 
 # --------------------------------------------------------------------------------------------------
 # The recovery model's state: what the trainer and three servers know of one rollout.
@@ -35,7 +35,7 @@ BUSY, SERVER_LOST, REFUSED = "busy", "server_lost", "a refusal"
 STRANDED = "stranded"
 
 
-class Guard(Enum):
+class RecoveryGuard(Enum):
     """The rules of specs/recover.md that a test can disable."""
 
     KEPT_REPLIES = "L4: a call that is made again gets the kept reply"
@@ -46,14 +46,14 @@ class Guard(Enum):
     FORGETTING = "L7: a server that comes back forgets everything"
 
 
-ALL_GUARDS = frozenset(Guard)
+ALL_GUARDS = frozenset(RecoveryGuard)
 
 # A session's requests and responses, in order. Its length is the session's revision, and the tuple
 # itself stands in for its digest, the chain.
-History = tuple[tuple[int, int], ...]
+SessionHistory = tuple[tuple[int, int], ...]
 
 
-class Call(NamedTuple):
+class RecordedCall(NamedTuple):
     """One entry of a journal.
 
     Attributes:
@@ -65,19 +65,19 @@ class Call(NamedTuple):
     asked: int
     answer: int
     row: int = -1
-    on: History = ()
+    on: SessionHistory = ()
 
 
-Journal = tuple[Call, ...]
+Journal = tuple[RecordedCall, ...]
 
 
-def history_of(journal: Journal) -> History:
+def required_session(journal: Journal) -> SessionHistory:
     """Return the session state that this journal depends on."""
     calls = zip(LOOP, journal, strict=False)
     return tuple([(call.asked, call.answer) for callee, call in calls if callee == TOOLS])
 
 
-class Run(NamedTuple):
+class AgentRun(NamedTuple):
     """A run on an agent server. `ended` is the reason if it has ended without a result."""
 
     number: int
@@ -96,16 +96,16 @@ class Run(NamedTuple):
         return None if self.ended or self.finished else LOOP[len(self.journal)]
 
 
-class Snapshot(NamedTuple):
+class RecoverySnapshot(NamedTuple):
     lineage: int = -1
     journal: Journal = ()
-    session: History = ()
+    session: SessionHistory = ()
 
 
-NO_SNAPSHOT = Snapshot()
+NO_SNAPSHOT = RecoverySnapshot()
 
 
-class Neighbour(NamedTuple):
+class CalleeState(NamedTuple):
     """A policy or resource server.
 
     Attributes:
@@ -116,12 +116,12 @@ class Neighbour(NamedTuple):
 
     run: int = 0
     lineage: int = 0
-    kept: Call | None = None
-    session: History = ()
-    spare: Snapshot | None = None
+    kept: RecordedCall | None = None
+    session: SessionHistory = ()
+    spare: RecoverySnapshot | None = None
 
 
-class World(NamedTuple):
+class RecoveryWorld(NamedTuple):
     """The state of the controller's ledger and of the three servers.
 
     Attributes:
@@ -153,22 +153,22 @@ class World(NamedTuple):
     start_overs: int = 0
     trained: tuple[int, ...] = ()
     dropped: bool = False
-    run: Run | None = None
-    spare: Snapshot = NO_SNAPSHOT
-    policy: Neighbour = Neighbour()
-    tools: Neighbour = Neighbour()
+    run: AgentRun | None = None
+    spare: RecoverySnapshot = NO_SNAPSHOT
+    policy: CalleeState = CalleeState()
+    tools: CalleeState = CalleeState()
     away: frozenset[str] = frozenset()
     waited: frozenset[str] = frozenset()
     given_up: bool = False
-    zombie: Run | None = None
+    zombie: AgentRun | None = None
     zombie_is_back: bool = False
     late_row: int | None = None
     rows: tuple[int, ...] = ()
-    snapshot: Snapshot = NO_SNAPSHOT
+    snapshot: RecoverySnapshot = NO_SNAPSHOT
     work: tuple[str, ...] | None = ()
     broken: str = ""
 
-    def tidied(self) -> World:
+    def tidied(self) -> RecoveryWorld:
         """Drop unreferenced capture rows, and run numbers that can no longer cause a refusal."""
         runs = [run for run in (self.run, self.zombie) if run]
         journals = [self.snapshot.journal, self.spare.journal, *(run.journal for run in runs)]
@@ -182,35 +182,37 @@ class World(NamedTuple):
         late_row = self.late_row if self.late_row in named else None
         return self._replace(policy=policy, tools=tools, rows=rows, late_row=late_row)
 
-    def whim(self) -> World:
+    def whim(self) -> RecoveryWorld:
         """Return the world with one of its allowed nondeterministic choices used up."""
         return self._replace(whims=self.whims - 1, work=None)
 
-    def worked(self, server: str) -> World:
+    def worked(self, server: str) -> RecoveryWorld:
         """Return the world with one more generation or tool effect counted for `server`."""
         work = None if self.work is None else tuple(sorted([*self.work, server]))
         return self._replace(work=work)
 
-    def captured(self, run: int) -> World:
+    def captured(self, run: int) -> RecoveryWorld:
         """Return the world with one more token row written under this run number."""
         return self._replace(rows=tuple(sorted([*self.rows, run])))
 
 
-Move = tuple[str, World]
+Move = tuple[str, RecoveryWorld]
 
 
 # --------------------------------------------------------------------------------------------------
 # Models a run's next call, and how the policy or resource server handles it (L4, L5).
 
 
-Outcome = tuple[str, World, Run]  # the move's description, and the resulting world and run
+Outcome = tuple[
+    str, RecoveryWorld, AgentRun
+]  # the move's description, and the resulting world and run
 
 
 @frozen
-class Calls:
-    guards: frozenset[Guard]
+class CallModel:
+    guards: frozenset[RecoveryGuard]
 
-    def outcomes(self, world: World, run: Run) -> Iterator[Outcome]:
+    def outcomes(self, world: RecoveryWorld, run: AgentRun) -> Iterator[Outcome]:
         """Yield each way in which the run's next model or tool call can go."""
         if (callee := run.callee) is None:
             return
@@ -221,12 +223,12 @@ class Calls:
             return
         known = world.policy if callee == POLICY else world.tools
         if run.number < known.run:
-            if Guard.STALE_REFUSAL in self.guards:
+            if RecoveryGuard.STALE_REFUSAL in self.guards:
                 yield f"is stale for {callee}", world, run._replace(ended=REFUSED)
                 return
             world = world._replace(broken=f"L6: the run number goes back on {callee}")
         if run.lineage > known.lineage:
-            known = Neighbour(lineage=run.lineage, spare=known.spare)
+            known = CalleeState(lineage=run.lineage, spare=known.spare)
         known = known._replace(run=run.number)
         call = self._model_call if callee == POLICY else self._tool_call
         yield from call(world, run, known, 0)
@@ -234,46 +236,57 @@ class Calls:
             for label, after, its in call(world.whim(), run, known, 1):
                 yield f"asks something else, and {label}", after, its
 
-    def _has_kept(self, run: Run) -> bool:
+    def _has_kept(self, run: AgentRun) -> bool:
         """Return whether a repeated call of this run can get the server's cached response."""
-        return run.recovering and Guard.KEPT_REPLIES in self.guards
+        return run.recovering and RecoveryGuard.KEPT_REPLIES in self.guards
 
     def _model_call(
-        self, world: World, run: Run, policy: Neighbour, asked: int
+        self, world: RecoveryWorld, run: AgentRun, policy: CalleeState, asked: int
     ) -> Iterator[Outcome]:
         """Yield the cached or a newly generated response to the request `asked`."""
         label, call = "gets the kept reply of the model", policy.kept
         if call is None or call.asked != asked or not self._has_kept(run):
             world = world.captured(run.number).worked(POLICY)
             # The model samples, so each generation has different tokens.
-            label, call = "gets a generation", Call(asked, world.rows.count(run.number), run.number)
-        yield label, world._replace(policy=policy._replace(kept=call)), _heard(run, call)
+            label, call = (
+                "gets a generation",
+                RecordedCall(asked, world.rows.count(run.number), run.number),
+            )
+        yield label, world._replace(policy=policy._replace(kept=call)), _with_call(run, call)
 
     # -- sessions ------------------------------------------------------------------------------
 
-    def _tool_call(self, world: World, run: Run, tools: Neighbour, asked: int) -> Iterator[Outcome]:
+    def _tool_call(
+        self, world: RecoveryWorld, run: AgentRun, tools: CalleeState, asked: int
+    ) -> Iterator[Outcome]:
         """Yield how the tool request `asked` is applied, or why its session does not fit."""
-        world, history = world._replace(tools=tools), history_of(run.journal)
+        world, history = world._replace(tools=tools), required_session(run.journal)
         before, later = tools.session[: len(history)], tools.session[len(history) :]
         fits = len(before) == len(history) and self._is_on(before, run)
         if fits and not later:
-            for label, after, answer in _applied(world, asked, 0):
-                yield label, after, _heard(run, Call(asked, answer, on=before))
+            for label, after, answer in _tool_results(world, asked, 0):
+                yield label, after, _with_call(run, RecordedCall(asked, answer, on=before))
         elif fits and later[0][0] == asked and self._has_kept(run):
-            yield "gets the kept reply of a tool", world, _heard(run, Call(*later[0], on=before))
+            yield (
+                "gets the kept reply of a tool",
+                world,
+                _with_call(run, RecordedCall(*later[0], on=before)),
+            )
         elif run.recovering and tools.spare is not None:
             saved = tools.spare.session if tools.spare.lineage == run.lineage else ()
             yield from self._rebuilding(world, run, saved)
         else:
             yield "finds another session", world, run._replace(ended=SERVER_LOST)
 
-    def _is_on(self, session: History, run: Run) -> bool:
+    def _is_on(self, session: SessionHistory, run: AgentRun) -> bool:
         """Return whether the run's history passed through this state, as the server can tell."""
-        passed = history_of(run.journal)[: len(session)]
-        by_chain = run.recovering and Guard.CHAIN in self.guards
+        passed = required_session(run.journal)[: len(session)]
+        by_chain = run.recovering and RecoveryGuard.CHAIN in self.guards
         return passed == session if by_chain else len(passed) == len(session)
 
-    def _rebuilding(self, world: World, run: Run, saved: History) -> Iterator[Outcome]:
+    def _rebuilding(
+        self, world: RecoveryWorld, run: AgentRun, saved: SessionHistory
+    ) -> Iterator[Outcome]:
         """Yield one step of rebuilding the session that the journal depends on."""
         session = world.tools.session
         start = max((state for state in (session, saved, ()) if self._is_on(state, run)), key=len)
@@ -283,7 +296,7 @@ class Calls:
             return
         index = [at for at, callee in enumerate(LOOP) if callee == TOOLS][len(session)]
         then = run.journal[index]
-        for label, after, answer in _applied(world, then.asked, then.answer):
+        for label, after, answer in _tool_results(world, then.asked, then.answer):
             if answer == then.answer:
                 yield f"asks again, and {label}", after, run
             else:
@@ -291,10 +304,12 @@ class Calls:
                 yield f"asks again, {label}, and goes back", after, back
 
 
-def _applied(world: World, asked: int, usual: int) -> Iterator[tuple[str, World, int]]:
+def _tool_results(
+    world: RecoveryWorld, asked: int, usual: int
+) -> Iterator[tuple[str, RecoveryWorld, int]]:
     """Yield the results of running a tool request: its `usual` response, or the other one."""
 
-    def answering(world: World, answer: int) -> World:
+    def answering(world: RecoveryWorld, answer: int) -> RecoveryWorld:
         session = (*world.tools.session, (asked, answer))
         return world._replace(tools=world.tools._replace(session=session)).worked(TOOLS)
 
@@ -303,7 +318,7 @@ def _applied(world: World, asked: int, usual: int) -> Iterator[tuple[str, World,
         yield "gets another answer of a tool", answering(world.whim(), 1 - usual), 1 - usual
 
 
-def _heard(run: Run, call: Call) -> Run:
+def _with_call(run: AgentRun, call: RecordedCall) -> AgentRun:
     """Return the run with this completed call appended to its journal."""
     return run._replace(journal=(*run.journal, call))
 
@@ -312,44 +327,51 @@ def _heard(run: Run, call: Call) -> Run:
 # A model of one rollout whose servers are lost, using the RECOVER table (specs/recover.md).
 
 
-FAULTS, WHIMS, SAVES, MAX_START_OVERS = 2, 1, 1, 1
+FAULTS, DIVERGENCES, SAVES, MAX_START_OVERS = 2, 1, 1, 1
 RUNS_PER_FAULT = 3  # one each for the outage, a missing session and a differing response
 
-Step = tuple[str, str, World]  # the move's description, the event, and the resulting world
+Step = tuple[str, str, RecoveryWorld]  # the move's description, the event, and the resulting world
 
 
-class Recovery(Firing):
+class RecoveryModel(RowCoverage):
     """Models one rollout, from its first run to its training row."""
 
     name, participants = "one recovery", 3
 
     def __init__(
-        self, faults: int, table: Table = RECOVER, guards: frozenset[Guard] = ALL_GUARDS
+        self,
+        faults: int,
+        table: StateTable = RECOVER,
+        guards: frozenset[RecoveryGuard] = ALL_GUARDS,
     ) -> None:
         super().__init__(table)
-        self.faults, self._guards, self._calls = faults, guards, Calls(guards)
+        self.faults, self._guards, self._calls = faults, guards, CallModel(guards)
         steps = {"play": self._play, "recall": _recall, "move": _move, "start_over": _start_over}
         self._steps = {line.name: steps[line.step] for line in table.lines if line.step}
 
-    def start(self) -> World:
+    def start(self) -> RecoveryWorld:
         """Return the initial state, before the first run is sent."""
-        return World(self.table.initial, self.faults, WHIMS, SAVES)
+        return RecoveryWorld(self.table.initial, self.faults, DIVERGENCES, SAVES)
 
-    def canonical(self, world: World) -> World:
+    def canonical(self, world: RecoveryWorld) -> RecoveryWorld:
         """Return the world without the state that no longer matters."""
         if self.ended(world):
-            ledger = World("", 0, 0, 0, world.number, trained=world.trained, work=world.work)
+            ledger = RecoveryWorld(
+                "", 0, 0, 0, world.number, trained=world.trained, work=world.work
+            )
             return ledger._replace(dropped=world.dropped, broken=world.broken)
         zombie = world.zombie
-        if zombie and (zombie.ended or (zombie.finished and Guard.PRESENT_RUN in self._guards)):
+        if zombie and (
+            zombie.ended or (zombie.finished and RecoveryGuard.PRESENT_RUN in self._guards)
+        ):
             return self.canonical(world._replace(zombie=None))
         return world.tidied()
 
-    def ended(self, world: World) -> bool:
+    def ended(self, world: RecoveryWorld) -> bool:
         """Return whether the rollout has a training row or was dropped."""
         return bool(world.trained) or world.dropped
 
-    def problem(self, world: World) -> str:
+    def problem(self, world: RecoveryWorld) -> str:
         """Return the rule that this state breaks, or ""."""
         if world.broken:
             return world.broken
@@ -361,7 +383,7 @@ class Recovery(Firing):
             return "L9: it needs more runs than its faults explain"
         return ""
 
-    def moves(self, world: World) -> Iterator[Move]:
+    def moves(self, world: RecoveryWorld) -> Iterator[Move]:
         """Yield every possible next move, as its description and the resulting state."""
         if self.ended(world):
             return
@@ -369,7 +391,7 @@ class Recovery(Firing):
             for label, event, after in step(world):
                 yield self._follow(label, event, after, world.number)
         if step == self._play:
-            yield from _beginnings(world)
+            yield from _run_starts(world)
         # Skip a run's moves while its server is unreachable, as it could have made them earlier.
         if world.run is not None and AGENT not in world.away:
             for label, after, run in self._calls.outcomes(world, world.run):
@@ -381,7 +403,7 @@ class Recovery(Firing):
 
     # -- RECOVER -------------------------------------------------------------------------------
 
-    def _follow(self, label: str, event: str, world: World, number: int) -> Move:
+    def _follow(self, label: str, event: str, world: RecoveryWorld, number: int) -> Move:
         """Fire the event's row. `number` identifies the run that is going through the table."""
         row = self.fire(world.state, event)
         if row is None:
@@ -396,7 +418,7 @@ class Recovery(Firing):
                 state = self.table.initial
         return f"{label} ({row})", world._replace(state=state)
 
-    def _play(self, world: World) -> Iterator[Step]:
+    def _play(self, world: RecoveryWorld) -> Iterator[Step]:
         """Yield how the request that runs the rollout ends, if it can end now."""
         run = world.run if world.run and world.run.number == world.number else None
         if world.given_up:
@@ -415,7 +437,7 @@ class Recovery(Firing):
 
     # -- the servers ---------------------------------------------------------------------------
 
-    def _outages(self, world: World) -> Iterator[Move]:
+    def _outages(self, world: RecoveryWorld) -> Iterator[Move]:
         """Yield the beginnings and ends of outages.
 
         An outage of a policy or resource server begins only when the run calls it, because an
@@ -429,23 +451,23 @@ class Recovery(Firing):
                 if server == AGENT or (world.run and world.run.callee == server):
                     yield f"{server} stops answering", hit._replace(away=hit.away | {server})
                 else:
-                    yield f"{server} is started anew", _emptied(hit, server)
+                    yield f"{server} is started anew", _after_restart(hit, server)
 
-    def _ends_of_outage(self, world: World, server: str) -> Iterator[Move]:
+    def _ends_of_outage(self, world: RecoveryWorld, server: str) -> Iterator[Move]:
         back = world._replace(away=world.away - {server}, waited=world.waited - {server})
         if server == AGENT and world.why == NO_ANSWER:
             back = back._replace(why=BUSY)  # a health check can no longer tell the two apart
         yield f"{server} answers again", back
-        yield f"{server} is started anew", _emptied(back, server)
+        yield f"{server} is started anew", _after_restart(back, server)
         if server == AGENT:
-            yield f"{server} is given up", _left(world)._replace(given_up=True)
+            yield f"{server} is given up", _after_failover(world)._replace(given_up=True)
         elif server == POLICY and (run := world.run) and run.callee == POLICY:
-            if Guard.ONE_WRITER in self._guards:
+            if RecoveryGuard.ONE_WRITER in self._guards:
                 run = run._replace(ended=SERVER_LOST)
-            given_up = _emptied(back, server)._replace(run=run, late_row=run.number)
+            given_up = _after_restart(back, server)._replace(run=run, late_row=run.number)
             yield f"{server} is given up while it generates", given_up
 
-    def _left_behind(self, world: World) -> Iterator[Move]:
+    def _left_behind(self, world: RecoveryWorld) -> Iterator[Move]:
         """Yield the moves of servers that were declared lost but are still running."""
         if world.late_row is not None:
             written = world.captured(world.late_row)._replace(late_row=None)
@@ -455,33 +477,33 @@ class Recovery(Firing):
         # Save the whim for the current run, since the two runs differ whichever of them uses it.
         for label, after, run in self._calls.outcomes(world._replace(whims=0), world.zombie):
             yield f"zombie run {run.number} {label}", after._replace(zombie=run, whims=world.whims)
-        if world.zombie.finished and Guard.PRESENT_RUN not in self._guards:
+        if world.zombie.finished and RecoveryGuard.PRESENT_RUN not in self._guards:
             yield "the zombie's result is sealed", _sealed(world, world.zombie)
-        if Guard.FORGETTING not in self._guards:  # otherwise the zombie just stops moving
+        if RecoveryGuard.FORGETTING not in self._guards:  # otherwise the zombie just stops moving
             yield "the zombie's server is back", world._replace(zombie_is_back=True)
 
 
-def _emptied(world: World, server: str) -> World:
+def _after_restart(world: RecoveryWorld, server: str) -> RecoveryWorld:
     """Return the world after the server has lost its memory."""
     if server == AGENT:
         return world._replace(run=None, spare=NO_SNAPSHOT)
     if server == POLICY:
-        return world._replace(policy=Neighbour(), work=None)
-    return world._replace(tools=Neighbour(), work=None)
+        return world._replace(policy=CalleeState(), work=None)
+    return world._replace(tools=CalleeState(), work=None)
 
 
-def _left(world: World) -> World:
+def _after_failover(world: RecoveryWorld) -> RecoveryWorld:
     """Return the world after the job has moved to another agent server."""
     zombie = world.run or world.zombie
-    return _emptied(world, AGENT)._replace(away=world.away - {AGENT}, zombie=zombie)
+    return _after_restart(world, AGENT)._replace(away=world.away - {AGENT}, zombie=zombie)
 
 
-def _beginnings(world: World) -> Iterator[Move]:
+def _run_starts(world: RecoveryWorld) -> Iterator[Move]:
     """Yield a run's start from its server's journal, else the snapshot, else from scratch (L6)."""
     if world.sent or world.given_up or AGENT in world.away:
         return
     found = [it.journal for it in (world.run, world.spare) if it and it.lineage == world.lineage]
-    run = Run(world.number, world.lineage, world.number > world.lineage, next(iter(found), ()))
+    run = AgentRun(world.number, world.lineage, world.number > world.lineage, next(iter(found), ()))
     begun = world._replace(sent=True, why="", run=run, spare=NO_SNAPSHOT)
     yield f"run {run.number} begins after call {len(run.journal)}", begun
     if run.journal and not run.finished and world.whims:
@@ -489,61 +511,64 @@ def _beginnings(world: World) -> Iterator[Move]:
         yield f"run {run.number} asks something else in its replay", astray
 
 
-def _sealed(world: World, run: Run) -> World:
+def _sealed(world: RecoveryWorld, run: AgentRun) -> RecoveryWorld:
     """Return the world with the run's training row added, checked against its journal."""
     sealed = world._replace(trained=(*world.trained, run.number))
     for index, (callee, call) in enumerate(zip(LOOP, run.journal, strict=True)):
-        if callee == TOOLS and call.on != history_of(run.journal[:index]):
+        if callee == TOOLS and call.on != required_session(run.journal[:index]):
             return sealed._replace(broken="L5: a sealed answer is of another history's session")
         if callee == POLICY and world.rows.count(call.row) != call.answer:
             return sealed._replace(broken="L6: a sealed capture row is not what the loop heard")
     return sealed
 
 
-def _saves(world: World) -> Iterator[Move]:
+def _saves(world: RecoveryWorld) -> Iterator[Move]:
     """Yield a save of the rollout, unless its session is at another revision than its journal."""
     run, session = world.run, world.tools.session
-    if run is None or run.ended or not 0 < len(session) == len(history_of(run.journal)):
+    if run is None or run.ended or not 0 < len(session) == len(required_session(run.journal)):
         return
     saved = world._replace(saves=world.saves - 1)
     if world.zombie_is_back:
         saved = saved._replace(broken="L7: a snapshot has the rollout on two agent servers")
-    yield "it is saved", saved._replace(snapshot=Snapshot(run.lineage, run.journal, session))
+    yield (
+        "it is saved",
+        saved._replace(snapshot=RecoverySnapshot(run.lineage, run.journal, session)),
+    )
 
 
 # -- the trainer's steps ---------------------------------------------------------------------------
 
 
-def _recall(world: World) -> Iterator[Step]:
+def _recall(world: RecoveryWorld) -> Iterator[Step]:
     """Yield the outcomes of having the servers read the latest snapshot."""
     if AGENT in world.away:
         yield "the agent server is silent", AWAY, world
-        stranded = _left(world)._replace(why=STRANDED)
+        stranded = _after_failover(world)._replace(why=STRANDED)
         yield "the agent server is silent, and another agent may run the task", FAILED, stranded
         return
     event = LOST if world.given_up else OK
-    yield "servers read the snapshot", event, _told(world, world.snapshot)
+    yield "servers read the snapshot", event, _after_recall(world, world.snapshot)
     if world.whims and world.snapshot != NO_SNAPSHOT:
-        yield "the snapshot cannot be read", event, _told(world.whim(), NO_SNAPSHOT)
+        yield "the snapshot cannot be read", event, _after_recall(world.whim(), NO_SNAPSHOT)
 
 
-def _told(world: World, snapshot: Snapshot) -> World:
+def _after_recall(world: RecoveryWorld, snapshot: RecoverySnapshot) -> RecoveryWorld:
     """Return the world after the reachable servers have read the snapshot in a recall."""
     tools = world.tools if TOOLS in world.away else world.tools._replace(spare=snapshot)
     return world._replace(spare=snapshot, tools=tools)
 
 
-def _next_run(world: World) -> World:
+def _next_run(world: RecoveryWorld) -> RecoveryWorld:
     """Return the world with the run number increased, and that run not sent yet."""
     return world._replace(number=world.number + 1, sent=False, why="", given_up=False)
 
 
-def _move(world: World) -> Iterator[Step]:
+def _move(world: RecoveryWorld) -> Iterator[Step]:
     """Yield the step that continues the rollout in a new run, keeping its history."""
     yield "the ledger enters the next run", OK, _next_run(world)
 
 
-def _start_over(world: World) -> Iterator[Step]:
+def _start_over(world: RecoveryWorld) -> Iterator[Step]:
     """Yield a restart from the prompt, or dropping the rollout after too many restarts."""
     if world.why in (BUSY, STRANDED):
         world = world._replace(work=None)

@@ -21,7 +21,7 @@ NO_ROW, BUFFERED, USED, CLEARED = "", "buffered", "used", "cleared"
 ALL_DOWN, TRAINER_DOWN, UP = "all down", "trainer down", "up"
 
 
-class Care(enum.Enum):
+class RolloutGuard(enum.Enum):
     """The safeguards that keep the data intact. A test disables each of them in turn."""
 
     PARKED = "a rollout whose tool call is under way is not saved (H5)"
@@ -69,7 +69,7 @@ class Data(NamedTuple):
     trained: int = 0
 
 
-class World(NamedTuple):
+class RolloutWorld(NamedTuple):
     """The live data, the snapshots, and the messages in flight.
 
     Attributes:
@@ -97,35 +97,35 @@ class World(NamedTuple):
     late_ack: bool = False
 
 
-Move = tuple[str, World]
-ALL_CARE = frozenset(Care)
+Move = tuple[str, RolloutWorld]
+ALL_ROLLOUT_GUARDS = frozenset(RolloutGuard)
 
 
-class Rollout:
+class RolloutModel:
     """Models one rollout. A fault is a crash or a lost response."""
 
     name, participants = "one rollout", 1
 
-    def __init__(self, faults: int, care: frozenset[Care] = ALL_CARE) -> None:
+    def __init__(self, faults: int, care: frozenset[RolloutGuard] = ALL_ROLLOUT_GUARDS) -> None:
         self.faults, self._care = faults, care
         self.outcomes = Counter[str]()
 
-    def start(self) -> World:
+    def start(self) -> RolloutWorld:
         """Return the initial state, before the rollout's first call."""
-        return World(Data(), self.faults)
+        return RolloutWorld(Data(), self.faults)
 
-    def canonical(self, world: World) -> World:
+    def canonical(self, world: RolloutWorld) -> RolloutWorld:
         """Return the world unchanged, since this model has no symmetric states."""
         return world
 
-    def ended(self, world: World) -> bool:
+    def ended(self, world: RolloutWorld) -> bool:
         """Return whether the rollout was trained on once, checkpointed and cleaned up."""
         data = world.data
         done = data.sealed and not data.owed and not data.result
         quiet = not world.late and not world.late_ack
         return world.up == UP and done and world.checkpoint == data.trained == 1 and quiet
 
-    def problem(self, world: World) -> str:
+    def problem(self, world: RolloutWorld) -> str:
         """Return what was lost or done twice in this state, or ""."""
         data = world.data
         if data.effects > 1:
@@ -138,11 +138,11 @@ class Rollout:
             return "a snapshot is published that no restore takes"
         if (TOOL, 0) in data.journal and not data.effects and not data.astray:
             return "the tool's effect is lost"
-        if data.effects and (TOOL, 0) not in data.journal and not _knows(world):
+        if data.effects and (TOOL, 0) not in data.journal and not _effect_is_accounted_for(world):
             return "a tool's effect that nobody knows of"
         return "" if world.up != UP else _trainer_problem(data)
 
-    def moves(self, world: World) -> Iterator[Move]:
+    def moves(self, world: RolloutWorld) -> Iterator[Move]:
         """Yield every possible next move, as its description and the resulting state."""
         if world.up != ALL_DOWN:
             yield from self._agent_moves(world)
@@ -154,8 +154,8 @@ class Rollout:
         else:
             yield "restore", self._restore(world)
         if world.late:
-            yield "a tool call of the closed run arrives", self._late(world, Care.STALE_RUN)
-            yield "a tool call of the closed run ends", self._late(world, Care.OUTLIVED)
+            yield "a tool call of the closed run arrives", self._late(world, RolloutGuard.STALE_RUN)
+            yield "a tool call of the closed run ends", self._late(world, RolloutGuard.OUTLIVED)
         if world.late_ack:
             yield "an acknowledgement of the line that was left arrives", self._late_ack(world)
         if world.up == UP and world.older is not None and world.faults:
@@ -167,7 +167,7 @@ class Rollout:
 
     # -- Gym -----------------------------------------------------------------------------------
 
-    def _agent_moves(self, world: World) -> Iterator[Move]:
+    def _agent_moves(self, world: RolloutWorld) -> Iterator[Move]:
         data = world.data
         done = len(data.journal)
         if world.answer is not None:
@@ -189,34 +189,34 @@ class Rollout:
         elif done < len(CALLS):
             yield f"the agent asks {CALLS[done]}", world._replace(asked=CALLS[done])
 
-    def _tool(self, world: World) -> World:
+    def _tool(self, world: RolloutWorld) -> RolloutWorld:
         """Return the world after a tool call, which has no effect if it is a known repeat."""
         data = world.data
-        if data.tool_answered and Care.REQUEST_ID in self._care:
+        if data.tool_answered and RolloutGuard.REQUEST_ID in self._care:
             return world
         return world._replace(data=data._replace(effects=data.effects + 1, tool_answered=True))
 
-    def _model(self, world: World) -> World:
+    def _model(self, world: RolloutWorld) -> RolloutWorld:
         """Return the world after a model call, with a recorded or a newly sampled response."""
         known = [reply for reply in world.data.replies if reply[0] == world.asked]
-        if known and Care.NAMED_CALL in self._care:
+        if known and RolloutGuard.NAMED_CALL in self._care:
             return world._replace(answer=known[0])
         reply, data = (world.asked, world.samples), world.data
-        rows = data.rows | {reply} if Care.ROW_FIRST in self._care else data.rows
+        rows = data.rows | {reply} if RolloutGuard.ROW_FIRST in self._care else data.rows
         data = data._replace(replies=data.replies | {reply}, rows=rows)
         return world._replace(data=data, answer=reply, samples=world.samples + 1)
 
     # -- controller and trainer ----------------------------------------------------------------
 
-    def _controller(self, world: World) -> Iterator[Move]:
+    def _controller(self, world: RolloutWorld) -> Iterator[Move]:
         """Yield the moves that turn a result into a training row, and acknowledge it."""
         data = world.data
         if data.result and not data.sealed:
             sealed = data._replace(sealed=True, owed=True, row=BUFFERED, rows=frozenset())
-            if Care.ONE_MUTATION not in self._care:
+            if RolloutGuard.ONE_MUTATION not in self._care:
                 sealed = sealed._replace(row=NO_ROW)
             yield "the controller seals the result", world._replace(data=sealed)
-            if Care.ACK_AFTER_SEAL not in self._care:
+            if RolloutGuard.ACK_AFTER_SEAL not in self._care:
                 yield "the result is acknowledged", world._replace(data=data._replace(result=False))
         if data.owed and data.result:
             yield (
@@ -226,7 +226,7 @@ class Rollout:
         elif data.owed:
             yield "the acknowledgement is confirmed", world._replace(data=data._replace(owed=False))
 
-    def _trainer_moves(self, world: World) -> Iterator[Move]:
+    def _trainer_moves(self, world: RolloutWorld) -> Iterator[Move]:
         data = world.data
         if data.row == BUFFERED:
             used = data._replace(row=USED, trained=data.trained + 1)
@@ -238,7 +238,7 @@ class Rollout:
                 world._replace(data=cleared, checkpoint=data.trained),
             )
 
-    def _tool_server(self, world: World) -> Iterator[Move]:
+    def _tool_server(self, world: RolloutWorld) -> Iterator[Move]:
         """Yield a restart of the tool server after the rollout's only call to it."""
         data = world.data
         if world.faults and data.effects and _is_unfinished(data):
@@ -248,7 +248,7 @@ class Rollout:
 
     # -- save, crash, restore ------------------------------------------------------------------
 
-    def _save(self, world: World) -> Iterator[Move]:
+    def _save(self, world: RolloutWorld) -> Iterator[Move]:
         """Yield a save.
 
         A model response that the agent has not recorded is not in the saved journal, so the call is
@@ -256,25 +256,25 @@ class Rollout:
         left out and starts over (S13). The anchor is the latest checkpoint, even if it was written
         after the save began.
         """
-        moves = world.asked == TOOL and Care.PARKED in self._care
-        if moves or (_is_torn(world.data) and Care.FITS in self._care):
+        moves = world.asked == TOOL and RolloutGuard.PARKED in self._care
+        if moves or (_is_torn(world.data) and RolloutGuard.FITS in self._care):
             saved, outcome = Data(), "saved without it"
         else:
-            checkpoint = world.checkpoint if Care.OF_THE_CUT in self._care else 0
+            checkpoint = world.checkpoint if RolloutGuard.OF_THE_CUT in self._care else 0
             saved, outcome = world.data._replace(trained=checkpoint), "saved"
         if saved != world.saved:
             self.outcomes[outcome] += 1
             older = world.saved if world.faults else None  # going back costs a fault
             yield f"a snapshot is {outcome}", world._replace(saved=saved, older=older, chosen=None)
 
-    def _restore(self, world: World) -> World:
+    def _restore(self, world: RolloutWorld) -> RolloutWorld:
         """Start run n+1 from the snapshot or from nothing, on servers that may have survived."""
         data = world.saved or Data()
-        if data.row == USED and not data.trained and Care.ANCHOR in self._care:
+        if data.row == USED and not data.trained and RolloutGuard.ANCHOR in self._care:
             data = data._replace(row=BUFFERED)
-        if world.up == TRAINER_DOWN and Care.REPLACED not in self._care:
+        if world.up == TRAINER_DOWN and RolloutGuard.REPLACED not in self._care:
             data = data._replace(tool_answered=world.data.tool_answered)
-        return World(
+        return RolloutWorld(
             data,
             world.faults,
             saved=world.saved,
@@ -285,7 +285,7 @@ class Rollout:
             late=world.late or (world.asked == TOOL and world.answer is None),
         )
 
-    def _go_back(self, world: World, older: Data) -> World:
+    def _go_back(self, world: RolloutWorld, older: Data) -> RolloutWorld:
         """Go back to an older snapshot, which costs a fault.
 
         All processes survive, and their state belongs to the abandoned line.
@@ -293,24 +293,24 @@ class Rollout:
         left = world.data
         restored = self._restore(world._replace(saved=older, up=TRAINER_DOWN))
         data = restored.data
-        if Care.ASIDE not in self._care and left.row == BUFFERED:
+        if RolloutGuard.ASIDE not in self._care and left.row == BUFFERED:
             data = data._replace(row=left.row)
         return restored._replace(
             data=data,
             faults=world.faults - 1,
-            saved=older if Care.CHOICE in self._care else world.saved,
+            saved=older if RolloutGuard.CHOICE in self._care else world.saved,
             chosen=older,
             late_ack=left.owed and left.result,
         )
 
-    def _late_ack(self, world: World) -> World:
+    def _late_ack(self, world: RolloutWorld) -> RolloutWorld:
         """Deliver an acknowledgement that was sent before going back to an older snapshot."""
         world = world._replace(late_ack=False)
-        if Care.LATE_ACK in self._care:
+        if RolloutGuard.LATE_ACK in self._care:
             return world
         return world._replace(data=world.data._replace(result=False))
 
-    def _late(self, world: World, care: Care) -> World:
+    def _late(self, world: RolloutWorld, care: RolloutGuard) -> RolloutWorld:
         """Deliver a closed run's tool call, which takes effect only if `care` is disabled."""
         world = world._replace(late=False)
         return world if care in self._care else self._tool(world)
@@ -326,12 +326,12 @@ def _is_torn(data: Data) -> bool:
     return data.astray and _is_unfinished(data)
 
 
-def _knows(world: World) -> bool:
+def _effect_is_accounted_for(world: RolloutWorld) -> bool:
     """Return whether the agent awaits the tool's response, or is dead and will be replaced."""
     return world.asked == TOOL or world.up == ALL_DOWN
 
 
-def _crash(world: World, up: str) -> World:
+def _crash(world: RolloutWorld, up: str) -> RolloutWorld:
     """Crash the trainer or all processes. Memory and messages to it are lost, but not the disk."""
     down = world._replace(up=up, faults=world.faults - 1)
     if up == TRAINER_DOWN:

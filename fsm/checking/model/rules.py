@@ -26,18 +26,18 @@ from quiesce.fsm.checking.model.world import (
     TAKE,
     TRASH,
     UNDOING,
-    Server,
-    World,
+    ProtocolWorld,
+    ServerState,
 )
 from quiesce.fsm.tables import hold
 from quiesce.fsm.tables.save import CANCELLED, CLAIMED, FAILED, HOLD_LOST, LATE, OK
 from quiesce.fsm.tables.table import OPTIONAL, Row
 
-# The members of `World.facts` that are not actions.
+# The members of `ProtocolWorld.facts` that are not actions.
 ONE_INSTANT, WENT_WRONG, UNKNOWN = "one instant", "went wrong", "outcome unknown"
 STOPPED = "stopped while everyone stayed paused"  # S11
 LOSS_KNOWN, BREACHED = "a lost hold was heard of", "the block ran without a hold"  # U3, U4
-OUT_OF_HAND = "handed_over"  # the terminal state of a split restore's first process (R8)
+TOKEN_ISSUED = "handed_over"  # the terminal state of a split restore's first process (R8)
 RECORD = "record"
 RAN_ON = "rollouts ran on before it went wrong"  # release_at="cut" (S10)
 RELEASE_SENT = frozenset({"resume callers", "activate callers", "rollback callers"})
@@ -46,16 +46,21 @@ _PARKING = (hold.CLOSING, hold.FENCING)
 _SUCCESS = frozenset({"resumed", "published", "publish_unresolved"})
 
 
-def problem(world: World, step: str | None) -> str:
+def problem(world: ProtocolWorld, step: str | None) -> str:
     """Return the first rule that this world breaks, or ""."""
-    found = _undoing(world, step) or _fences(world) or _sending(world) or _order(world)
-    return found or _going_back(world) or _in_block(world, step)
+    found = (
+        _undo_violation(world, step)
+        or _fence_violation(world)
+        or _message_violation(world)
+        or _order_violation(world)
+    )
+    return found or _going_back_violation(world) or _block_violation(world, step)
 
 
 # -- checks of every world -------------------------------------------------------------------------
 
 
-def _fences(world: World) -> str:
+def _fence_violation(world: ProtocolWorld) -> str:
     """Return the broken rule if a server obeys an ended or outdated operation, or "" (H1)."""
     for server in world.servers:
         if server.closed and server.ended:
@@ -65,7 +70,7 @@ def _fences(world: World) -> str:
     return ""
 
 
-def _sending(world: World) -> str:
+def _message_violation(world: ProtocolWorld) -> str:
     """Return the broken rule if a message is in flight when it must not be, or ""."""
     asked = any(server.reply for server in world.servers)
     if world.barrier and asked:
@@ -81,14 +86,14 @@ def _sending(world: World) -> str:
     return ""
 
 
-def _order(world: World) -> str:
+def _order_violation(world: ProtocolWorld) -> str:
     """Check the order of stopping and resuming, unless a fault has affected a server.
 
     A crash reopens a server regardless of any order.
     """
     if world.hurt:
         return ""
-    callers, callees = _ranks(world.servers)
+    callers, callees = _split_by_rank(world.servers)
     if world.dispatch and any(server.closed for server in callers):
         return "S5: work is sent to callers that are closed"
     if any(server.closed for server in callees) and not all(server.closed for server in callers):
@@ -104,7 +109,7 @@ def _order(world: World) -> str:
     return ""
 
 
-def _going_back(world: World) -> str:
+def _going_back_violation(world: ProtocolWorld) -> str:
     """Check that a crash at any instant leaves it clear which line is current (R9)."""
     restoring = not world.folder and world.state != OVER
     told = any(server.told for server in world.servers)
@@ -115,7 +120,7 @@ def _going_back(world: World) -> str:
     return ""
 
 
-def _in_block(world: World, step: str | None) -> str:
+def _block_violation(world: ProtocolWorld, step: str | None) -> str:
     """Return the broken rule if a pause mishandles the trainer's `with` block, or ""."""
     if {"end block", "stop renewal"} <= world.facts and step not in RELEASING:
         return "U2: the pause goes back to holding after its release has begun"
@@ -126,13 +131,13 @@ def _in_block(world: World, step: str | None) -> str:
     return "U3: nobody renews the leases while the block runs" if world.renewal == OFF else ""
 
 
-def _ranks(servers: Iterable[Server]) -> tuple[list[Server], list[Server]]:
+def _split_by_rank(servers: Iterable[ServerState]) -> tuple[list[ServerState], list[ServerState]]:
     """Split the servers into callers and callees."""
     callers = [server for server in servers if not server.callee]
     return callers, [server for server in servers if server.callee]
 
 
-def _undoing(world: World, step: str | None) -> str:
+def _undo_violation(world: ProtocolWorld, step: str | None) -> str:
     """Return the broken rule if a failure is not undone, or is undone too late, or ""."""
     if WENT_WRONG in world.facts and step not in UNDOING and world.state != OVER:
         return "S1: after a failure the attempt goes on"
@@ -146,7 +151,7 @@ def _undoing(world: World, step: str | None) -> str:
 # -- checks at specific moments, which return the world with `broken` set on a violation -----------
 
 
-def remember(world: World, step: str | None, event: str) -> World:
+def record_event(world: ProtocolWorld, step: str | None, event: str) -> ProtocolWorld:
     """Record in the world what the event means, such as that success is now ruled out (S1, S4)."""
     if step == "stay" and event == OK and "wait" not in world.facts:
         return world._replace(broken="S11: everyone is let go, and nobody asked for it")
@@ -168,7 +173,7 @@ def remember(world: World, step: str | None, event: str) -> World:
     return world._replace(facts=frozenset({WENT_WRONG, RAN_ON} if ran_on else {WENT_WRONG}))
 
 
-def one_instant(world: World, *, staged: bool) -> World:
+def record_instant(world: ProtocolWorld, *, staged: bool) -> ProtocolWorld:
     """Record whether all servers are quiet at the cut, or when the controller loads (S4, R1)."""
     if staged:
         still = all(server.phase == hold.STAGED and server.still for server in world.servers)
@@ -177,7 +182,7 @@ def one_instant(world: World, *, staged: bool) -> World:
     return world._replace(facts=world.facts | {ONE_INSTANT}) if still else world
 
 
-def beginning_block(world: World) -> World:
+def check_block_start(world: ProtocolWorld) -> ProtocolWorld:
     """Mark the world as broken if a pause's block begins before all servers are paused."""
     if missing := [action for action in BEFORE_BLOCK if action not in world.facts]:
         return world._replace(broken=f"U1: the block begins without {missing[0]!r}")
@@ -186,7 +191,7 @@ def beginning_block(world: World) -> World:
     return world
 
 
-def ending_block(world: World) -> World:
+def record_block_end(world: ProtocolWorld) -> ProtocolWorld:
     """Record whether a hold was lost during the block.
 
     An ended hold never returns, so a server that is held now was held throughout (H1).
@@ -196,16 +201,19 @@ def ending_block(world: World) -> World:
     return world if _all_held(world) else world._replace(facts=world.facts | {BREACHED})
 
 
-def _all_held(world: World) -> bool:
+def _all_held(world: ProtocolWorld) -> bool:
     return all((server.phase, server.fence) == (hold.HELD, OURS) for server in world.servers)
 
 
-def publishing(world: World) -> World:
+def check_publish(world: ProtocolWorld) -> ProtocolWorld:
     """Mark the world as broken if the snapshot is not ready to be published."""
-    return world._replace(broken=_wrong(world, BEFORE_PUBLISH, "published") or _unready(world))
+    return world._replace(
+        broken=_precondition_violation(world, BEFORE_PUBLISH, "published")
+        or _folder_violation(world)
+    )
 
 
-def _unready(world: World) -> str:
+def _folder_violation(world: ProtocolWorld) -> str:
     """Return the broken rule if the folder is unsealed or lacks a server's part, or ""."""
     if world.folder != SEALED:
         return f"S2: the folder that is renamed is {world.folder}, not sealed"
@@ -214,13 +222,13 @@ def _unready(world: World) -> str:
     return ""
 
 
-def activating(world: World) -> World:
+def check_activation(world: ProtocolWorld) -> ProtocolWorld:
     """Mark the world as broken if the restored state is not ready to be activated."""
     needed = (*BEFORE_ACTIVATION, "take over") if world.first else BEFORE_ACTIVATION
-    return world._replace(broken=_wrong(world, needed, "activated"))
+    return world._replace(broken=_precondition_violation(world, needed, "activated"))
 
 
-def _wrong(world: World, needed: tuple[str, ...], done: str) -> str:
+def _precondition_violation(world: ProtocolWorld, needed: tuple[str, ...], done: str) -> str:
     """Return why it is wrong to be `done`, such as a missing action of `needed`, or ""."""
     missing = [action for action in needed if action not in world.facts]
     if missing:
@@ -232,18 +240,18 @@ def _wrong(world: World, needed: tuple[str, ...], done: str) -> str:
     return ""
 
 
-def claiming(world: World) -> World:
+def check_claim(world: ProtocolWorld) -> ProtocolWorld:
     """Check that the release came before the claim, unless the release was incomplete (S6)."""
     if world.dispatch or world.incomplete:
         return world
     return world._replace(broken="S6: a release waits for the disk")
 
 
-def given_away(row: Row | None) -> str:
+def token_issuer_violation(row: Row | None) -> str:
     """Check that the process that issued the token only ends, whatever happens to it (R8)."""
     if row is None:
         return "R8: the first process has no row for what happens to it"
-    if row.target != OUT_OF_HAND:
+    if row.target != TOKEN_ISSUED:
         return f"R8: the token is given away, and the first process goes on to {row.target!r}"
     return ""
 
@@ -251,7 +259,7 @@ def given_away(row: Row | None) -> str:
 # -- checks at the end of an operation -------------------------------------------------------------
 
 
-def end(world: World, *, restoring: bool, faultless: bool) -> str:
+def outcome_violation(world: ProtocolWorld, *, restoring: bool, faultless: bool) -> str:
     """Check that the outcome is truthful and that all servers were released (S6)."""
     of_saving = _end_of_pause if world.folder == NO_FOLDER else _end_of_save
     meaning = _end_of_restore(world) if restoring else of_saving(world)
@@ -259,10 +267,10 @@ def end(world: World, *, restoring: bool, faultless: bool) -> str:
         return f"{meaning} in {world.state!r}"
     if faultless and world.state not in _SUCCESS:
         return f"nothing went wrong, and yet the end is {world.state!r}"
-    return _released(world)
+    return _release_violation(world)
 
 
-def _end_of_save(world: World) -> str:
+def _end_of_save(world: ProtocolWorld) -> str:
     """Return how a save's final state contradicts what happened, or ""."""
     published = world.folder == PUBLISHED
     match world.state:
@@ -282,7 +290,7 @@ def _end_of_save(world: World) -> str:
     return ""
 
 
-def _end_of_pause(world: World) -> str:
+def _end_of_pause(world: ProtocolWorld) -> str:
     """Return how a pause's final state contradicts what happened, or ""."""
     if (world.state == "aborted") != (WENT_WRONG in world.facts):
         return "U4: the outcome does not say whether something went wrong"
@@ -297,7 +305,7 @@ def _end_of_pause(world: World) -> str:
     return ""
 
 
-def _end_of_abort(world: World) -> str:
+def _end_of_abort(world: ProtocolWorld) -> str:
     """Return how an aborted save's final state contradicts what happened, or ""."""
     if world.folder == PUBLISHED or world.renaming:
         return "S1: the folder is, or may become, published"
@@ -312,9 +320,9 @@ def _end_of_abort(world: World) -> str:
     return ""
 
 
-def _end_of_restore(world: World) -> str:
+def _end_of_restore(world: ProtocolWorld) -> str:
     """Return how a restore's final state contradicts what happened, or ""."""
-    if world.state == OUT_OF_HAND:
+    if world.state == TOKEN_ISSUED:
         return "R8: over, and nobody has the token"
     if world.state == "failed":
         return "" if world.incomplete else "R1: everyone had confirmed"
@@ -331,7 +339,7 @@ def _end_of_restore(world: World) -> str:
     return ""
 
 
-def _released(world: World) -> str:
+def _release_violation(world: ProtocolWorld) -> str:
     """Check that every server that was told is released, and that dispatch has resumed (S6)."""
     if world.state == "left_paused":
         return ""  # rollouts would have no controller, so the leases end the holds (S11)

@@ -8,16 +8,16 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from quiesce.fsm.checking.model.world import Firing
+from quiesce.fsm.checking.model.world import RowCoverage
 from quiesce.fsm.tables import run
-from quiesce.fsm.tables.table import PARKED, Table
+from quiesce.fsm.tables.table import PARKED, StateTable
 
-THINGS = 3  # how many events a loop receives
+EVENT_COUNT = 3  # how many events a loop receives
 MAY_RETURN_AFTER = 2  # events; a task that the loop started receives the last one
 RESULT, REFUSAL = "a result", "a refusal"
 
 
-class World(NamedTuple):
+class RunWorld(NamedTuple):
     """The facts about a run, against which its state in the table is checked.
 
     Attributes:
@@ -47,31 +47,31 @@ class World(NamedTuple):
     broken: str = ""
 
 
-Move = tuple[str, World]
+Move = tuple[str, RunWorld]
 
 
-class Run(Firing):
+class RunModel(RowCoverage):
     """Models one run. A fault is a crash or a refusal."""
 
     name, participants = "one run", 1
 
-    def __init__(self, faults: int, table: Table = run.RUN) -> None:
+    def __init__(self, faults: int, table: StateTable = run.RUN) -> None:
         super().__init__(table)
         self.faults = faults
 
-    def start(self) -> World:
+    def start(self) -> RunWorld:
         """Return the initial state, a fresh run with an empty journal."""
         return self._begin(0, self.faults)
 
-    def canonical(self, world: World) -> World:
+    def canonical(self, world: RunWorld) -> RunWorld:
         """Return the world unchanged, since this model has no symmetric states."""
         return world
 
-    def ended(self, world: World) -> bool:
+    def ended(self, world: RunWorld) -> bool:
         """Return whether the run's caller has received a result or a refusal."""
         return bool(world.answer)
 
-    def problem(self, world: World) -> str:
+    def problem(self, world: RunWorld) -> str:
         """Return how the run's state in the table contradicts the facts, or ""."""
         if world.broken:
             return world.broken
@@ -88,7 +88,7 @@ class Run(Firing):
             return f"it is {world.state}, and nothing of it moves"
         return ""
 
-    def moves(self, world: World) -> Iterator[Move]:
+    def moves(self, world: RunWorld) -> Iterator[Move]:
         """Yield every possible next move, as its description and the resulting state."""
         if world.answer:
             for event in self.table.events:
@@ -105,14 +105,14 @@ class Run(Firing):
             if world.saved is not None:
                 yield "its process dies; it is restored", self._begin(world.saved, faulty.faults)
 
-    def _begin(self, recorded: int, faults: int) -> World:
+    def _begin(self, recorded: int, faults: int) -> RunWorld:
         """Return a new run with `recorded` events in its journal."""
-        world = World(self.table.initial, faults, recorded, saved=recorded or None)
+        world = RunWorld(self.table.initial, faults, recorded, saved=recorded or None)
         return world if recorded else self._caught_up(world)
 
     # -- the run -------------------------------------------------------------------------------
 
-    def _tasks(self, world: World) -> Iterator[Move]:
+    def _tasks(self, world: RunWorld) -> Iterator[Move]:
         """Yield the moves in which the run's asyncio tasks execute or become idle."""
         if world.ready:
             yield "a task of it makes another one ready", self._stir(world)
@@ -128,11 +128,11 @@ class Run(Firing):
             hears = live.arrived and not live.still
             yield "it rests", self._hears(live, new=True) if hears else live
 
-    def _caught_up(self, world: World) -> World:
+    def _caught_up(self, world: RunWorld) -> RunWorld:
         """Return the world after the run has finished replaying its journal."""
         return self._fire(world, run.CATCH_UP)._replace(caught_up=True)
 
-    def _hears(self, world: World, *, new: bool = False) -> World:
+    def _hears(self, world: RunWorld, *, new: bool = False) -> RunWorld:
         """Deliver the next recorded event to the run, or a `new` one that is recorded now."""
         recorded, heard = world.recorded + new, world.heard + 1
         told = world._replace(recorded=recorded, heard=heard, arrived=world.arrived and not new)
@@ -140,12 +140,12 @@ class Run(Firing):
 
     # -- outside events ------------------------------------------------------------------------
 
-    def _surroundings(self, world: World) -> Iterator[Move]:
+    def _surroundings(self, world: RunWorld) -> Iterator[Move]:
         """Yield the outside moves: an event arrives, or the server pauses, resumes or saves."""
         if world.heard < world.recorded:
             if not world.looking:
                 yield "what came next is there", self._stir(world)
-        elif world.recorded < THINGS and not world.arrived:
+        elif world.recorded < EVENT_COUNT and not world.arrived:
             yield "something arrives for it", self._stir(world._replace(arrived=True))
         if not world.still:
             yield "the gate closes", world._replace(still=True)
@@ -158,12 +158,12 @@ class Run(Firing):
 
     # -- RUN -----------------------------------------------------------------------------------
 
-    def _stir(self, world: World) -> World:
+    def _stir(self, world: RunWorld) -> RunWorld:
         """Fire `stir`. If the state changes, schedule a check of the event loop for ready tasks."""
         stirred = self._fire(world, run.STIR)
         return stirred._replace(looking=world.looking or stirred.state != world.state)
 
-    def _fire(self, world: World, event: str) -> World:
+    def _fire(self, world: RunWorld, event: str) -> RunWorld:
         """Take the event's transition, or mark the world as broken if there is none."""
         row = self.fire(world.state, event)
         if row is None:

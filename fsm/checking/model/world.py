@@ -11,13 +11,13 @@ from quiesce.fsm.tables import hold
 from quiesce.fsm.tables.pause import PAUSE
 from quiesce.fsm.tables.restore import RESTORES
 from quiesce.fsm.tables.save import SAVES
-from quiesce.fsm.tables.table import Row, Table, TableError
+from quiesce.fsm.tables.table import Row, StateTable, TableError
 
 # --------------------------------------------------------------------------------------------------
 # Records which rows of a table a model has fired.
 
 
-class Firing:
+class RowCoverage:
     """A base class for models that fire a table's rows.
 
     Attributes:
@@ -25,7 +25,7 @@ class Firing:
         outcomes: How often each outcome was reached.
     """
 
-    def __init__(self, table: Table, fired: set[tuple[str, Row]] | None = None) -> None:
+    def __init__(self, table: StateTable, fired: set[tuple[str, Row]] | None = None) -> None:
         self.table = table
         self.fired = set[tuple[str, Row]]() if fired is None else fired
         self.outcomes = Counter[str]()
@@ -113,7 +113,7 @@ RESTORE_PROGRAMS: Programs = {
 }
 
 
-def must_know(programs: Programs, tables: Iterable[Table]) -> None:
+def _check_programs(programs: Programs, tables: Iterable[StateTable]) -> None:
     """Raise `TableError` for a step without a program, since its table could not be checked."""
     for table in tables:
         for line in table.lines:
@@ -124,25 +124,25 @@ def must_know(programs: Programs, tables: Iterable[Table]) -> None:
                 )
 
 
-must_know(SAVE_PROGRAMS, (*SAVES, PAUSE))
-must_know(RESTORE_PROGRAMS, RESTORES)
+_check_programs(SAVE_PROGRAMS, (*SAVES, PAUSE))
+_check_programs(RESTORE_PROGRAMS, RESTORES)
 
 
-def _actions_of(programs: Programs, *steps: str) -> tuple[str, ...]:
+def _step_actions(programs: Programs, *steps: str) -> tuple[str, ...]:
     return tuple(action for step in steps for action in programs[step])
 
 
 # What must have been done before the block of a pause (U1), before the rename, and before anything
 # is activated (R1).
-BEFORE_BLOCK = _actions_of(SAVE_PROGRAMS, "pause", "prepare", "drain")
-BEFORE_PUBLISH = _actions_of(SAVE_PROGRAMS, "pause", "prepare", "drain", "commit", "cut", "seal")
-BEFORE_ACTIVATION = _actions_of(
+BEFORE_BLOCK = _step_actions(SAVE_PROGRAMS, "pause", "prepare", "drain")
+BEFORE_PUBLISH = _step_actions(SAVE_PROGRAMS, "pause", "prepare", "drain", "commit", "cut", "seal")
+BEFORE_ACTIVATION = _step_actions(
     RESTORE_PROGRAMS, "discover", "fence", "load_data_plane", "restore_gym", "load_controller"
 )
 # After the cut, the parts describe one instant, so a lost hold can no longer spoil them (S4).
 _SAVING = list(SAVE_PROGRAMS)
 AFTER_CUT = frozenset(_SAVING[_SAVING.index("cut") + 1 : _SAVING.index("publish")])
-# For each target of an action, the values of `Server.callee` that it selects.
+# For each target of an action, the values of `ServerState.callee` that it selects.
 RANKS = {"callers": (False,), "callees": (True,), "everyone": (False, True)}
 UNDOING = frozenset({"abort", "rollback", "discard"})
 RELEASING = UNDOING | {"resume"}
@@ -158,22 +158,22 @@ AT_ONCE = frozenset(
 # --------------------------------------------------------------------------------------------------
 # A model of one Gym server: its HOLD phase, its newest fence and the messages in flight to it.
 #
-# `Gate` handles those messages as participants/gym/servers/hold/gate.py does.
+# `GateModel` handles those messages as participants/gym/servers/hold/gate.py does.
 
 
 UNKNOWN, OURS, NEWER = 0, 1, 2  # fences, oldest first
 DOWN = "down"  # its process is gone; not a phase of HOLD
 WRITING, TAKE = "writing", "take"  # a commit in progress; the fence of a newer controller
-ASKED, YES, NO, LOST = "asked", "yes", "no", "lost"
+PENDING, YES, NO, LOST = "asked", "yes", "no", "lost"
 # The model's messages that hold.py lists under another name, that of their route.
 _ROUTES = {"stage": "restore", TAKE: "fence"}
 
 
-class Broken(Exception):
+class RuleViolation(Exception):
     """A rule was broken in the middle of a move; the message is the rule."""
 
 
-class Guard(enum.Enum):
+class ProtocolGuard(enum.Enum):
     """The checks that the engine and the gate add to the tables. A test disables each in turn."""
 
     EPOCH = "the answer of an earlier step is dropped"
@@ -187,7 +187,7 @@ class Guard(enum.Enum):
     CLAIMED = "a folder that somebody claimed is not renamed (S2)"
 
 
-class Server(NamedTuple):
+class ServerState(NamedTuple):
     """The state of one server.
 
     Attributes:
@@ -216,26 +216,28 @@ class Server(NamedTuple):
         """Whether the server is up, but accepts no new work."""
         return self.phase not in (hold.OPEN, DOWN)
 
-    def without(self, message: str) -> Server:
+    def without(self, message: str) -> ServerState:
         """Return the server with one copy of this message no longer in flight."""
         box = list(self.box)
         box.remove(message)
         return self._replace(box=tuple(box))
 
-    def sent(self, message: str) -> Server:
+    def sent(self, message: str) -> ServerState:
         """Return the server with this message in flight to it."""
         return self._replace(box=tuple(sorted((*self.box, message))))
 
 
-class Gate(Firing):
+class GateModel(RowCoverage):
     """Handles messages as a real server's gate does, using the same table."""
 
-    def __init__(self, table: Table, guards: frozenset[Guard], fired: set[tuple[str, Row]]) -> None:
+    def __init__(
+        self, table: StateTable, guards: frozenset[ProtocolGuard], fired: set[tuple[str, Row]]
+    ) -> None:
         super().__init__(table, fired)
         self._messages, self._guards = hold.messages(table), guards
         self.finished = {hold.COMMITTED, hold.STAGED}  # the phases that a hold check accepts
 
-    def handle(self, server: Server, message: str) -> tuple[Server, bool | None]:
+    def handle(self, server: ServerState, message: str) -> tuple[ServerState, bool | None]:
         """Return the server's new state and whether it accepts, or None if it responds later."""
         if server.phase == DOWN:
             return server, False
@@ -251,32 +253,36 @@ class Gate(Firing):
             return admitted, self._stands(admitted)
         return self._perform(admitted, message)
 
-    def lapse(self, server: Server) -> Server:
+    def lapse(self, server: ServerState) -> ServerState:
         """Return the server after its lease has expired, which reopens it."""
         return self._fire(server, hold.LAPSE)._replace(ended=hold.LAPSE)
 
     # -- fencing (H1) --------------------------------------------------------------------------
 
-    def _admit(self, server: Server, message: str) -> Server | None:
+    def _admit(self, server: ServerState, message: str) -> ServerState | None:
         """Return the server with the message's fencing token applied, or None if it is stale."""
         fence = NEWER if message == TAKE else OURS
         if fence > server.fence:
             if server.fence != UNKNOWN:
                 server = self._fire(server, hold.NEWER)
             return server._replace(fence=fence, ended="")
-        if fence < server.fence and Guard.OLDER_FENCE in self._guards:
+        if fence < server.fence and ProtocolGuard.OLDER_FENCE in self._guards:
             return None
-        if server.ended and Guard.ENDED_FENCE in self._guards and _is_refused(server, message):
+        if (
+            server.ended
+            and ProtocolGuard.ENDED_FENCE in self._guards
+            and _is_refused(server, message)
+        ):
             return None
         return server
 
     # -- message handlers ----------------------------------------------------------------------
 
-    def _perform(self, server: Server, message: str) -> tuple[Server, bool | None]:
+    def _perform(self, server: ServerState, message: str) -> tuple[ServerState, bool | None]:
         """Handle a message that takes effect once. A repeat gets the recorded response."""
         event = self._messages[_ROUTES.get(message, message)].event
         if message == TAKE and (server.phase, event) not in self._rows:
-            raise Broken(f"H1: a newer fence is refused by a server that is {server.phase}")
+            raise RuleViolation(f"H1: a newer fence is refused by a server that is {server.phase}")
         if server.ended and message in RELEASES:
             return server, True
         if self._is_misplaced(server, message):
@@ -289,42 +295,44 @@ class Gate(Firing):
             after = after._replace(ended=event, active=server.active or activated)
         return after, True
 
-    def _is_misplaced(self, server: Server, message: str) -> bool:
+    def _is_misplaced(self, server: ServerState, message: str) -> bool:
         """Return whether the server's current phase does not accept this message."""
-        guard = Guard.PHASE
+        guard = ProtocolGuard.PHASE
         if message == "activate":
-            message, guard = ("resume", guard) if server.active else (message, Guard.ONLY_STAGED)
-        taken_in = self._messages[_ROUTES.get(message, message)].taken_in
-        return guard in self._guards and server.phase not in taken_in
+            message, guard = (
+                ("resume", guard) if server.active else (message, ProtocolGuard.ONLY_STAGED)
+            )
+        accepted_in = self._messages[_ROUTES.get(message, message)].accepted_in
+        return guard in self._guards and server.phase not in accepted_in
 
-    def _drain(self, server: Server) -> tuple[Server, bool]:
+    def _drain(self, server: ServerState) -> tuple[ServerState, bool]:
         """Finish the work in flight, and return the server and whether it accepts the drain."""
         if server.phase in hold.STOPPING:
             return self._fire(server, hold.QUIET)._replace(still=True), True
-        return server, server.phase in self._messages["drain"].taken_in
+        return server, server.phase in self._messages["drain"].accepted_in
 
-    def _written(self, server: Server) -> tuple[Server, bool]:
+    def _written(self, server: ServerState) -> tuple[ServerState, bool]:
         """Finish a commit, and return the server and whether the commit succeeded."""
         stands = server.fence == OURS and not server.ended and server.closed
-        if Guard.MUST_STAND in self._guards and not stands:
+        if ProtocolGuard.MUST_STAND in self._guards and not stands:
             return server, False
         return self._fire(server, hold.COMMIT)._replace(part=True), True
 
-    def _stands(self, server: Server) -> bool:
+    def _stands(self, server: ServerState) -> bool:
         """Return whether the server is still paused in the expected phase, and unchanged."""
         finished = server.phase in self.finished
-        moved = not server.still and server.closed and Guard.CHECK_MOVED in self._guards
-        return (finished or Guard.CHECK_PHASE not in self._guards) and not moved
+        moved = not server.still and server.closed and ProtocolGuard.CHECK_MOVED in self._guards
+        return (finished or ProtocolGuard.CHECK_PHASE not in self._guards) and not moved
 
-    def _fire(self, server: Server, event: str) -> Server:
-        """Take the event's transition, or raise `Broken` if the table has none."""
+    def _fire(self, server: ServerState, event: str) -> ServerState:
+        """Take the event's transition, or raise `RuleViolation` if the table has none."""
         row = self.fire(server.phase, event)
         if row is None:
-            raise Broken(f"HOLD has no row for {event!r} in {server.phase!r}")
+            raise RuleViolation(f"HOLD has no row for {event!r} in {server.phase!r}")
         return server._replace(phase=row.target, still=server.still and row.target != hold.OPEN)
 
 
-def _is_refused(server: Server, message: str) -> bool:
+def _is_refused(server: ServerState, message: str) -> bool:
     """Return whether a server whose hold has already ended rejects this message."""
     if message not in RELEASES:
         return True
@@ -343,7 +351,7 @@ UNPUBLISHED, SEALED, PUBLISHED, TRASH = "tmp", "sealed", "published", "trash"  #
 NO_FOLDER = "none"  # a pause has no folder
 
 
-class World(NamedTuple):
+class ProtocolWorld(NamedTuple):
     """The state of the controller, its servers and the draft's folder.
 
     Attributes:
@@ -361,7 +369,7 @@ class World(NamedTuple):
     """
 
     state: str
-    servers: tuple[Server, ...]
+    servers: tuple[ServerState, ...]
     folder: str
     faults: int
     done: int = 0
@@ -381,23 +389,23 @@ class World(NamedTuple):
     token: str = ""
 
 
-def with_server(world: World, number: int, server: Server) -> World:
+def with_server(world: ProtocolWorld, number: int, server: ServerState) -> ProtocolWorld:
     """Return the world with the server at index `number` replaced."""
     servers = world.servers
     return world._replace(servers=(*servers[:number], server, *servers[number + 1 :]))
 
 
-def hit(world: World, *, hurt: bool = True) -> World:
+def use_fault(world: ProtocolWorld, *, hurt: bool = True) -> ProtocolWorld:
     """Use up one fault. `hurt` says whether it affects a server or a message."""
     return world._replace(faults=world.faults - 1, hurt=world.hurt or hurt)
 
 
-def over(world: World) -> World:
+def without_controller(world: ProtocolWorld) -> ProtocolWorld:
     """Return the world without its controller, in which only servers and their messages remain."""
     servers = tuple(
-        Server(server.callee, server.phase, server.fence, server.ended, server.box, told=True)
+        ServerState(server.callee, server.phase, server.fence, server.ended, server.box, told=True)
         for server in world.servers
     )
-    return World(
+    return ProtocolWorld(
         OVER, servers, "", 0, dispatch=False, newer=world.newer, hurt=True, first=world.first
     )

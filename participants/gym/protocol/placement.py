@@ -49,7 +49,7 @@ def home(rollout_id: str, replicas: Iterable[str]) -> str:
 
 def check_server(name: str) -> str:
     """Return `name` if it is a valid server name, and raise ValueError otherwise."""
-    if len(names.check_parts(name)) > 2:
+    if len(names.split_path(name)) > 2:
         raise ValueError(f"{name!r}: a replica is called <service>/<replica>, as in 'tools/2'")
     return name
 

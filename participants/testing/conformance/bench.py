@@ -25,11 +25,11 @@ from quiesce.fsm.ports.outcome import (
     SkipReason,
     Unavailable,
 )
-from quiesce.fsm.ports.participant import Participant, check, hook_of
+from quiesce.fsm.ports.participant import Participant, check, overridden_hook
 from quiesce.fsm.ports.store import Store
 from quiesce.fsm.ports.token import RestoreToken
 from quiesce.fsm.running.engine import SnapshotEngine
-from quiesce.fsm.running.locks import A_THREAD
+from quiesce.fsm.running.locks import PARTICIPANT_THREAD
 from quiesce.participants.testing.conformance import rules
 from quiesce.participants.testing.conformance.plugin import Plugin, run_by
 from quiesce.storage.folder.store import FolderStore
@@ -69,7 +69,7 @@ class Relay(Participant):
 
     def has(self, hook: str) -> bool:
         """Return whether the participant under test implements this hook."""
-        return hook_of(self.inner, hook) is not None
+        return overridden_hook(self.inner, hook) is not None
 
     @property
     def writes_in(self) -> str:
@@ -93,7 +93,7 @@ class Relay(Participant):
 
 def relay_to(inner: Participant) -> Relay:
     """Return a fault-injecting proxy that has exactly the hooks that `inner` implements."""
-    hooks = {hook: _passing(hook) for hook in HOOKS if hook_of(inner, hook) is not None}
+    hooks = {hook: _passing(hook) for hook in HOOKS if overridden_hook(inner, hook) is not None}
     made: Relay = type("Relay", (Relay,), hooks)(inner)
     return made
 
@@ -182,7 +182,7 @@ class Bench:
                 _bug(bug)
             if not isinstance(outcome, Skipped) or outcome.reason is not CUT_RUNNING:
                 return _of_plain_values(outcome)
-            rules.CANCELLED.must(outcome.detail == A_THREAD, outcome.detail)
+            rules.CANCELLED.must(outcome.detail == PARTICIPANT_THREAD, outcome.detail)
             # Wait for the thread that a cancelled hook left running. `limit_s` bounds this loop.
             await asyncio.sleep(0.01)
 

@@ -36,7 +36,7 @@ from quiesce.participants.testing.conformance.bench import (
     refuse,
 )
 from quiesce.participants.testing.conformance.plugin import Plugin, skip_because
-from quiesce.storage.folder.reader import opened, read_manifest, verify_snapshot
+from quiesce.storage.folder.reader import open_snapshot, read_manifest, verify_snapshot
 from quiesce.storage.format import names
 
 # --------------------------------------------------------------------------------------------------
@@ -61,7 +61,7 @@ class SaveRules(Plugin):
         participant = (await benches.start()).participant
         version = participant.format_version
         try:
-            good = len(names.check_parts(participant.name)) == 1
+            good = len(names.split_path(participant.name)) == 1
         except (ValueError, TypeError):
             good = False
         rules.NAME.must(good and type(version) is int and version >= 1, (participant.name, version))
@@ -565,7 +565,7 @@ class FolderRules(Plugin):
         bench = await benches.start()
         snapshot = await self._snapshot(bench)
         before = _content(snapshot)
-        part = opened(read_manifest(snapshot), snapshot.parent).part(self._name)
+        part = open_snapshot(read_manifest(snapshot), snapshot.parent).part(self._name)
         try:
             said = type(bench.participant).inspect(part)
             json.dumps({key: said[key] for key in said if not key.startswith("_")})

@@ -236,7 +236,7 @@ class ServerConformance:
             http: A client with the server's URL and token.
         """
 
-    def _messages(self, *in_first_release: str) -> dict[str, hold.Message]:
+    def _messages(self, *in_first_release: str) -> dict[str, hold.MessageRule]:
         """Return the control messages to test: the named ones, or all with `every_message`."""
         names = hold.MESSAGES if self.every_message else in_first_release
         return {name: hold.MESSAGES[name] for name in names}
@@ -319,7 +319,7 @@ class ServerConformance:
         for name, message in self._messages(*first).items():
             served.reach(phase)
             repeated = message.recorded and name in WAYS[phase]
-            taken = repeated or phase in message.taken_in
+            taken = repeated or phase in message.accepted_in
             target = None if repeated or not taken else HOLD.next(phase, message.event)
             right = OK if taken else (409, wire.INVALID_PHASE), target or phase
             seen = refusal(served.ask(name)), served.phase()

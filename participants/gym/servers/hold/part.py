@@ -259,7 +259,7 @@ def read_part(
                     yield record
 
     try:
-        with gc_control.building():
+        with gc_control.bulk_allocation():
             # Do not reuse other replicas' files, which mostly hold rollouts that this server does
             # not get.
             return check(read), {} if stage.among else lines

@@ -174,7 +174,7 @@ class Hold:
     def _check(self, name: str, message: wire.Control) -> None:
         """Raise `Refused` if the message is not allowed now. `name` is a key of `hold.MESSAGES`."""
         self._admit(name, message)
-        if self.phase not in hold.MESSAGES[name].taken_in:
+        if self.phase not in hold.MESSAGES[name].accepted_in:
             raise self._wrong_phase(name)
 
     def _admit(self, name: str, message: wire.Control, *, take_over: bool = False) -> None:
@@ -218,7 +218,7 @@ class Hold:
         self._machine.fire(event)
         self._over, self._waiting_since_s = threading.Event(), []
         self._renew(lease_s)
-        gc_control.put_off(self, held=True)
+        gc_control.defer_collections(self, held=True)
         self.part.begin()
         self._turn()
 
@@ -229,7 +229,7 @@ class Hold:
             self.part.drop()
         self._machine.fire(event)
         self._over.set()
-        gc_control.go_on(self)
+        gc_control.resume_collections(self)
         self._turn()
 
     def _waits(self) -> dict[str, int]:

@@ -1,7 +1,8 @@
 """Writes a Gym server's part: as much as possible before the pause, and the rest in it (H4).
 
-Per-rollout records are stored in a `Log`, which carries over those that have not changed since the
-last snapshot. A rollout that cannot be serialized is left out, and the others are still saved.
+Per-rollout records are stored in a `SegmentedRecords`, which carries over those that have not
+changed since the last snapshot. A rollout that cannot be serialized is left out, and the others are
+still saved.
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ from quiesce.storage.disk import durable
 from quiesce.storage.disk.tree import run_parallel
 from quiesce.storage.format import names
 from quiesce.storage.format.jsontext import line
-from quiesce.storage.parts.log import SMALL_BYTES, Lines, Log, Writing
+from quiesce.storage.parts.log import SMALL_BYTES, RecordBatch, SegmentedRecords, SegmentWriter
 from quiesce.storage.parts.part import PartFolder
 
 log = logger("quiesce.gym.writing")
@@ -50,7 +51,7 @@ Syncing = asyncio.Task[tuple[FileEntry, ...]]
 class Writer:
     """Writes one server's part into the folder `place` of each snapshot.
 
-    Records of up to `small_bytes` in total are written again each time, as in `Log`.
+    Records of up to `small_bytes` in total are written again each time, as in `SegmentedRecords`.
     """
 
     def __init__(
@@ -59,7 +60,7 @@ class Writer:
         self._root, self._place, self._part = root, place, part
         self._small_bytes = small_bytes
         self._sender: DeltaSender | None = None  # tracks what the trainer already knows
-        self._logs: dict[str, Log] = {}
+        self._logs: dict[str, SegmentedRecords] = {}
         self._news: dict[str, Changes] = {}  # by file, the keys that changed since it was written
         # restored lines that no log has adopted yet
         self._restored: dict[str, RestoredRecords] = {}
@@ -95,7 +96,7 @@ class Writer:
         """Write the changed records of idle rollouts before a pause, and return the report."""
         async with self._one:
             self._stop_ahead = stop = threading.Event()
-            with gc_control.undisturbed():
+            with gc_control.collections_deferred():
                 turns = _Turns(stop)
                 for _ in self._part.before_ahead(message):
                     if turns.due():
@@ -177,7 +178,7 @@ class Writer:
         on_made: Callable[[Export], None] = lambda _: None,
         *,
         compact: bool = False,
-    ) -> tuple[Export, dict[str, Lines]]:
+    ) -> tuple[Export, dict[str, RecordBatch]]:
         """Write the changed records into new segments, leaving out rollouts that fail to serialize.
 
         Args:
@@ -217,9 +218,9 @@ class Writer:
         on_made: Callable[[Export], None],
         *,
         compact: bool,
-    ) -> dict[str, Lines]:
+    ) -> dict[str, RecordBatch]:
         """Make one attempt of `_written`, adding the rollouts that fail to serialize to `odd`."""
-        few, segments = dict[str, Lines](), Segments(self._root)
+        few, segments = dict[str, RecordBatch](), Segments(self._root)
         try:
             for name, keyed in export.records.items():
                 if isinstance(keyed, Keyed):
@@ -238,10 +239,10 @@ class Writer:
             raise
         return few
 
-    async def _log_of(self, name: str, keyed: Keyed) -> Log:
+    async def _log_of(self, name: str, keyed: Keyed) -> SegmentedRecords:
         """Return the record log of this file, creating it or taking over a restored one."""
         if name not in self._logs:
-            self._logs[name] = Log(name, self._small_bytes)
+            self._logs[name] = SegmentedRecords(name, self._small_bytes)
             self._news[name] = keyed.versions.changes()
         if (restored := self._restored.pop(name, None)) is not None:
             self._news[name].update(dict.fromkeys([*restored.records, *keyed.versions.entries]))
@@ -249,15 +250,21 @@ class Writer:
         return self._logs[name]
 
     async def _added(
-        self, new: Segments, log: Log, records: _Making, turns: _Turns, *, compact: bool
-    ) -> Lines | None:
+        self,
+        new: Segments,
+        log: SegmentedRecords,
+        records: _Making,
+        turns: _Turns,
+        *,
+        compact: bool,
+    ) -> RecordBatch | None:
         """Add one log's changed records to the new segments, or return them if the log is small.
 
         During the pause nothing changes, so the lines describe one instant even though this yields
         to the event loop. During a precopy, busy rollouts are skipped.
         """
         stale = log.stale(records.keyed.versions.entries, self._news[log.name], compact=compact)
-        whole, lines = not log.size_bytes, Lines()
+        whole, lines = not log.size_bytes, RecordBatch()
         for key in stale:
             if turns.due():
                 await turns.give()
@@ -277,10 +284,10 @@ class Writer:
 
     # -- in a thread ---------------------------------------------------------------------------
 
-    def _restored_log(self, _: Path, restored: RestoredRecords) -> Log:
+    def _restored_log(self, _: Path, restored: RestoredRecords) -> SegmentedRecords:
         """Discard a file's current log, and return one that reuses the restored lines."""
         self._logs[restored.name].forget()
-        log = Log(restored.name, self._small_bytes)
+        log = SegmentedRecords(restored.name, self._small_bytes)
         log.continue_from(restored)
         return log
 
@@ -289,7 +296,7 @@ class Writer:
         root: Path,
         folder: str,
         export: Export,
-        few: dict[str, Lines],
+        few: dict[str, RecordBatch],
         stop: threading.Event,
     ) -> tuple[FileEntry, ...]:
         """Write the server's files into a snapshot folder. `few` has the small files' lines."""
@@ -302,7 +309,7 @@ class Writer:
                 if name in few:
                     part.create(f"{name}.jsonl").write(few[name].data)
                 elif isinstance(rows, Keyed):
-                    self._logs[name].carry(part)
+                    self._logs[name].link_into(part)
                 else:
                     write = part.create(f"{name}.jsonl").write
                     for row in rows:
@@ -330,11 +337,11 @@ class Segments:
 
     def __init__(self, root: Path) -> None:
         self._root = root
-        self._writings: dict[Log, Writing] = {}
+        self._writings: dict[SegmentedRecords, SegmentWriter] = {}
         self._last: asyncio.Task[None] | None = None
-        self._before = Lines()
+        self._before = RecordBatch()
 
-    async def add(self, log: Log, lines: Lines) -> Lines:
+    async def add(self, log: SegmentedRecords, lines: RecordBatch) -> RecordBatch:
         """Start to write these lines, once the previous batch is written. Raises OSError.
 
         Returns an empty buffer for the next batch.
@@ -370,7 +377,7 @@ class Segments:
 
     # -- in a thread ---------------------------------------------------------------------------
 
-    def _add(self, root: Path, log: Log, lines: Lines) -> None:
+    def _add(self, root: Path, log: SegmentedRecords, lines: RecordBatch) -> None:
         """Write the lines to this log's new segment file, creating it on first use."""
         if log not in self._writings:
             self._writings[log] = log.writing(_new_file(root))

@@ -40,9 +40,9 @@ FOLDER = "journals"
 def append(root: Path, rollout_id: str, run: RunId, lines: bytes, *, first: bool) -> None:
     """Append lines to a run's journal file, which is created if they are the `first`."""
     name, place = f"{run.attempt_index}.jsonl", _place(rollout_id, run.incarnation)
-    with durable.opened(durable.open_below(root, place, make_from=0 if first else None)) as folder:
+    with durable.closing(durable.open_below(root, place, make_from=0 if first else None)) as folder:
         opening = durable.create_file if first else durable.append_to
-        with durable.opened(opening(name, folder)) as file:
+        with durable.closing(opening(name, folder)) as file:
             durable.write_all(file, lines, name)
 
 
@@ -50,10 +50,10 @@ def last_before(root: Path, rollout_id: str, run: RunId, lineage: int) -> list[b
     """Return the complete lines of the latest earlier run of this history that has any."""
     with contextlib.suppress(FileNotFoundError):
         place = _place(rollout_id, run.incarnation)
-        with durable.opened(durable.open_below(root, place)) as folder:
+        with durable.closing(durable.open_below(root, place)) as folder:
             for attempt_index in reversed(range(lineage, run.attempt_index)):
                 with contextlib.suppress(FileNotFoundError):
-                    content = b"".join(durable.chunks_of(f"{attempt_index}.jsonl", folder))
+                    content = b"".join(durable.read_chunks(f"{attempt_index}.jsonl", folder))
                     if lines := content.split(b"\n")[:-1]:
                         return lines
     return []

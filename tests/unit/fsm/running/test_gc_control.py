@@ -17,8 +17,8 @@ USUAL = gc.get_threshold()
 @pytest.fixture(autouse=True)
 def nobody_else() -> None:
     """Other tests drop servers that are still held."""
-    for holder in list(gc_control._waiting):
-        gc_control.go_on(holder)
+    for holder in list(gc_control._deferring):
+        gc_control.resume_collections(holder)
 
 
 class Holder:
@@ -35,34 +35,34 @@ def put_off() -> bool:
 
 def test_until_the_last_one_goes_on():
     first, second = Holder(), Holder()
-    gc_control.put_off(first)
-    gc_control.put_off(second)
-    gc_control.put_off(second)
-    gc_control.go_on(second)
+    gc_control.defer_collections(first)
+    gc_control.defer_collections(second)
+    gc_control.defer_collections(second)
+    gc_control.resume_collections(second)
     assert put_off()
-    gc_control.go_on(first)
-    gc_control.go_on(first)
+    gc_control.resume_collections(first)
+    gc_control.resume_collections(first)
     assert gc.get_threshold() == USUAL
 
 
 def test_garbage_does_not_grow_without_limit_while_somebody_is_held():
     left = weakref.WeakSet[Holder]()
     held = Holder()
-    gc_control.put_off(held, held=True)
+    gc_control.defer_collections(held, held=True)
     for _ in range(3 * gc_control.YOUNG):
         holder = Holder()
         holder.itself = holder
         left.add(holder)
     del holder
     assert len(left) <= gc_control.YOUNG
-    gc_control.go_on(held)
+    gc_control.resume_collections(held)
     assert gc.get_threshold() == USUAL
 
 
 def test_one_that_vanished_does_not_put_them_off_for_good():
-    gc_control.put_off(Holder())
+    gc_control.defer_collections(Holder())
     gc.collect()
-    with gc_control.undisturbed():
+    with gc_control.collections_deferred():
         assert put_off()
     assert gc.get_threshold() == USUAL
 

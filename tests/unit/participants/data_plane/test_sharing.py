@@ -15,7 +15,7 @@ from quiesce.controller import CAPTURE, TRAIN, DataPlanePart, MemoryDataPlane
 from quiesce.participants.data_plane import encoding
 from quiesce.participants.data_plane.packed import pack_row, unpack_row
 from quiesce.participants.data_plane.tokens import PrefixTree
-from quiesce.storage.parts.log import Log
+from quiesce.storage.parts.log import SegmentedRecords
 from tests.unit.participants.data_plane.rows import capture_rows, rows
 from tests.unit.participants.data_plane.test_carried import Histories, Keeps, Plane
 
@@ -205,7 +205,7 @@ def test_every_snapshot_restores_what_the_plane_held(kind, saves):
             assert await content(last.plane) == expected
 
     with tempfile.TemporaryDirectory() as root, pytest.MonkeyPatch.context() as patch:
-        patch.setattr(Log, "forget_if_small", lambda _: None)
+        patch.setattr(SegmentedRecords, "forget_if_small", lambda _: None)
         asyncio.run(check(Path(root)))
 
 

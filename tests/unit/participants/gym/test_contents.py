@@ -14,7 +14,7 @@ from quiesce.fsm.ports.outcome import SnapshotRejected
 from quiesce.fsm.ports.store import FileEntry, SavedPart
 from quiesce.participants.gym.participant import Gym
 from quiesce.participants.gym.protocol import merge, wire
-from quiesce.storage.folder.reader import opened, read_manifest
+from quiesce.storage.folder.reader import open_snapshot, read_manifest
 from tests.gym_support import continuation, entry
 from tests.released import kept
 
@@ -24,7 +24,7 @@ SESSIONS = "resource/tools/sessions"
 
 
 def real() -> SavedPart:
-    return opened(read_manifest(SNAPSHOT), SNAPSHOT.parent).part("gym")
+    return open_snapshot(read_manifest(SNAPSHOT), SNAPSHOT.parent).part("gym")
 
 
 @frozen

@@ -8,7 +8,7 @@ import pytest
 from prometheus_client import CollectorRegistry
 
 from quiesce import Anchor, Config, Engine, FolderStore, MemoryParticipant, Participant, Refused
-from quiesce._monitoring.watch import described
+from quiesce._monitoring.watch import outcome_to_json
 from quiesce.local import LocalJob, LocalRollouts, play, recorded
 from quiesce.metrics import Metrics
 from tests.crashes.whole import told
@@ -51,7 +51,7 @@ async def test_a_save_counts_as_held_only_the_rollouts_that_it_holds(store, capl
     Metrics(engine, registry)
     playing = asyncio.create_task(talk(rollouts, "g"))
     saved = await engine.save()
-    assert (saved.pause_s, described(saved)["not_held"]) == (held_s, ["local_rollouts"])
+    assert (saved.pause_s, outcome_to_json(saved)["not_held"]) == (held_s, ["local_rollouts"])
     assert "rollouts were held for" not in caplog.text
     assert registry.get_sample_value("quiesce_pause_seconds_sum") == held_s
     assert registry.get_sample_value("quiesce_snapshot_rollouts", {"state": "continues"}) == 1

@@ -32,8 +32,8 @@ Turn = Callable[[httpx.AsyncClient], Awaitable[Any]]
 @pytest.fixture(autouse=True)
 def few_are_many(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     """Growth is no reason to collect, unless a test lowers its limit."""
-    for holder in list(gc_control._waiting):  # other tests drop servers that are still held
-        gc_control.go_on(holder)
+    for holder in list(gc_control._deferring):  # other tests drop servers that are still held
+        gc_control.resume_collections(holder)
     monkeypatch.setattr(scheduler, "COLLECTOR", collector.Collector())
     limits = {"MANY": MANY, "LOOK_EVERY": MANY, "RUN_BLOCKS": 1 << 40, "RUN_BYTES": 1 << 50}
     for name, value in limits.items():
@@ -178,13 +178,13 @@ def test_a_collection_that_is_due_waits(tmp_path: Path, reason: str) -> None:
         staying, passing, save = Agents(tmp_path), Agents(tmp_path, leaving()), Cycle()
         async with staying.playing(MANY):
             if reason == "a save":
-                gc_control.put_off(save)
+                gc_control.defer_collections(save)
             else:
                 gc.disable()
             await passing.play(5 * MANY, turns=1)
             await asyncio.sleep(2)
             assert len(passing.made) == 5 * MANY
-            gc_control.go_on(save)
+            gc_control.resume_collections(save)
             gc.enable()
             await asyncio.sleep(2)
             assert not passing.made

@@ -83,10 +83,10 @@ def test_what_is_read_fast_is_what_cattrs_reads(value: Any) -> None:
             careful = strict._converter().structure(data, kind)
         except (cattrs.BaseValidationError, TypeError, ValueError):
             careful, refused = None, refused + 1
-        made = strict._as_declared(kind, data)
+        made = strict._convert_fast(kind, data)
         assert made is None or repr(made) == repr(careful), data
         fast += made is not None
-    assert strict._as_declared(kind, strict.write(value)) == value
+    assert strict._convert_fast(kind, strict.write(value)) == value
     assert fast > 10
     assert refused > 100
 
@@ -130,7 +130,7 @@ def test_what_is_no_json_is_refused(data: bytes) -> None:
 
 def test_what_was_built_is_not_looked_at_again() -> None:
     """Not by a collection of young objects: there may be millions, while rollouts wait."""
-    with gc_control.building():
+    with gc_control.bulk_allocation():
         built = [[number] for number in range(10_000)]
     young = {id(thing) for generation in (0, 1) for thing in gc.get_objects(generation)}
     assert not young.intersection(map(id, built))

@@ -30,8 +30,8 @@ from quiesce import (
     TooManyFailures,
     Unresolved,
 )
-from quiesce._engine.failures import Failures
-from quiesce._monitoring.watch import described
+from quiesce._engine.failures import FailureCounter
+from quiesce._monitoring.watch import outcome_to_json
 from quiesce.participants.testing.memory import Fault, MemoryParticipant
 from quiesce.participants.testing.virtual_time import run
 from quiesce.storage.format.manifest import decode
@@ -216,7 +216,7 @@ STILL_HANGING = Skipped(SkipReason.PUBLISH_UNRESOLVED)
 def test_only_our_own_failures_count_and_a_snapshot_forgives(
     outcomes: list[SaveOutcome], raised: bool
 ) -> None:
-    failures = Failures(limit=3)
+    failures = FailureCounter(limit=3)
     for outcome in outcomes:
         failures.check()
         failures.note(outcome)
@@ -241,7 +241,7 @@ def test_only_our_own_failures_count_and_a_snapshot_forgives(
 def test_the_first_failed_save_says_what_to_do(
     outcome: SaveOutcome, advice: str, caplog: pytest.LogCaptureFixture
 ) -> None:
-    Failures(limit=3).note(outcome)
+    FailureCounter(limit=3).note(outcome)
     (record,) = caplog.records
     assert record.levelname == "WARNING"
     assert advice in record.getMessage()
@@ -271,7 +271,7 @@ def test_a_servers_full_disk_never_ends_the_trainer(caplog: pytest.LogCaptureFix
 def test_who_is_left_out_of_a_snapshot_is_said(caplog: pytest.LogCaptureFixture) -> None:
     late = dict.fromkeys(("p0_g0", "p0_g1", "p0_g2", "p0_g3"), "not_parked")
     facts = {"gym": {"restarts": late}, "sandboxes": {"restarts": {"p7_g2": "sandbox_broken"}}}
-    failures = Failures(limit=3)
+    failures = FailureCounter(limit=3)
     failures.note(evolve(SAVED, facts={"gym": {"restarts": {}}, "other": {"restarts": 4}}))
     assert caplog.text == ""
     failures.note(evolve(SAVED, facts=facts))
@@ -281,7 +281,7 @@ def test_who_is_left_out_of_a_snapshot_is_said(caplog: pytest.LogCaptureFixture)
         "outlasted the save; the trainer's log names the server. "
         "Left out 1 (p7_g2): sandbox_broken."
     ]
-    said = described(evolve(SAVED, facts=facts))
+    said = outcome_to_json(evolve(SAVED, facts=facts))
     assert said["left_out"] == {"not_parked": 4, "sandbox_broken": 1}
 
 
@@ -291,7 +291,7 @@ def test_a_trainer_that_is_never_ready_is_told_how_to_get_a_snapshot(
     """Each of these is no failure; all of them in a row are days without a snapshot."""
     moved = Aborted(Cause("cut", AbortReason.TRAINER_MOVED, None, "held off"), {})
     unneeded = [Skipped(SkipReason.NOTHING_CHANGED), Skipped(SkipReason.ATTEMPT_IN_PROGRESS)]
-    failures = Failures(limit=3)
+    failures = FailureCounter(limit=3)
     for outcome in (HELD_OFF, *unneeded, moved):
         failures.note(outcome)
     assert caplog.text == ""

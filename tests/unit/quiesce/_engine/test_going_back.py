@@ -21,14 +21,19 @@ from quiesce import (
     Saved,
     SnapshotRejected,
 )
-from quiesce.fsm.ports.store import Wanted
+from quiesce.fsm.ports.store import SnapshotSelector
 from quiesce.participants.controller.state import Found
 from quiesce.participants.data_plane.memory import MemoryDataPlane
 from quiesce.participants.data_plane.participant import DataPlanePart
 from quiesce.participants.data_plane.plane import CAPTURE, TRAIN
 from quiesce.participants.testing.memory import Fault, MemoryParticipant
 from quiesce.storage.format import names
-from quiesce.storage.format.lineage import Left, Record, eligible, left_behind
+from quiesce.storage.format.lineage import (
+    AbandonedSnapshot,
+    LineageRecord,
+    abandoned_snapshots,
+    eligible,
+)
 from quiesce.storage.memory.store import MemoryStore
 from tests import controller_support, folders, saving
 
@@ -220,7 +225,7 @@ def test_a_rename_of_the_line_that_is_left_does_not_come_through_later(tmp_path:
             folders.TOPOLOGY,
             folders.FORMATS,
             if_bad="raise",
-            wanted=Wanted(snapshot="snapshot_000001-000001"),
+            wanted=SnapshotSelector(snapshot="snapshot_000001-000001"),
         )
         fence = await store.begin_restore(chosen)
         assert (fence.incarnation, draft.fence.incarnation) == (2, 1)
@@ -244,8 +249,8 @@ def test_a_controller_that_lost_its_root_begins_no_restore(tmp_path: Path) -> No
 # -- what is left behind ---------------------------------------------------------------------------
 
 
-def record(at: tuple[int, int], restored: tuple[int, int] | None, **more: Any) -> Record:
-    return Record(at, None if restored is None else snapshot(*restored), **more)
+def record(at: tuple[int, int], restored: tuple[int, int] | None, **more: Any) -> LineageRecord:
+    return LineageRecord(at, None if restored is None else snapshot(*restored), **more)
 
 
 def snapshot(incarnation: int, sequence: int) -> str:
@@ -258,18 +263,18 @@ def test_left_behind_is_told_apart_from_what_a_replaced_controller_took() -> Non
     records = [record((1, 0), None), back, record((2, 3), (1, 2)), went_on]
     there = [snapshot(1, 2), snapshot(1, 5), snapshot(2, 4), snapshot(2, 9)]
     assert eligible(there, records) == [snapshot(2, 4), snapshot(1, 2)]
-    assert left_behind(there, records) == [
-        Left(snapshot(2, 9), went_on),
-        Left(snapshot(1, 5), back),
+    assert abandoned_snapshots(there, records) == [
+        AbandonedSnapshot(snapshot(2, 9), went_on),
+        AbandonedSnapshot(snapshot(1, 5), back),
     ]
-    assert [entry.on_purpose for entry in left_behind(there, records)] == [False, True]
+    assert [entry.on_purpose for entry in abandoned_snapshots(there, records)] == [False, True]
 
 
 def test_a_line_that_is_taken_up_again_is_left_no_more() -> None:
     records = [record((1, 0), None), record((2, 1), (1, 2), on_purpose=True)]
     records += [record((3, 1), (1, 5), on_purpose=True), record((3, 3), (1, 5))]
     there = [snapshot(1, 2), snapshot(1, 5), snapshot(2, 4)]
-    assert left_behind(there, records) == [Left(snapshot(2, 4), records[2])]
+    assert abandoned_snapshots(there, records) == [AbandonedSnapshot(snapshot(2, 4), records[2])]
 
 
 def test_what_is_left_is_pruned_by_a_rule_of_its_own(tmp_path: Path) -> None:
@@ -292,7 +297,7 @@ def test_a_record_says_when(tmp_path: Path) -> None:
     async def main(trainer: Trainer, ids: list[str]) -> None:
         begun_s = time.time()
         await trainer.engine.restore(snapshot=ids[0])
-        left = left_behind(trainer.store._root.snapshots(), trainer.store._root.records())
+        left = abandoned_snapshots(trainer.store._root.snapshots(), trainer.store._root.records())
         assert [entry.snapshot for entry in left] == [ids[2], ids[1]]
         by = left[0].by
         assert by is not None
@@ -382,7 +387,7 @@ def test_a_rollback_withdraws_also_what_was_recorded_as_restored(
             again = MemoryStore(memory.disk)
             store = FolderStore(tmp_path / "root") if kind == "folder" else again
             await store.open()
-        wanted = Wanted(snapshot=older)
+        wanted = SnapshotSelector(snapshot=older)
         found = {"topology": folders.TOPOLOGY, "formats": folders.FORMATS, "if_bad": "raise"}
         chosen = await store.newest(**found, wanted=wanted)
         await store.begin_restore(chosen)

@@ -294,13 +294,13 @@ def test_the_history_is_kept_to_a_length(tmp_path: Path, monkeypatch: pytest.Mon
     lines = [json.loads(line) for path in files for line in path.read_text().splitlines()]
     assert [line["snapshot"] for line in lines] == saved[-len(lines) :]
     assert all(path.stat().st_size < 2 * 5_000 for path in files)
-    told = history.told_of_snapshots(tmp_path)
+    told = history.snapshot_logs(tmp_path)
     assert sorted(told) == [line["snapshot"] for line in lines]
     assert all(each.durable for each in told.values())
     older = lines[0]["snapshot"]
-    assert history.saving_of(tmp_path, older) == lines[0]
+    assert history.save_entry(tmp_path, older) == lines[0]
     files[1].unlink()
-    assert history.saving_of(tmp_path, None) == lines[len(files[0].read_text().splitlines()) - 1]
+    assert history.save_entry(tmp_path, None) == lines[len(files[0].read_text().splitlines()) - 1]
 
 
 class Blocks(MemoryParticipant):
@@ -331,7 +331,7 @@ def test_a_disk_that_hangs_stops_neither_saves_nor_the_event_loop(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     """Deadlines and leases are kept on the loop. Once the disk is back all is written again."""
-    back, opened = threading.Event(), watch._opened
+    back, opened = threading.Event(), watch._open_with_mode
 
     def hangs(*arguments: Any) -> FileIO:
         if not back.wait(10):  # somebody waits for it, and would do so for ever
@@ -341,7 +341,7 @@ def test_a_disk_that_hangs_stops_neither_saves_nor_the_event_loop(
     def hang_from_now_on(_: object) -> None:
         """Listeners are told just before the history is written: no other write is under way."""
         monkeypatch.setattr(watch, "HANGS_S", 0.0)
-        monkeypatch.setattr(watch, "_opened", hangs)
+        monkeypatch.setattr(watch, "_open_with_mode", hangs)
 
     async def main() -> None:
         made, _ = engine(tmp_path)
@@ -357,7 +357,7 @@ def test_a_disk_that_hangs_stops_neither_saves_nor_the_event_loop(
     run(main())
     assert caplog.text.count("its disk hangs") == 2
     # The write that hung completes; the one that came during it is only in the log.
-    assert [line["snapshot"][-1] for line in history.savings(tmp_path)] == ["3", "1"]
+    assert [line["snapshot"][-1] for line in history.save_entries(tmp_path)] == ["3", "1"]
 
 
 def test_a_store_that_does_not_open_is_said(

@@ -15,7 +15,7 @@ from quiesce.cli import main as cli
 from quiesce.fsm.ports.outcome import SnapshotRejected
 from quiesce.participants.controller.participant import Controller
 from quiesce.participants.gym.participant import Gym
-from quiesce.storage.folder.reader import opened, read_manifest
+from quiesce.storage.folder.reader import open_snapshot, read_manifest
 from quiesce.storage.format.names import MANIFEST
 from tests.crashes.forging import rewrite
 from tests.crashes.whole import ThreeSpeeds, simulated
@@ -103,7 +103,7 @@ def test_who_starts_over_is_told_as_far_as_it_is_known(snapshot: Path) -> None:
     """A trainer may keep a ledger of its own, and parts may be those of plugins."""
     leave_out(snapshot, {"p1_g0": "not_parked"})
     manifest = read_manifest(snapshot)
-    saved = opened(manifest, snapshot.parent)
+    saved = open_snapshot(manifest, snapshot.parent)
     gym, controller = Gym.inspect(saved.part("gym")), Controller.inspect(saved.part("controller"))
     foreign = {"controller": manifest.facts["controller"], "data_plane": {"rows": 4}}
     for parts in (foreign, {"controller": controller}):

@@ -15,7 +15,7 @@ import pytest
 from quiesce import Engine
 from quiesce._query import inspection
 from quiesce.cli import main
-from quiesce.fsm.checking.explore import Check, Result
+from quiesce.fsm.checking.explore import Check, ExplorationResult
 from quiesce.fsm.ports.config import EngineConfig
 from quiesce.fsm.ports.outcome import Saved
 from quiesce.fsm.running.engine import SnapshotEngine
@@ -212,9 +212,9 @@ def test_check_says_what_each_walk_found(
 ) -> None:
     """The walks themselves are tests/model."""
 
-    def results(check: Check) -> Iterator[Result]:
+    def results(check: Check) -> Iterator[ExplorationResult]:
         for size in check.sizes:
-            yield Result("save", *size, 12, 30, 0.1, problem, ("a story",))
+            yield ExplorationResult("save", *size, 12, 30, 0.1, problem, ("a story",))
 
     monkeypatch.setattr(Check, "results", results)
     monkeypatch.setattr(Check, "never_fired", lambda _: silent)

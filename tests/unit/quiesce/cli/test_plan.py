@@ -16,18 +16,18 @@ from attrs import evolve
 from quiesce import Config, Engine, MemoryStore
 from quiesce._engine import planning
 from quiesce._engine.planning import (
-    Job,
+    Workload,
     best_interval_s,
+    mean_pause_delay_s,
     prompts_start_over,
     siblings_are_kept,
     turns_are_kept,
-    waited_s,
 )
 from quiesce.cli import main
 from quiesce.local import LocalRollouts, play, recorded
 from quiesce.participants.testing import virtual_time
 
-JOB = Job(turn_s=30, turns=40, mtbf_s=8 * 3600)
+JOB = Workload(turn_s=30, turns=40, mtbf_s=8 * 3600)
 
 
 def planned(capsys: pytest.CaptureFixture[str], *arguments: str) -> str:
@@ -55,7 +55,7 @@ def test_with_snapshots_all_the_time_only_the_turn_under_way_is_done_again() -> 
 
 
 def test_a_pause_costs_only_those_who_have_an_answer_before_it_is_over() -> None:
-    short, long = (waited_s(evolve(JOB, pause_s=pause_s)) for pause_s in (0.5, 600))
+    short, long = (mean_pause_delay_s(evolve(JOB, pause_s=pause_s)) for pause_s in (0.5, 600))
     assert short == pytest.approx(0.5**2 / JOB.turn_s / 2, rel=0.05)
     assert long == pytest.approx(600 - JOB.turn_s / 2 * math.exp(0.25), rel=0.01)
 
@@ -88,7 +88,7 @@ def test_the_estimated_drain_is_that_of_an_engine_that_waits_for_calls() -> None
 
     async def loop() -> None:
         while True:
-            await recorded(0, lambda: asyncio.sleep(30 * planning.scattered(draw)))
+            await recorded(0, lambda: asyncio.sleep(30 * planning.lognormal_factor(draw)))
 
     async def measured_s() -> float:
         engine, pauses_s = Engine(Config(), MemoryStore(), [rollouts]), []

@@ -18,9 +18,9 @@ from quiesce.storage.folder.maintenance import (
     AbandonReason,
     Catalog,
     CatalogEntry,
-    Rule,
+    PruneRule,
 )
-from quiesce.storage.folder.reader import Summary
+from quiesce.storage.folder.reader import SnapshotSummary
 from quiesce.storage.folder.store import FolderStore
 from tests.folders import folders, gone_on, newest, root_with, save, times, went_back
 
@@ -241,7 +241,7 @@ def test_an_interruption_says_where_it_left_off(
 
 def seen(number: int, days_old: float | None, left: Abandonment | None = None) -> CatalogEntry:
     at = None if days_old is None else f"2026-01-{31 - days_old:02.0f}T00:00:00+00:00"
-    return CatalogEntry(Summary(f"snapshot_000001-{number:06}", at), left, None)
+    return CatalogEntry(SnapshotSummary(f"snapshot_000001-{number:06}", at), left, None)
 
 
 NOW_S = 1769817600.0  # 2026-01-31
@@ -259,25 +259,25 @@ FOUND = Catalog(
 @pytest.mark.parametrize(
     ("rule", "gone"),
     [
-        (Rule(), []),
-        (Rule(keep=9), []),
-        (Rule(keep=1), [OLD, YOUNG, DAMAGED]),
-        (Rule(keep=2), [OLD, YOUNG]),
-        (Rule(keep=1, older_than_s=2 * DAY_S), [OLD, YOUNG]),
-        (Rule(keep=1, older_than_s=3 * DAY_S), [OLD]),
-        (Rule(left_s=0), [WENT_BACK, LATE]),
-        (Rule(left_s=2 * DAY_S), [WENT_BACK]),
-        (Rule(left_s=4 * DAY_S), []),
-        (Rule(keep=3, older_than_s=20 * DAY_S, left_s=3 * DAY_S), [WENT_BACK]),
+        (PruneRule(), []),
+        (PruneRule(keep=9), []),
+        (PruneRule(keep=1), [OLD, YOUNG, DAMAGED]),
+        (PruneRule(keep=2), [OLD, YOUNG]),
+        (PruneRule(keep=1, older_than_s=2 * DAY_S), [OLD, YOUNG]),
+        (PruneRule(keep=1, older_than_s=3 * DAY_S), [OLD]),
+        (PruneRule(left_s=0), [WENT_BACK, LATE]),
+        (PruneRule(left_s=2 * DAY_S), [WENT_BACK]),
+        (PruneRule(left_s=4 * DAY_S), []),
+        (PruneRule(keep=3, older_than_s=20 * DAY_S, left_s=3 * DAY_S), [WENT_BACK]),
     ],
 )
-def test_what_a_rule_lets_go(rule: Rule, gone: list[CatalogEntry]) -> None:
+def test_what_a_rule_lets_go(rule: PruneRule, gone: list[CatalogEntry]) -> None:
     assert rule.lets_go(FOUND, NOW_S) == gone
 
 
 def test_a_rule_keeps_at_least_one() -> None:
     with pytest.raises(ValueError, match="at least 1, not 0"):
-        Rule(keep=0)
+        PruneRule(keep=0)
 
 
 def test_after_a_start_from_nothing_all_stays_until_there_is_something(root: Path) -> None:

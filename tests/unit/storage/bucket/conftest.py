@@ -14,7 +14,7 @@ from tests import s3
 
 @pytest.fixture(autouse=True)
 def _look_again_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(draft, "LOOK_AGAIN_S", 0.0)
+    monkeypatch.setattr(draft, "POLL_EVERY_S", 0.0)
     monkeypatch.setattr(requests, "CONFLICT_PAUSES_S", (0.0, 0.0))
 
 

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 from obstore.store import S3Store
 
-from quiesce.storage.bucket.requests import Bucket, client_of
+from quiesce.storage.bucket.requests import Bucket, create_client
 from tests import s3
 
 pytestmark = pytest.mark.usefixtures("served")
@@ -82,9 +82,9 @@ def test_an_sso_login_is_asked_for_and_then_used(served, aws):
 )
 def test_a_profile_names_the_endpoint_unless_a_variable_does(aws, lines, endpoint):
     (aws / "config").write_text(f"[default]\n{lines}")
-    assert "endpoint" not in client_of(URL).config
+    assert "endpoint" not in create_client(URL).config
     del os.environ["AWS_ENDPOINT_URL"]
-    assert client_of(URL).config["endpoint"] == endpoint
+    assert create_client(URL).config["endpoint"] == endpoint
 
 
 @pytest.mark.parametrize("region", ["eu-west-1  # checked", '"eu-west-1"'])
@@ -99,7 +99,7 @@ def test_a_value_with_quotes_or_a_comment_is_refused_by_name(aws, region):
 )
 def test_a_key_with_quotes_or_a_comment_is_named_but_not_shown(aws, caplog, key, warned):
     (aws / "credentials").write_text(f"[default]\n{KEYS.format(key)}")
-    client_of(URL)
+    create_client(URL)
     assert ("aws_access_key_id of the AWS profile has quotes" in caplog.text) is warned
     assert "AKID" not in caplog.text
 

@@ -23,7 +23,13 @@ from quiesce.fsm.ports.outcome import Saved
 from quiesce.participants.testing.memory import MemoryParticipant
 from quiesce.storage.disk import durable
 from quiesce.storage.folder import access as access_module
-from quiesce.storage.folder.access import MODES, Access, access_of, misgivings, open_to_others
+from quiesce.storage.folder.access import (
+    MODES,
+    Access,
+    access_warnings,
+    exposure_warning,
+    infer_access,
+)
 from quiesce.storage.folder.reader import verify_snapshot
 from quiesce.storage.folder.store import FolderStore
 from quiesce.storage.parts.part import PartFolder
@@ -193,7 +199,7 @@ def root_of(mode: int, uid: int = ALICE) -> os.stat_result:
 def test_what_does_not_fit_a_root_is_said_with_the_command(
     mode: int, access: Access, uid: int, said: str | None
 ) -> None:
-    found = misgivings(root_of(mode), access, uid)
+    found = access_warnings(root_of(mode), access, uid)
     if said is None:
         assert found == []
     else:
@@ -209,16 +215,16 @@ def test_a_group_may_write_where_it_was_let_in_or_is_one_user(
     root.mkdir()
     root.chmod(0o2770)
     for of_one in (True, False):
-        monkeypatch.setattr(access_module, "_is_of_one", lambda _, of_one=of_one: of_one)
-        said = open_to_others(root, "private", signed=False)
+        monkeypatch.setattr(access_module, "_has_private_group", lambda _, of_one=of_one: of_one)
+        said = exposure_warning(root, "private", signed=False)
         assert (f"others may write to {root} (mode 2770)" in said) is not of_one
-        assert open_to_others(root, "group_write", signed=False) == ""
-    assert f"chmod 2750 {root}" in open_to_others(root, "group", signed=True)
-    assert access_of(root) == "private"
+        assert exposure_warning(root, "group_write", signed=False) == ""
+    assert f"chmod 2750 {root}" in exposure_warning(root, "group", signed=True)
+    assert infer_access(root) == "private"
     for access, (_, mode) in EXPECTED.items():
         (root / "root.json").touch()
         (root / "root.json").chmod(mode)
-        assert access_of(root) == access
+        assert infer_access(root) == access
 
 
 def test_the_start_says_it(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:

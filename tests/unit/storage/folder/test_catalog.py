@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from quiesce.storage.folder.maintenance import AbandonReason, read_catalog
 from quiesce.storage.folder.reader import list_snapshots
-from quiesce.storage.format.lineage import Record, eligible, left_behind
+from quiesce.storage.format.lineage import LineageRecord, abandoned_snapshots, eligible
 from quiesce.storage.format.names import Order, order_of
 from tests.folders import gone_on, root_with, save, times, went_back
 
@@ -135,16 +135,16 @@ def test_what_left_a_snapshot_behind_is_the_record_after_the_last_that_had_it(
 ) -> None:
     """Against the rule itself (F6.4), asked anew after each record."""
     snapshots: list[Order] = []
-    records: list[Record] = []
+    records: list[LineageRecord] = []
     for incarnation in range(1, data.draw(st.integers(1, 4)) + 1):
         for sequence in range(1, data.draw(st.integers(1, 3)) + 1):
             if sequence == 1 or data.draw(st.booleans()):
                 choice = data.draw(st.sampled_from([None, *snapshots]))
-                records.append(Record((incarnation, sequence), choice and snapshot(choice)))
+                records.append(LineageRecord((incarnation, sequence), choice and snapshot(choice)))
             snapshots.append((incarnation, sequence))
     ids = [snapshot(order) for order in snapshots]
     line = eligible(ids, records)
-    left_by = {left.snapshot: left.by for left in left_behind(ids, records)}
+    left_by = {left.snapshot: left.by for left in abandoned_snapshots(ids, records)}
     for name in set(ids) - set(line):
         had = [
             number
@@ -155,6 +155,6 @@ def test_what_left_a_snapshot_behind_is_the_record_after_the_last_that_had_it(
         assert left_by[name] == records[had[-1] + 1]
 
 
-def _taken_under(snapshot: str, records: list[Record]) -> Order:
+def _taken_under(snapshot: str, records: list[LineageRecord]) -> Order:
     order = order_of(snapshot)
     return max(record.at for record in records if record.at <= order)

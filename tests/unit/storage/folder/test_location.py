@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from quiesce import FolderStore
-from quiesce.fsm.ports.store import Wanted
+from quiesce.fsm.ports.store import SnapshotSelector
 from quiesce.object_store import BucketStore
 from tests.crashes.whole import told
 from tests.folders import FORMATS, TOPOLOGY, fill, newest, root_with, times
@@ -143,7 +143,9 @@ async def test_a_mistyped_url_starts_no_root_in_silence(
 async def test_a_restore_takes_a_short_id(root: Path) -> None:
     store = await root_with(root, 0)
     for given in ("1-1", "000001-000001", "snapshot_1-1", f"{FIRST}\n", "~/run7/snapshots/1-1"):
-        saved = await store.newest(TOPOLOGY, FORMATS, if_bad="raise", wanted=Wanted(snapshot=given))
+        saved = await store.newest(
+            TOPOLOGY, FORMATS, if_bad="raise", wanted=SnapshotSelector(snapshot=given)
+        )
         assert saved is not None
         assert saved.id == FIRST
     await store.close()

@@ -19,7 +19,7 @@ from typing import Any
 import pytest
 
 from quiesce.storage.disk import durable
-from quiesce.storage.folder.root import described
+from quiesce.storage.folder.root import describe_holder
 from quiesce.storage.folder.store import FolderStore
 
 REPO = Path(__file__).parents[4]
@@ -149,7 +149,7 @@ UNSEEN = (
     ],
 )
 def test_every_holder_can_be_found(text: str, found: dict[int, str], said: str) -> None:
-    assert described(text, found, "here", Path("/root/lock")) == said
+    assert describe_holder(text, found, "here", Path("/root/lock")) == said
 
 
 @pytest.mark.parametrize("step", ["names_in", "replace_content", "rename_noreplace"])

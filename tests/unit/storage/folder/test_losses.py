@@ -115,7 +115,7 @@ async def test_while_the_root_is_gone_nothing_is_known(
 ) -> None:
     """S2: its volume is lost after the rename, and comes back: that is no "not published"."""
     root, away = tmp_path / "root", tmp_path / "away"
-    monkeypatch.setattr(publish, "LOOK_AGAIN_S", 0.0)
+    monkeypatch.setattr(publish, "POLL_EVERY_S", 0.0)
     rename, look = durable.rename_noreplace, publish.Publisher._outcome
     answers: list[bool | None] = []
 

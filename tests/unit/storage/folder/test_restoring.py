@@ -9,7 +9,7 @@ import pytest
 from attrs import evolve
 
 from quiesce.fsm.ports.outcome import DAMAGED, SnapshotRejected
-from quiesce.fsm.ports.store import Wanted
+from quiesce.fsm.ports.store import SnapshotSelector
 from quiesce.storage.folder.reader import check_files, read_manifest, verify_snapshot
 from quiesce.storage.folder.store import FolderStore
 from tests.folders import FORMATS, TOPOLOGY, newest, newest_id, root_with, save, save_turns, times
@@ -64,7 +64,9 @@ async def test_a_path_into_another_root_does_not_select_our_snapshot(tmp_path):
     store = await root_with(tmp_path / "ours", 0)
     assert await save(store) == theirs.name
     with pytest.raises(SnapshotRejected, match="not a folder in the snapshot root"):
-        await store.newest(TOPOLOGY, FORMATS, if_bad="raise", wanted=Wanted(snapshot=str(theirs)))
+        await store.newest(
+            TOPOLOGY, FORMATS, if_bad="raise", wanted=SnapshotSelector(snapshot=str(theirs))
+        )
     await store.close()
 
 

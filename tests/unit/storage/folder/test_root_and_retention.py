@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from quiesce.fsm.ports.outcome import SnapshotRejected
-from quiesce.fsm.ports.store import Publication, Wanted
+from quiesce.fsm.ports.store import Publication, SnapshotSelector
 from quiesce.storage.disk import durable, tree
 from quiesce.storage.folder.reader import list_snapshots, read_manifest, verify_snapshot
 from quiesce.storage.folder.store import FolderStore
@@ -92,7 +92,9 @@ async def test_a_lost_lineage_never_gives_an_incarnation_twice(tmp_path: Path) -
         await newest(store)
     with pytest.raises(ValueError, match="before the first save"):
         await store.begin(await store.fence())
-    wanted = Wanted(snapshot=folders(tmp_path, "snapshot")[-1])  # the way out that it names
+    wanted = SnapshotSelector(
+        snapshot=folders(tmp_path, "snapshot")[-1]
+    )  # the way out that it names
     chosen = await store.newest(TOPOLOGY, FORMATS, if_bad="raise", wanted=wanted)
     await store.begin_restore(chosen)
     await store.restored(chosen)
@@ -260,7 +262,7 @@ async def test_order_of_publish(tmp_path: Path, monkeypatch: pytest.MonkeyPatch)
 
     store = await root_with(tmp_path, 1)
     monkeypatch.setattr(os, "fsync", fsync)
-    monkeypatch.setattr(durable, "point", lambda name: seen.append(f"<{name}>"))
+    monkeypatch.setattr(durable, "crash_point", lambda name: seen.append(f"<{name}>"))
     draft = await sealed(store)
     await store.publish(draft)
     await store.close()

@@ -18,12 +18,12 @@ from quiesce.storage.format.manifest import (
     Manifest,
     _digest,
     _without_spaces,
-    body_of,
     claims_to_be,
     decode,
     difference,
     encode,
     fingerprint,
+    parse_body,
 )
 from tests.folders import body
 
@@ -162,10 +162,10 @@ def test_nan_is_not_written() -> None:
 
 
 def test_the_body_is_strict_and_names_every_bad_key() -> None:
-    assert body_of(body(7)).anchor == Anchor(7, "weights")
-    assert body_of(body(None)).anchor is None
+    assert parse_body(body(7)).anchor == Anchor(7, "weights")
+    assert parse_body(body(None)).anchor is None
     with pytest.raises(BadInput) as caught:
-        body_of(body(formats={"tq": "1"}, extra=1))
+        parse_body(body(formats={"tq": "1"}, extra=1))
     assert "extra" in str(caught.value)
     assert "expected int, got '1'" in str(caught.value)
 

@@ -11,7 +11,7 @@ import pytest
 
 from quiesce.fsm.ports.outcome import SnapshotRejected
 from quiesce.storage.disk import durable
-from quiesce.storage.parts.log import MAX_SEGMENTS, Log
+from quiesce.storage.parts.log import MAX_SEGMENTS, SegmentedRecords
 from quiesce.storage.parts.part import PartFolder, SavedFolder
 
 PART = "gym/agent/a0"
@@ -22,7 +22,7 @@ class Writer:
     """Saves a dictionary again and again, as a Gym server does. small_bytes=0: always carried."""
 
     def __init__(self, root: Path) -> None:
-        self.root, self.log, self.saves = root, Log("turns", small_bytes=0), 0
+        self.root, self.log, self.saves = root, SegmentedRecords("turns", small_bytes=0), 0
 
     def ahead(self, records: dict[str, int]) -> None:
         directory_fd = durable.open_below(self.root, ())
@@ -35,7 +35,7 @@ class Writer:
         (self.root / f"{draft}_abcdef01").mkdir()
         with PartFolder(self.root, f"{draft}_abcdef01", PART) as part:
             self._write(records, part.unnamed())
-            self.log.carry(part)
+            self.log.link_into(part)
         (self.root / f"{draft}_abcdef01").rename(self.root / snapshot)
         self.files = part.files
         return snapshot
@@ -194,7 +194,7 @@ def test_a_segment_that_is_given_up_is_not_closed_under_a_write(
     directory_fd = durable.open_below(tmp_path, ())
     fd = durable.unnamed_file(directory_fd, tmp_path)
     durable.close(directory_fd)
-    writing, open_then = Log("turns").writing(fd), list[bool]()
+    writing, open_then = SegmentedRecords("turns").writing(fd), list[bool]()
 
     def write(fd: int, data: bytes, path: object) -> None:
         writing.drop()  # as the event loop does when a deadline is over

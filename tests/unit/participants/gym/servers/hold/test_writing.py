@@ -20,7 +20,7 @@ from quiesce.participants.gym.servers.hold import writing
 from quiesce.participants.gym.servers.hold.part import Export, Keyed
 from quiesce.participants.gym.servers.hold.writing import Writer
 from quiesce.participants.testing.in_process import ByHost
-from quiesce.storage.parts.log import Writing
+from quiesce.storage.parts.log import SegmentWriter
 from tests.gym_world import TIMED, TOKEN, World, commit, fence, folder_of, prepare, release, until
 
 ROLLOUTS = [f"p{number}_g0" for number in range(6)]
@@ -106,13 +106,13 @@ async def test_after_the_copy_the_pause_writes_only_what_has_moved(tmp_path, mon
     for name in ROLLOUTS:
         job.world.start(name)
     await until(lambda: len(job.world.upstream.asked) == len(ROLLOUTS))
-    copied, add_all = [], Writing.add_all
+    copied, add_all = [], SegmentWriter.add_all
 
     def noted(self, lines):
         copied.extend(lines.keys)
         add_all(self, lines)
 
-    monkeypatch.setattr(Writing, "add_all", noted)
+    monkeypatch.setattr(SegmentWriter, "add_all", noted)
     told = (await job.precopy())["agent0"]
     assert {line.rollout_id for line in told.continuations} == set(copied) == set(ROLLOUTS)
     copied.clear()
@@ -142,7 +142,7 @@ async def test_of_lines_that_could_not_be_written_ahead_none_counts(tmp_path, mo
         job.world.start(name)
     await until(lambda: len(job.world.upstream.asked) == len(ROLLOUTS))
     with monkeypatch.context() as patched:
-        patched.setattr(Writing, "add_all", _full)
+        patched.setattr(SegmentWriter, "add_all", _full)
         with pytest.raises(Refused, match="No space left"):
             await job.precopy()
     snapshot, saved = await job.save(1)
