@@ -12,7 +12,7 @@ import ray
 from quiesce import transfer_queue
 from quiesce.demo import local_ray
 from quiesce.gym import PolicyServer
-from quiesce.jobs.servers import Context
+from quiesce.jobs.servers import ServerContext
 
 
 def start(folder: Path, model: str) -> tuple[transfer_queue.TransferQueueRows, bytes]:
@@ -24,7 +24,7 @@ def start(folder: Path, model: str) -> tuple[transfer_queue.TransferQueueRows, b
     return transfer_queue.TransferQueueRows(plane), pickle.dumps(builder)
 
 
-def _policy(model: str, address: str, name: str, context: Context) -> Any:
+def _policy(model: str, address: str, name: str, context: ServerContext) -> Any:
     transfer_queue.connect(address).close()  # so that joining Ray is part of the idle footprint
     sink = transfer_queue.TransferQueueSink(address)
     return PolicyServer(name, model, sink, context.root, context.token).app

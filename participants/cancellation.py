@@ -15,17 +15,17 @@ class CallCanceller:
         self._limits = defaultdict[str, dict[asyncio.Timeout, None]](dict)  # oldest first
 
     @property
-    def under_way(self) -> bool:
+    def any_in_flight(self) -> bool:
         """Whether any call is in flight."""
         return any(self._limits.values())
 
-    def called(self) -> set[str]:
+    def servers_in_flight(self) -> set[str]:
         """Return the servers to which calls are in flight."""
         return {server for server, limits in self._limits.items() if limits}
 
     @asynccontextmanager
     async def calling(self, server: str) -> AsyncIterator[None]:
-        """Run the block as a call to `server`. It raises TimeoutError if `cut` interrupts it."""
+        """Run the block as a call to `server`. After `interrupt`, it raises TimeoutError."""
         async with asyncio.timeout(None) as limit:
             self._limits[server][limit] = None
             try:
@@ -33,12 +33,12 @@ class CallCanceller:
             finally:
                 self._limits[server].pop(limit, None)
 
-    def cut_all(self) -> None:
+    def interrupt_all(self) -> None:
         """Interrupt the calls in flight to every server."""
         for server in list(self._limits):
-            self.cut(server)
+            self.interrupt(server)
 
-    def cut(self, server: str) -> None:
+    def interrupt(self, server: str) -> None:
         """Make every call in flight to this server raise TimeoutError."""
         for limit in self._limits.pop(server, ()):
             limit.reschedule(0.0)

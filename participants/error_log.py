@@ -17,7 +17,7 @@ class ThrottledLog:
     def __init__(self, log: logging.Logger) -> None:
         self._log, self.count = log, 0
 
-    def met(self, what: str, error: Exception, then: str = "Retrying.") -> None:
+    def record(self, what: str, error: Exception, then: str = "Retrying.") -> None:
         """Count an error, and log it if it is the first of a series.
 
         Args:
@@ -30,7 +30,7 @@ class ThrottledLog:
             self._log.warning("%s (%s). %s Repeats of this error are not logged.", what, why, then)
         self.count += 1
 
-    def over(self) -> None:
+    def reset(self) -> None:
         """End the series after a success, so that the next error is logged again."""
         self.count = 0
 
@@ -47,7 +47,7 @@ class ServerErrorLog:
         self._kinds: dict[str, dict[str, ThrottledLog]] = defaultdict(
             lambda: defaultdict(partial(ThrottledLog, log))
         )
-        self._asking: dict[str, set[str]] = defaultdict(set)
+        self._retrying: dict[str, set[str]] = defaultdict(set)
 
     def counts(self) -> dict[str, int]:
         """Return the number of errors in each server's current series."""
@@ -56,21 +56,21 @@ class ServerErrorLog:
             for server, kinds in self._kinds.items()
         }
 
-    def met(self, server: str, who: str, kind: str, error: Exception) -> None:
+    def record(self, server: str, who: str, kind: str, error: Exception) -> None:
         """Record that a request of the caller `who` to this server failed."""
-        self._asking[server].add(who)
-        self._kinds[server][kind].met(f"{server} returned no result for {who}", error)
+        self._retrying[server].add(who)
+        self._kinds[server][kind].record(f"{server} returned no result for {who}", error)
 
-    def answered(self, server: str, who: str) -> None:
+    def record_success(self, server: str, who: str) -> None:
         """Record that the caller `who` got a response, which may end the server's series."""
-        helped = who in self._asking.get(server, ())
-        self.gone(server, who)
-        if helped or server not in self._asking:
+        helped = who in self._retrying.get(server, ())
+        self.forget_caller(server, who)
+        if helped or server not in self._retrying:
             self._kinds.pop(server, None)
 
-    def gone(self, server: str, who: str) -> None:
+    def forget_caller(self, server: str, who: str) -> None:
         """Record that the caller `who` is no longer retrying this server."""
-        if (asking := self._asking.get(server)) is not None:
+        if (asking := self._retrying.get(server)) is not None:
             asking.discard(who)
             if not asking:
-                del self._asking[server]
+                del self._retrying[server]

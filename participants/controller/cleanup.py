@@ -9,9 +9,9 @@ from typing import Protocol, cast
 
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import Refused
-from quiesce.participants.controller.dispatch import DispatchGate, GymCalls, Reconciles, answer_of
+from quiesce.participants.controller.dispatch import CleanupCalls, DispatchGate, GymCalls, call_gym
 from quiesce.participants.controller.forks import ForkedGroups
-from quiesce.participants.controller.ledger import Ledger, Slot
+from quiesce.participants.controller.ledger import MutationPermit, RolloutLedger
 from quiesce.participants.controller.loader import Loader
 from quiesce.participants.controller.training_rows import owner_of
 from quiesce.participants.data_plane.plane import CAPTURE, DataPlane
@@ -29,7 +29,7 @@ class CleanupOwner(Protocol):
     plane: DataPlane
     gym: GymCalls
     loader: Loader
-    ledger: Ledger
+    ledger: RolloutLedger
     forks: ForkedGroups
     gate: DispatchGate
     incarnation: int
@@ -38,7 +38,9 @@ class CleanupOwner(Protocol):
     def owes(self) -> bool:
         """Whether any results remain to be acknowledged, or any rows to be deleted."""
 
-    def change(self, kind: str, incarnation: int) -> AbstractAsyncContextManager[Slot | None]:
+    def change(
+        self, kind: str, incarnation: int
+    ) -> AbstractAsyncContextManager[MutationPermit | None]:
         """Return a context for one ledger change. It yields None if a restore has made it stale."""
 
 
@@ -51,15 +53,15 @@ class CleanupOwner(Protocol):
 
 
 _acks_log = logger("quiesce.acks")
-BATCH = 256  # results per message
+ACK_BATCH = 256  # results per message
 SEND_TIMEOUT_S = 10.0
 
 
 class AckOutbox:
     def __init__(self, rl: CleanupOwner) -> None:
         self._rl = rl
-        self.trouble = ThrottledLog(_acks_log)
-        self._busy = asyncio.Lock()  # One sender at a time, so that no result is sent twice.
+        self.errors = ThrottledLog(_acks_log)
+        self._sending = asyncio.Lock()  # One sender at a time, so that no result is sent twice.
 
     async def flush(self, limit_s: float) -> int:
         """Send pending acknowledgements for at most `limit_s` seconds. Return how many remain."""
@@ -67,11 +69,11 @@ class AckOutbox:
             async with asyncio.timeout(limit_s):
                 await self._send_all(limit_s)
         except (Refused, OSError, TimeoutError) as error:
-            owed = len(self._rl.ledger.owed())
-            self.trouble.met(f"Could not acknowledge {owed} results", error)
+            owed = len(self._rl.ledger.unacknowledged())
+            self.errors.record(f"Could not acknowledge {owed} results", error)
         else:
-            self.trouble.over()
-        return len(self._rl.ledger.owed())
+            self.errors.reset()
+        return len(self._rl.ledger.unacknowledged())
 
     async def flush_while_open(self) -> None:
         """Flush if dispatch is open, and stop as soon as it closes."""
@@ -84,12 +86,14 @@ class AckOutbox:
         Continuing after a refusal lets the other servers receive each acknowledgement once, and
         delete the result, while one server is unreachable.
         """
-        async with self._busy:
+        async with self._sending:
             incarnation, refusals = self._rl.incarnation, list[Refused]()
-            owed = self._rl.ledger.owed()[::-1]
-            for batch in (owed[start : start + BATCH] for start in range(0, len(owed), BATCH)):
+            owed = self._rl.ledger.unacknowledged()[::-1]
+            for batch in (
+                owed[start : start + ACK_BATCH] for start in range(0, len(owed), ACK_BATCH)
+            ):
                 try:
-                    await answer_of(self._rl.gym.acknowledge(batch, limit_s, incarnation))
+                    await call_gym(self._rl.gym.acknowledge(batch, limit_s, incarnation))
                 except Refused as refusal:
                     refusals.append(refusal)
                     continue
@@ -107,8 +111,8 @@ class AckOutbox:
 # compares what exists with the ledger, and does not depend on how it got there.
 
 
-EVERY_S = 60.0
-TIMEOUT_S = 3.0
+RECONCILE_EVERY_S = 60.0
+RECONCILE_TIMEOUT_S = 3.0
 _ROLLOUT_ID = re.compile(r"p(?P<number>[0-9]{1,18})(f(?P<fork>[0-9]{1,18}))?_g[0-9]+")
 
 
@@ -116,25 +120,25 @@ class Reconciler:
     """Deletes leftovers once a minute, and whenever the last unfinished rollout has ended."""
 
     def __init__(self, rl: CleanupOwner) -> None:
-        self._rl, self._trouble = rl, ThrottledLog(_log)
-        self._gym = cast("Reconciles", rl.gym) if hasattr(rl.gym, "inventory") else None
+        self._rl, self._errors = rl, ThrottledLog(_log)
+        self._gym = cast("CleanupCalls", rl.gym) if hasattr(rl.gym, "inventory") else None
         self._due_at_s: float | None = None
-        self._has_played = False  # whether any run was active since the last idle period
+        self._was_active = False  # whether any run was active since the last idle period
 
     def due_in_s(self) -> float | None:
         """Return when to call `run_if_due` at the latest, or None if there is no need."""
         if self._gym is None or self._rl.gate.closed:
             return None
         now_s = asyncio.get_running_loop().time()
-        self._due_at_s = self._due_at_s or now_s + EVERY_S
+        self._due_at_s = self._due_at_s or now_s + RECONCILE_EVERY_S
         return max(0.0, self._due_at_s - now_s)
 
     async def run_if_due(self) -> None:
         """Delete leftovers if the interval has passed, or the last rollout has just ended."""
         rl = self._rl
         is_idle = not rl.ledger.sent() and next(rl.ledger.unsent(), None) is None
-        self._has_played |= not is_idle
-        has_ended = self._has_played and is_idle and not rl.owes
+        self._was_active |= not is_idle
+        has_ended = self._was_active and is_idle and not rl.owes
         if (due_in_s := self.due_in_s()) is not None and (has_ended or not due_in_s):
             await rl.gate.while_open(self._run())
 
@@ -143,10 +147,10 @@ class Reconciler:
         assert self._gym is not None
         rl, incarnation = self._rl, self._rl.incarnation
         try:
-            held = await answer_of(self._gym.inventory(TIMEOUT_S, incarnation))
-            over = {server: list(filter(self._is_over, names)) for server, names in held.items()}
+            held = await call_gym(self._gym.inventory(RECONCILE_TIMEOUT_S, incarnation))
+            over = {server: list(filter(self._has_ended, names)) for server, names in held.items()}
             if over := {server: names for server, names in over.items() if names}:
-                await answer_of(self._gym.retire_on(over, TIMEOUT_S, incarnation))
+                await call_gym(self._gym.retire_on(over, RECONCILE_TIMEOUT_S, incarnation))
             # Rollouts that are still in the ledger have their rows cleared through it.
             rows = [
                 key for key in await rl.plane.keys(CAPTURE) if self._has_left_ledger(owner_of(key))
@@ -156,12 +160,12 @@ class Reconciler:
                     if slot is not None and not rl.gate.closed:
                         await rl.plane.clear(CAPTURE, rows)
         except (Refused, OSError, TimeoutError) as error:
-            self._trouble.met("Could not delete what finished rollouts have left", error)
+            self._errors.record("Could not delete what finished rollouts have left", error)
         else:
-            self._trouble.over()
-        self._due_at_s, self._has_played = None, bool(rl.ledger.sent())
+            self._errors.reset()
+        self._due_at_s, self._was_active = None, bool(rl.ledger.sent())
 
-    def _is_over(self, rollout_id: str) -> bool:
+    def _has_ended(self, rollout_id: str) -> bool:
         """Return whether the rollout has ended, so that no server needs to retain its state."""
         if (entry := self._rl.ledger.get(rollout_id)) is not None:
             return not (entry.unfinished or entry.ack_owed)
@@ -175,5 +179,5 @@ class Reconciler:
         if self._rl.ledger.get(rollout_id) or not (name := _ROLLOUT_ID.fullmatch(rollout_id)):
             return False
         if name["fork"] is not None:
-            return int(name["fork"]) < self._rl.forks.made
+            return int(name["fork"]) < self._rl.forks.count
         return int(name["number"]) < self._rl.loader.drawn

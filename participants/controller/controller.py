@@ -39,19 +39,24 @@ from quiesce.participants.cancellation import CallCanceller
 from quiesce.participants.controller import restoring
 from quiesce.participants.controller.arrays import with_arrays
 from quiesce.participants.controller.cleanup import AckOutbox, Reconciler
-from quiesce.participants.controller.costs import UNUSED, Costs, live_turns, tokens_in
+from quiesce.participants.controller.costs import UNUSED, Costs, count_tokens, live_turns
 from quiesce.participants.controller.dispatch import (
     ChangeNotifier,
     DispatchGate,
     GymCalls,
-    Recovers,
+    RecoveryCalls,
     Route,
-    answer_of,
+    call_gym,
     candidates,
 )
 from quiesce.participants.controller.forks import ForkedGroups
-from quiesce.participants.controller.ledger import MASKED, Ledger, LedgerEntry, Slot
-from quiesce.participants.controller.loader import Loader, starts_anew
+from quiesce.participants.controller.ledger import (
+    MASKED,
+    LedgerEntry,
+    MutationPermit,
+    RolloutLedger,
+)
+from quiesce.participants.controller.loader import Loader, switches_data_set
 from quiesce.participants.controller.losses import RestoreLosses, discarded_work
 from quiesce.participants.controller.recoveries import Recoveries, Waiting
 from quiesce.participants.controller.restoring import (
@@ -59,13 +64,18 @@ from quiesce.participants.controller.restoring import (
     NOT_IN_GYM,
     RESTORED,
     ControllerState,
-    balance,
-    mismatch,
+    check_group_counts,
+    mismatch_reason,
 )
 from quiesce.participants.controller.results import Assemble, put_row
 from quiesce.participants.controller.state import Found, Loaded, Records, RlCut
 from quiesce.participants.controller.training_queue import AnchorCheck, TrainingQueue
-from quiesce.participants.controller.training_rows import Rollbacks, assemble, marked, owned
+from quiesce.participants.controller.training_rows import (
+    Rollbacks,
+    assemble,
+    keys_by_rollout,
+    with_rolled_back,
+)
 from quiesce.participants.data_plane.packed import (
     PackedRow,
     get_packed,
@@ -165,8 +175,8 @@ class RlController:
         self.plane, self.barrier, self.gym, self.loader = plane, barrier, gym, loader
         self._servers, self._turns = tuple(servers or ()), turns
         self.max_start_overs = max_start_overs
-        self._first = loader.state_dict()  # the position for a start without a snapshot
-        self.ledger, self.replay, self.forks = Ledger(), TrainingQueue(), ForkedGroups()
+        self._initial_position = loader.state_dict()  # the position for a start without a snapshot
+        self.ledger, self.replay, self.forks = RolloutLedger(), TrainingQueue(), ForkedGroups()
         self.group_size, self.costs = group_size, Costs()
         self.losses, self.recoveries = RestoreLosses(self.costs), Recoveries(self.costs)
         self._anchors = AnchorCheck()
@@ -176,9 +186,9 @@ class RlController:
         self._replaced: int | None = None  # the incarnation before the restore in progress
         self.gate, self.bell = DispatchGate(), ChangeNotifier()
         self.outbox, self.reconciler = AckOutbox(self), Reconciler(self)
-        self._clearing = ThrottledLog(_log)
+        self._clear_errors = ThrottledLog(_log)
         self.committing = False
-        self._kept = None if keep_rollouts is None else RolloutArchive(keep_rollouts)
+        self._archive = None if keep_rollouts is None else RolloutArchive(keep_rollouts)
         # One fork at a time, because a group's name is reserved only after its rows are stored.
         self._forking = asyncio.Lock()
         self._assemble, self._route = assemble, route
@@ -222,7 +232,7 @@ class RlController:
         entry, incarnation = self.ledger.get(rollout_id), self.incarnation
         if entry is None:
             return None
-        server = await self.gate.passed(*await self.candidates(entry))
+        server = await self.gate.wait_for_server(*await self.candidates(entry))
         async with self.change("dispatch", incarnation) as slot:
             entry = self.ledger.get(rollout_id)
             if slot is None or entry is None or entry.state != "reserved":
@@ -256,24 +266,24 @@ class RlController:
         """
         if not hasattr(self.gym, "recover"):
             return True
-        gym = cast("Recovers", self.gym)
+        gym = cast("RecoveryCalls", self.gym)
         with contextlib.suppress(TimeoutError, Refused):
             async with asyncio.timeout(limit_s):
-                outlook = await answer_of(gym.outlook())
-                if outlook.loss_count == self._losses_settled and not self._any_adrift():
+                outlook = await call_gym(gym.outlook())
+                if outlook.loss_count == self._losses_settled and not self._any_without_server():
                     return True
-                if outlook.silent or (outlook := await answer_of(gym.recover())).silent:
+                if outlook.silent or (outlook := await call_gym(gym.recover())).silent:
                     return True  # The save either fails, or `check_recovered` decides.
                 calm = 0
                 while calm < CALM_POLLS:
-                    self.backoffs.cut_all()
+                    self.backoffs.interrupt_all()
                     await asyncio.sleep(POLL_S)
-                    calm = 0 if self._any_adrift() else calm + 1
+                    calm = 0 if self._any_without_server() else calm + 1
                 self._losses_settled = outlook.loss_count
                 return True
         return False
 
-    def _any_adrift(self) -> bool:
+    def _any_without_server(self) -> bool:
         """Return whether any unfinished rollout has lost contact with its agent server."""
         return any(map(self._is_unfinished, self.adrift))
 
@@ -289,10 +299,10 @@ class RlController:
         """
         reasons, fresh = {}, []
         for entry in self.ledger.entries():
-            if not entry.unfinished or entry.begins_anew:
+            if not entry.unfinished or entry.starts_fresh:
                 continue
             if entry.rollout_id in runs:
-                if (run := runs[entry.rollout_id]) and (reason := mismatch(entry, *run)):
+                if (run := runs[entry.rollout_id]) and (reason := mismatch_reason(entry, *run)):
                     reasons[entry.rollout_id] = reason
             elif entry.expect != "fresh":
                 reasons[entry.rollout_id] = NOT_IN_GYM
@@ -387,7 +397,7 @@ class RlController:
                 await self.plane.clear(TRAIN, [entry.rollout_id])
                 return False
             self.ledger.seal(slot, entry.rollout_id, reply.result_digest, row, reply.rows)
-            self.costs.ended_turns += len(self._generated(reply.rows, [entry]))
+            self.costs.ended_turns += len(self._without_shared_rows(reply.rows, [entry]))
             if reply.is_outage:
                 self.ledger.mask(slot, entry.rollout_id)
                 self.costs.count("rollouts_masked", reply.end)
@@ -417,10 +427,10 @@ class RlController:
             return
         async with self.mutation("start_over") as slot:
             name = entry.rollout_id
-            rows = owned(await self.plane.keys(CAPTURE), [name])[name]
+            rows = keys_by_rollout(await self.plane.keys(CAPTURE), [name])[name]
             # Earlier histories are already counted, and a fork reuses its shared turns.
             lost = set(rows).difference(entry.rows, self.forks.shared_rows([entry], rows))
-            tokens = await tokens_in(self.plane, lost)
+            tokens = await count_tokens(self.plane, lost)
             if self.in_flight(request) is not None:
                 self.ledger.restart(slot, name, reason, rows, counted=counted)
                 self.costs.started_over(reason, len(lost), tokens)
@@ -450,7 +460,7 @@ class RlController:
             yield
         finally:
             self.dropping.remove(group)
-            self.bell.ring()
+            self.bell.notify()
 
     async def _drop(self, group: str, reason: str, *, put_back: bool) -> None:
         """Drop the group in the ledger, then on the servers, and then clear its rows.
@@ -458,28 +468,28 @@ class RlController:
         The ledger changes first, so that no snapshot has a rollout that its server has ended.
         """
         incarnation = self.incarnation
-        await self.gate.opened()
+        await self.gate.wait_open()
         async with self.change("drop", incarnation) as slot:
             keys = await self.plane.keys(CAPTURE)
             # Read after the await, because a sibling may have dropped the group meanwhile.
             members = self.ledger.group(group)
-            if slot is None or not members or members[0].over:
+            if slot is None or not members or members[0].is_closed:
                 return
-            rows = owned(keys, [entry.rollout_id for entry in members])
+            rows = keys_by_rollout(keys, [entry.rollout_id for entry in members])
             self.ledger.drop(slot, group, reason, rows)
             self.costs.count("rollouts_dropped", reason, len(members))
-            generated = self._generated(chain.from_iterable(rows.values()), members)
+            generated = self._without_shared_rows(chain.from_iterable(rows.values()), members)
             self.costs.ended_turns += live_turns(generated, members)
             self.replay.remove(group)
             self.forks.release(group, self.ledger)
-            if put_back and not self.forks.has(members[0]):
+            if put_back and not self.forks.is_fork(members[0]):
                 self.loader.put_back(members[0].prompt)
             self._note_drop(members[0].prompt, reason)
         unfinished = [entry.rollout_id for entry in members if entry.unfinished]
-        await self.gate.opened()
+        await self.gate.wait_open()
         try:
             if incarnation == self.incarnation:
-                await answer_of(self.gym.retire(unfinished, RETIRE_TIMEOUT_S, incarnation))
+                await call_gym(self.gym.retire(unfinished, RETIRE_TIMEOUT_S, incarnation))
         except Refused as error:  # The next reconciliation notifies that server.
             _log.warning(
                 "Could not tell every server that %s was dropped (%s). Retrying later.",
@@ -505,7 +515,7 @@ class RlController:
             The groups' names, or None if they are not all complete yet.
         """
         self.losses.step_requested(step)
-        if (claimed := self.replay.of_step(step)) is not None:
+        if (claimed := self.replay.claimed_by(step)) is not None:
             return claimed
         if self.replay.ready(groups) is None:
             return None
@@ -534,13 +544,13 @@ class RlController:
     async def packed_rows(self, step: int) -> dict[str, PackedRow]:
         """Return a step's rows like `rows`, but packed as in the data plane. Do not modify them."""
         incarnation = self.incarnation
-        groups = self.replay.of_step(step) or ()
+        groups = self.replay.claimed_by(step) or ()
         keys = [entry.row_key for group in groups for entry in self.ledger.group(group)]
         rows = await get_packed(self.plane, TRAIN, keys)
         if incarnation != self.incarnation:
-            raise restoring.too_late(step)
+            raise restoring.stale_step_error(step)
         # Recompute `rolled_back`, because a row may be older than the latest restore.
-        return {name: marked(row, self.rollbacks) for name, row in rows.items()}
+        return {name: with_rolled_back(row, self.rollbacks) for name, row in rows.items()}
 
     async def commit(self, step: int, write_anchor: Callable[[], Awaitable[object]]) -> None:
         """Write the trainer's checkpoint, and mark all claimed steps up to `step` as trained.
@@ -557,21 +567,21 @@ class RlController:
             InvariantError: One of these steps has claimed no groups.
         """
         due = range(self.step + 1, step + 1)
-        unclaimed = [number for number in (*due, step) if self.replay.of_step(number) is None]
+        unclaimed = [number for number in (*due, step) if self.replay.claimed_by(number) is None]
         if unclaimed:
             raise InvariantError(f"step {unclaimed[0]} has claimed nothing")
         steps = sorted(number for number in map(int, self.replay.claims) if number <= step)
-        groups = [group for number in steps for group in self.replay.of_step(number) or ()]
+        groups = [group for number in steps for group in self.replay.claimed_by(number) or ()]
         members = [entry.rollout_id for group in groups for entry in self.ledger.group(group)]
         self.committing = True
         try:
             async with self.change("optimizer_commit", self.incarnation) as slot:
                 if slot is None:
-                    raise restoring.too_late(step)
-                rows = owned(await self.plane.keys(CAPTURE), members)
+                    raise restoring.stale_step_error(step)
+                rows = keys_by_rollout(await self.plane.keys(CAPTURE), members)
                 named = {key for entry in self.ledger.uncleared() for key in entry.rows}
                 unused = set(chain.from_iterable(rows.values())) - named
-                tokens = await tokens_in(self.plane, unused)
+                tokens = await count_tokens(self.plane, unused)
                 await write_anchor()
                 self.costs.redone(UNUSED, len(unused), tokens)
                 for number in steps:
@@ -605,7 +615,7 @@ class RlController:
             expect_call=entry.expect_call,
             task=point.task if point else self._task(entry.prompt, entry.generation),
             past=point.past(entry.rollout_id, entry.generation) if point and may_begin else None,
-            with_journal=self._kept is not None,
+            with_journal=self._archive is not None,
         )
 
     def _task(self, prompt: int, generation: object) -> dict[str, Any]:
@@ -618,7 +628,7 @@ class RlController:
         Call it before `finish`, which clears the capture rows. A failure only logs a warning, and
         does not affect the rollout.
         """
-        if self._kept is None or (entry := self.in_flight(request)) is None:
+        if self._archive is None or (entry := self.in_flight(request)) is None:
             return
         try:
             rows = await rows_at_hand(self.plane, reply.rows)
@@ -628,7 +638,7 @@ class RlController:
         except (OSError, TimeoutError, ValueError) as error:
             _log.warning("%s is not kept: %s", reply.rollout_id, error)
         else:
-            await self._kept.keep(history, request.incarnation)
+            await self._archive.keep(history, request.incarnation)
 
     async def history(self, rollout_id: str) -> History:
         """Return the history so far of a rollout that is in flight.
@@ -689,7 +699,7 @@ class RlController:
                 copies = (point.copies(name, shared).items() for name in names)
                 if rows := dict(chain.from_iterable(copies)):
                     await put_packed(self.plane, CAPTURE, rows, {})
-                turns = range(self.forks.made, self.forks.made + len(names))
+                turns = range(self.forks.count, self.forks.count + len(names))
                 self.ledger.reserve(slot, group, prompt, [servers[n % len(servers)] for n in turns])
                 self.forks.add(group, point)
         return group
@@ -716,17 +726,17 @@ class RlController:
     def open_groups(self) -> int:
         """The number of groups that are neither trained nor dropped."""
         totals = self.ledger.totals
-        return self.loader.drawn + self.forks.made - totals.trained - sum(totals.dropped.values())
+        return self.loader.drawn + self.forks.count - totals.trained - sum(totals.dropped.values())
 
     @property
     def owes(self) -> bool:
         """Whether any results remain to be acknowledged, or any rows to be cleared."""
-        return bool(self.ledger.owed() or self.ledger.uncleared())
+        return bool(self.ledger.unacknowledged() or self.ledger.uncleared())
 
     @property
     def troubles(self) -> int:
         """The number of consecutive failures to acknowledge results, plus those to clear rows."""
-        return self.outbox.trouble.count + self._clearing.count
+        return self.outbox.errors.count + self._clear_errors.count
 
     # -- RlState -------------------------------------------------------------------------------
 
@@ -741,7 +751,7 @@ class RlController:
         self._replaced = None
         self.losses.report()
         self.gate.open(unavailable)
-        self.bell.ring()
+        self.bell.notify()
 
     # Acknowledge stored results for at most `limit_s` seconds, and return how many remain.
     async def flush_acks(self, limit_s: float) -> int:
@@ -760,7 +770,7 @@ class RlController:
             books.records(),
             counts,
             settled=tuple(entry.rollout_id for entry in finished),
-            train=tuple(entry.row_key for entry in finished if entry.held),
+            train=tuple(entry.row_key for entry in finished if entry.needs_row),
         )
 
     # Replace the state with saved records, and return what becomes of each rollout.
@@ -768,7 +778,7 @@ class RlController:
         books = (
             ControllerState.read(state)
             if state is not None
-            else ControllerState(loader=self._first)
+            else ControllerState(loader=self._initial_position)
         )
         loaded = Loaded()
         if found is not None:
@@ -784,7 +794,7 @@ class RlController:
                 servers=await self.agents(),
                 max_start_overs=self.max_start_overs,
                 rows_saved=capture is not None and train is not None,
-                other_prompts=starts_anew(self.loader, books.loader),
+                other_prompts=switches_data_set(self.loader, books.loader),
             )
         discarded = await discarded_work(self.plane, loaded)
         # Let running mutations finish on the state that they began with.
@@ -793,7 +803,9 @@ class RlController:
             self.losses.roll_back()
             if found is not None:
                 self._replaced, self.incarnation = self.incarnation, found.incarnation
-                self.losses.stage(loaded, len(self._generated(loaded.keep_capture)), discarded)
+                self.losses.stage(
+                    loaded, len(self._without_shared_rows(loaded.keep_capture)), discarded
+                )
             elif self._replaced is not None:  # After a rollback, the earlier runs continue.
                 self.incarnation, self._replaced = self._replaced, None
         return loaded
@@ -806,7 +818,7 @@ class RlController:
             return None if self.ledger.sent() else self.barrier.mutations
         return self.barrier.mutations, self._turns()
 
-    # -- Anchored ------------------------------------------------------------------------------
+    # -- ChecksAnchors ---------------------------------------------------------------------------
 
     # Note a new snapshot's trainer checkpoint, and warn if its step is not the committed one.
     def anchor_saved(self, anchor: Anchor | None) -> None:
@@ -831,11 +843,11 @@ class RlController:
             return
         ledger, keys = self.ledger, list(await self.plane.keys(CAPTURE))
         sample = keys[:: len(keys) // SAMPLE_ROWS + 1]
-        tokens = await tokens_in(self.plane, sample)
+        tokens = await count_tokens(self.plane, sample)
         if ledger is self.ledger and not self.gate.closed:
-            turns = live_turns(self._generated(keys), ledger.entries())
-            self.costs.see(turns, tokens / (len(sample) or 1))
-            self.recoveries.see_turns(keys, ledger)
+            turns = live_turns(self._without_shared_rows(keys), ledger.entries())
+            self.costs.record_progress(turns, tokens / (len(sample) or 1))
+            self.recoveries.record_turns(keys, ledger)
 
     def waiting(self) -> Waiting:
         """Return the rollouts that wait for a lost or unreachable server. It is thread-safe."""
@@ -845,7 +857,7 @@ class RlController:
         servers = {*self.recoveries.unreachable, *adrift.values()} if rollouts else ()
         return Waiting(len(rollouts), tuple(sorted(servers)))
 
-    def _generated(
+    def _without_shared_rows(
         self, keys: Iterable[str], members: Iterable[LedgerEntry] | None = None
     ) -> set[str]:
         """Return these capture rows without those that unfinished forks copied from a parent."""
@@ -856,26 +868,26 @@ class RlController:
     # -- changes -------------------------------------------------------------------------------
 
     @asynccontextmanager
-    async def mutation(self, kind: str) -> AsyncIterator[Slot]:
-        """Enter a barrier mutation, and yield the `Slot` that the ledger's methods require.
+    async def mutation(self, kind: str) -> AsyncIterator[MutationPermit]:
+        """Enter a barrier mutation, and yield the permit that the ledger's methods require.
 
         Args:
             kind: The mutation's label, which the ledger checks.
         """
         async with self.barrier.mutation(kind):
-            slot = Slot(kind)
+            slot = MutationPermit(kind)
             try:
                 yield slot
             finally:
                 slot.close()
-                self.bell.ring()
+                self.bell.notify()
 
     @asynccontextmanager
-    async def change(self, kind: str, incarnation: int) -> AsyncIterator[Slot | None]:
+    async def change(self, kind: str, incarnation: int) -> AsyncIterator[MutationPermit | None]:
         """Enter a barrier mutation like `mutation`, unless a restore has made the change stale.
 
-        It yields None instead of a `Slot` if a restore has replaced the state since the change was
-        requested. The caller must then change nothing (R3).
+        It yields None instead of a `MutationPermit` if a restore has replaced the state since the
+        change was requested. The caller must then change nothing (R3).
 
         Args:
             kind: The mutation's label, which the ledger checks.
@@ -901,7 +913,7 @@ class RlController:
         Raises:
             InvariantError: A prompt is missing or counted twice.
         """
-        return balance(self.ledger, self.replay, self.loader.drawn, self.forks.made)
+        return check_group_counts(self.ledger, self.replay, self.loader.drawn, self.forks.count)
 
     # -- helpers -------------------------------------------------------------------------------
 
@@ -917,15 +929,15 @@ class RlController:
         try:
             if books.loader is not None:
                 self.loader.load_state_dict(books.loader)
-            balance(books.ledger, books.replay, self.loader.drawn, books.forks.made)
+            check_group_counts(books.ledger, books.queue, self.loader.drawn, books.forks.count)
         except (ValueError, InvariantError) as error:
             self.loader.load_state_dict(before)
             raise ValueError(str(error)) from error
-        self.ledger, self.replay, self.forks = books.ledger, books.replay, books.forks
+        self.ledger, self.replay, self.forks = books.ledger, books.queue, books.forks
         self.costs.load(books.costs)
-        self.bell.ring()
+        self.bell.notify()
 
-    async def _clear(self, slot: Slot) -> None:
+    async def _clear(self, slot: MutationPermit) -> None:
         """Delete the rows that are no longer needed. After a failure, the next call retries them.
 
         Nothing is deleted while dispatch is stopped. Gym's part may name these rows, and the
@@ -934,12 +946,12 @@ class RlController:
         if self.gate.closed:
             return
         owing = self.ledger.uncleared()
-        over = [entry.row_key for entry in owing if entry.row_key and entry.over]
+        over = [entry.row_key for entry in owing if entry.row_key and entry.is_closed]
         try:
             await self.plane.clear(CAPTURE, [key for entry in owing for key in entry.rows])
             await self.plane.clear(TRAIN, over)
         except (OSError, TimeoutError) as error:
-            self._clearing.met(f"Could not delete the rows of {len(owing)} rollouts", error)
+            self._clear_errors.record(f"Could not delete the rows of {len(owing)} rollouts", error)
             return
-        self._clearing.over()
+        self._clear_errors.reset()
         self.ledger.cleared(slot, owing)

@@ -1,7 +1,7 @@
 """Counts what crashes, outages and pauses have cost a job (docs/reference/metrics.md).
 
 Counters only grow, and a restore does not reset them. Two copies, such as one in a snapshot and a
-later `Note`, are merged by taking the larger value of each counter (W52).
+later `CostRecord`, are merged by taking the larger value of each counter (W52).
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ UNUSED = "unused"  # A model call was captured, but is in no history.
 MAX_COUNT = 2.0**63
 
 
-def _check(_: object, __: object, value: float | Mapping[str, float]) -> None:
+def _check_counts(_: object, __: object, value: float | Mapping[str, float]) -> None:
     """Raise ValueError unless every number is between 0 and `MAX_COUNT`."""
     for number in value.values() if isinstance(value, Mapping) else [value]:
         if not 0 <= number <= MAX_COUNT:
@@ -45,7 +45,7 @@ def _check(_: object, __: object, value: float | Mapping[str, float]) -> None:
 
 
 @frozen
-class Note:
+class CostRecord:
     """A serializable copy of `Costs`.
 
     Attributes:
@@ -54,9 +54,9 @@ class Note:
         tokens_per_turn: A recent average, used to estimate the tokens of lost turns.
     """
 
-    counts: dict[str, float] = field(factory=dict, validator=_check)
-    turns: int = field(default=0, validator=_check)
-    tokens_per_turn: float = field(default=0.0, validator=_check)
+    counts: dict[str, float] = field(factory=dict, validator=_check_counts)
+    turns: int = field(default=0, validator=_check_counts)
+    tokens_per_turn: float = field(default=0.0, validator=_check_counts)
 
 
 class Costs:
@@ -79,7 +79,7 @@ class Costs:
         for key, count in counts.items():
             totals[key.partition("/")[0]] += count
         everything = totals | dict(sorted(counts.items()))
-        return {key: _plain(count) for key, count in everything.items()}
+        return {key: _rounded(count) for key, count in everything.items()}
 
     def count(self, name: Name, cause: str, amount: float = 1) -> None:
         """Add `amount` to the counter `name/cause`."""
@@ -105,28 +105,28 @@ class Costs:
 
     # -- outside the snapshots -----------------------------------------------------------------
 
-    def see(self, live_turns: int, tokens_per_turn: float | None) -> None:
+    def record_progress(self, live_turns: int, tokens_per_turn: float | None) -> None:
         """Record the job's progress. `live_turns` counts the turns of unfinished rollouts."""
         self._seen_turns = self.ended_turns + live_turns
         self._tokens_per_turn = tokens_per_turn or self._tokens_per_turn
 
-    def note(self) -> Note:
+    def to_record(self) -> CostRecord:
         """Return the counters and the latest progress, to be stored outside the snapshots."""
         turns = max(self._seen_turns, self.ended_turns)
-        return Note(dict(self._counts), turns, self._tokens_per_turn)
+        return CostRecord(dict(self._counts), turns, self._tokens_per_turn)
 
-    def take_over(self, note: Note) -> None:
+    def merge_previous(self, note: CostRecord) -> None:
         """Merge in the counters and progress that the previous trainer process recorded."""
         self._merge(note)
         self._seen_turns = note.turns
 
     # -- in a snapshot -------------------------------------------------------------------------
 
-    def saved(self) -> Note:
+    def saved(self) -> CostRecord:
         """Return the counters to store in a snapshot, with the turns of ended rollouts only."""
-        return Note(dict(self._counts), self.ended_turns, self._tokens_per_turn)
+        return CostRecord(dict(self._counts), self.ended_turns, self._tokens_per_turn)
 
-    def load(self, saved: Note) -> None:
+    def load(self, saved: CostRecord) -> None:
         """Merge in the counters from a snapshot, and take its number of ended turns."""
         self._merge(saved)
         self.ended_turns = saved.turns
@@ -135,17 +135,17 @@ class Costs:
         """Count and return the turns that the job was last seen to have but the snapshot lacks."""
         lost = max(0, self._seen_turns - self.ended_turns - live_turns)
         self.redone(RESTORE, lost, round(lost * self._tokens_per_turn))
-        self.see(live_turns, None)
+        self.record_progress(live_turns, None)
         return lost
 
-    def _merge(self, note: Note) -> None:
-        """Raise each counter to its value in `note`, if that is higher."""
+    def _merge(self, note: CostRecord) -> None:
+        """Raise each counter to its value in `to_record`, if that is higher."""
         for key, count in note.counts.items():
             self._counts[key] = max(count, self._counts.get(key, 0))
         self._tokens_per_turn = self._tokens_per_turn or note.tokens_per_turn
 
 
-def _plain(count: float) -> float:
+def _rounded(count: float) -> float:
     """Return a whole number as an int, even if it was read as a float. Round any other."""
     return int(count) if count == int(count) else round(count, 6)
 
@@ -165,7 +165,7 @@ def live_turns(keys: Iterable[str], entries: Iterable[LedgerEntry]) -> int:
     )
 
 
-async def tokens_in(plane: DataPlane, keys: Collection[str]) -> int:
+async def count_tokens(plane: DataPlane, keys: Collection[str]) -> int:
     """Count the generated tokens in these capture rows. Return 0 if any cannot be read."""
     tokens = 0
     try:

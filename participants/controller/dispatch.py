@@ -23,18 +23,18 @@ T = TypeVar("T")
 class ChangeNotifier:
     """Wakes all tasks that wait for a change.
 
-    Call `heard()` before checking the state, and wait on its event afterwards. That way no
+    Call `next_event()` before checking the state, and wait on its event afterwards. That way no
     notification in between is lost.
     """
 
     def __init__(self) -> None:
         self._event = asyncio.Event()
 
-    def heard(self) -> asyncio.Event:
-        """Return the event that the next `ring` sets."""
+    def next_event(self) -> asyncio.Event:
+        """Return the event that the next `notify` sets."""
         return self._event
 
-    def ring(self) -> None:
+    def notify(self) -> None:
         """Wake all tasks that are waiting for a change."""
         event, self._event = self._event, asyncio.Event()
         event.set()
@@ -47,57 +47,57 @@ class DispatchGate:
     """
 
     def __init__(self) -> None:
-        self._bell = ChangeNotifier()
+        self._notifier = ChangeNotifier()
         self.closed = True
         self._unavailable: frozenset[str] = frozenset()
 
     def close(self) -> None:
         """Stop work from being sent to any server."""
         self.closed = True
-        self._bell.ring()
+        self._notifier.notify()
 
     def open(self, unavailable: frozenset[str] = frozenset()) -> None:
         """Allow work to be sent to all servers except those named in `unavailable`."""
         self.closed, self._unavailable = False, unavailable
-        self._bell.ring()
+        self._notifier.notify()
 
     @property
     def excluded(self) -> frozenset[str]:
         """The servers that get no work although the gate is open."""
         return frozenset() if self.closed else self._unavailable
 
-    async def until_excluding(self) -> None:
+    async def wait_excluding(self) -> None:
         """Wait until the gate is open and excludes at least one server."""
         while not self.excluded:
-            await self._bell.heard().wait()
+            await self._notifier.next_event().wait()
 
     def admit(self, server: str) -> None:
         """Stop excluding this server."""
         if server in self._unavailable:
             self._unavailable -= {server}
-            self._bell.ring()
+            self._notifier.notify()
 
-    def lets(self, server: str) -> bool:
+    def allows(self, server: str) -> bool:
         """Return whether work may be sent to this server now."""
         return not self.closed and server not in self._unavailable
 
-    async def passed(self, *servers: str) -> str:
+    async def wait_for_server(self, *servers: str) -> str:
         """Wait until work may be sent to one of these servers, and return the first such server.
 
         The result holds only at the moment of return, so send immediately.
         """
-        while not (let := [server for server in servers if self.lets(server)]):
-            await self._bell.heard().wait()
+        while not (let := [server for server in servers if self.allows(server)]):
+            await self._notifier.next_event().wait()
         return let[0]
 
-    async def opened(self) -> None:
+    async def wait_open(self) -> None:
         """Wait until the gate is open."""
         while self.closed:
-            await self._bell.heard().wait()
+            await self._notifier.next_event().wait()
 
     async def while_open(self, work: Coroutine[Any, Any, object]) -> None:
         """Run `work`, but cancel it when dispatch stops, because Gym must not change then (S4)."""
-        working, stopped = asyncio.create_task(work), asyncio.create_task(self.stopped())
+        working, stopped = asyncio.create_task(work), asyncio.create_task(self.wait_closed())
         try:
             await asyncio.wait({working, stopped}, return_when=asyncio.FIRST_COMPLETED)
         finally:
@@ -105,10 +105,10 @@ class DispatchGate:
             stopped.cancel()
             await asyncio.gather(working, stopped, return_exceptions=True)
 
-    async def stopped(self) -> None:
+    async def wait_closed(self) -> None:
         """Wait until the gate is closed."""
         while not self.closed:
-            await self._bell.heard().wait()
+            await self._notifier.next_event().wait()
 
 
 # --------------------------------------------------------------------------------------------------
@@ -133,7 +133,7 @@ class GymCalls(Protocol):
         """Cancel these rollouts on the servers, because their group was dropped."""
 
 
-class Recovers(Protocol):
+class RecoveryCalls(Protocol):
     """Optional actor methods for recovery from lost servers. A substitute may omit them."""
 
     async def recover(self) -> Outlook:
@@ -143,7 +143,7 @@ class Recovers(Protocol):
         """Return what is known about the servers' health, without making any request."""
 
 
-class Reconciles(Protocol):
+class CleanupCalls(Protocol):
     """Optional actor methods for cleanup. Without them, a missed `retire` leaks server state."""
 
     async def inventory(self, timeout_s: float, incarnation: int) -> dict[str, tuple[str, ...]]:
@@ -155,7 +155,7 @@ class Reconciles(Protocol):
         """Have each server forget the rollouts that are listed under its name."""
 
 
-async def answer_of(call: Awaitable[T]) -> T:
+async def call_gym(call: Awaitable[T]) -> T:
     """Await a call to Gym, and convert any error to `Refused`.
 
     An unexpected response to one call must not be treated as a bug that ends the job.
@@ -184,17 +184,17 @@ def candidates(
     A run with a history stays on its server. Any other can use every server that suits its task.
     Siblings are spread over the servers, so one that is down would otherwise fail every group.
     """
-    if not entry.begins_anew:
+    if not entry.starts_fresh:
         return (entry.server,)
     if route is not None:
-        servers = _routed(loader.task(entry.prompt), route, servers)
+        servers = _replicas_for_task(loader.task(entry.prompt), route, servers)
     own = entry.server if entry.server in servers else home(entry.rollout_id, servers)
     first = servers.index(own) + (entry.reason == NO_ANSWER)
     first += entry.reason == SANDBOX  # Sandboxes may be failing on only one host.
     return (*servers[first:], *servers[:first])
 
 
-def _routed(task: Mapping[str, Any], route: Route, servers: Sequence[str]) -> list[str]:
+def _replicas_for_task(task: Mapping[str, Any], route: Route, servers: Sequence[str]) -> list[str]:
     """Return the replicas of the agent that `route` names, or raise `BadValue` (W39)."""
     try:
         agent = route(task)

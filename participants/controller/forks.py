@@ -8,17 +8,17 @@ from typing import Any
 from attrs import asdict, define, field, frozen
 
 from quiesce.fsm.ports import strict
-from quiesce.participants.controller.ledger import Ledger, LedgerEntry
+from quiesce.participants.controller.ledger import LedgerEntry, RolloutLedger
 from quiesce.participants.histories.forking import ForkPoint
 
 
 @frozen
-class _Made:
+class _SavedCount:
     groups: int
 
 
 @frozen
-class _Saved:
+class _SavedFork:
     group: str
     point: ForkPoint
 
@@ -28,27 +28,27 @@ class ForkedGroups:
     """The forked groups of a job.
 
     Attributes:
-        made: How many have ever been created.
+        count: How many have ever been created.
         points: The fork point of each group, retained while a member may still have to start.
     """
 
-    made: int = 0
+    count: int = 0
     points: dict[str, ForkPoint] = field(factory=dict)
 
     def next_name(self, prompt: int) -> str:
         """Return the name for the next group that is forked from this prompt, such as `p7f0`."""
-        return f"p{prompt}f{self.made}"
+        return f"p{prompt}f{self.count}"
 
     @staticmethod
-    def has(member: LedgerEntry) -> bool:
+    def is_fork(member: LedgerEntry) -> bool:
         """Return whether this rollout belongs to a forked group."""
         return member.group.startswith(f"p{member.prompt}f")
 
     def add(self, group: str, point: ForkPoint) -> None:
         """Record a new forked group, and the point in its parent's history where it begins."""
-        self.points[group], self.made = point, self.made + 1
+        self.points[group], self.count = point, self.count + 1
 
-    def release(self, group: str, ledger: Ledger) -> None:
+    def release(self, group: str, ledger: RolloutLedger) -> None:
         """Forget the group's fork point if all of its members have ended."""
         if not any(entry.unfinished for entry in ledger.group(group)):
             self.points.pop(group, None)
@@ -72,13 +72,13 @@ class ForkedGroups:
     def records(self) -> list[Any]:
         """Return the number of forked groups and their fork points, as records for a snapshot."""
         points = ({"group": g, "point": asdict(p, recurse=False)} for g, p in self.points.items())
-        return [{"groups": self.made}, *points]
+        return [{"groups": self.count}, *points]
 
     @classmethod
     def read(cls, records: Sequence[Any]) -> ForkedGroups:
         """Parse the output of `records`. Raise ValueError if it is invalid."""
         if not records:
             return cls()
-        saved = (strict.read(_Saved, record, "a forked group") for record in records[1:])
-        made = strict.read(_Made, records[0], "the number of forked groups")
+        saved = (strict.read(_SavedFork, record, "a forked group") for record in records[1:])
+        made = strict.read(_SavedCount, records[0], "the number of forked groups")
         return cls(made.groups, {one.group: one.point for one in saved})

@@ -1,8 +1,8 @@
 """The ledger, which has one entry per rollout and is the source of truth in a restore.
 
-Entries are immutable. Each method that changes the ledger requires a `Slot`, which proves that it
-runs inside a barrier mutation. A trained or dropped rollout is removed once nothing is left to
-acknowledge or clear for it, and remains counted in the totals.
+Entries are immutable. Each method that changes the ledger requires a `MutationPermit`, which proves
+that it runs inside a barrier mutation. A trained or dropped rollout is removed once nothing is left
+to acknowledge or clear for it, and remains counted in the totals.
 """
 
 from __future__ import annotations
@@ -24,10 +24,10 @@ from quiesce.participants.rollouts.json_values import to_builtins
 # A rollout's entry in the ledger.
 
 
-State = Literal["reserved", "dispatched", "sealed", "claimed", "trained", "dropped"]
-UNFINISHED: tuple[State, ...] = ("reserved", "dispatched")
-HELD: tuple[State, ...] = ("sealed", "claimed")
-OVER: tuple[State, ...] = ("trained", "dropped")
+RolloutState = Literal["reserved", "dispatched", "sealed", "claimed", "trained", "dropped"]
+UNFINISHED: tuple[RolloutState, ...] = ("reserved", "dispatched")
+NEEDS_ROW: tuple[RolloutState, ...] = ("sealed", "claimed")
+CLOSED: tuple[RolloutState, ...] = ("trained", "dropped")
 Expect = Literal["fresh", "continuation", "finished", "recovery"]
 # The `reason` of a rollout that was masked after an outage, and the column that marks its row.
 MASKED = "masked"
@@ -55,7 +55,7 @@ class LedgerEntry:
     generation: int
     prompt: int
     server: str
-    state: State = "reserved"
+    state: RolloutState = "reserved"
     attempt_index: int = 0
     lineage: int = 0
     expect: Expect = "fresh"
@@ -74,24 +74,24 @@ class LedgerEntry:
         return self.state in UNFINISHED
 
     @property
-    def begins_anew(self) -> bool:
+    def starts_fresh(self) -> bool:
         """Whether the current run is not sent yet and has no history to continue from."""
         return self.state == "reserved" and self.expect == "fresh"
 
     @property
-    def held(self) -> bool:
+    def needs_row(self) -> bool:
         """Whether its training row must stay in the data plane."""
-        return self.state in HELD
+        return self.state in NEEDS_ROW
 
     @property
-    def over(self) -> bool:
+    def is_closed(self) -> bool:
         """Whether it has been trained on or dropped."""
-        return self.state in OVER
+        return self.state in CLOSED
 
     @property
     def settled(self) -> bool:
         """Whether it is over, with nothing left to acknowledge or clear."""
-        return self.over and not (self.ack_owed or self.row_key or self.rows)
+        return self.is_closed and not (self.ack_owed or self.row_key or self.rows)
 
     def next_run(self, expect: Expect, call: str | None = None) -> LedgerEntry:
         """Return the entry for the next, unsent run, without the current run's result."""
@@ -108,7 +108,7 @@ class LedgerEntry:
             rows=(),
         )
 
-    def anew(self, reason: str, *, counted: bool = True) -> LedgerEntry:
+    def restarted(self, reason: str, *, counted: bool = True) -> LedgerEntry:
         """Return the entry for a next run that starts from the prompt.
 
         Args:
@@ -124,7 +124,7 @@ class LedgerEntry:
 
 
 # For each state, the states from which a rollout may enter it.
-FOLLOWS: Mapping[State, tuple[State, ...]] = {
+_ALLOWED_FROM: Mapping[RolloutState, tuple[RolloutState, ...]] = {
     "dispatched": ("reserved",),
     "reserved": ("dispatched",),  # for its next run
     "sealed": ("dispatched",),
@@ -134,7 +134,7 @@ FOLLOWS: Mapping[State, tuple[State, ...]] = {
 }
 
 
-class Slot:
+class MutationPermit:
     """A token that proves that a barrier mutation is running. It expires with the mutation."""
 
     def __init__(self, kind: str) -> None:
@@ -169,7 +169,7 @@ class Totals:
         return evolve(self, dropped=dropped)
 
 
-class Written(Sequence[Any]):
+class _LazyRecords(Sequence[Any]):
     """Serializes ledger entries lazily, because thousands at once would stall the trainer."""
 
     def __init__(self, entries: tuple[LedgerEntry, ...]) -> None:
@@ -182,7 +182,7 @@ class Written(Sequence[Any]):
         return strict.write(self._entries[index])
 
 
-class Ledger:
+class RolloutLedger:
     """All rollouts that still need work or cleanup. Groups are in the order of their prompts."""
 
     def __init__(self, entries: Iterable[LedgerEntry] = (), totals: Totals | None = None) -> None:
@@ -223,7 +223,7 @@ class Ledger:
         """Return the rollouts that have a run in flight."""
         return self._sent.keys()
 
-    def owed(self) -> tuple[Finished, ...]:
+    def unacknowledged(self) -> tuple[Finished, ...]:
         """Return the unacknowledged results, which Gym still retains."""
         owing = (self._entries[rollout_id] for rollout_id in self._acks)
         return tuple(
@@ -234,38 +234,40 @@ class Ledger:
         """Return the rollouts that have rows which are no longer needed."""
         return tuple(self._entries[rollout_id] for rollout_id in self._uncleared)
 
-    def places(self) -> dict[str, int]:
+    def count_by_state(self) -> dict[str, int]:
         """Count the groups in each state. Raise `InvariantError` if siblings' states conflict."""
         counts = Counter({"trained": self.totals.trained})
         counts["dropped"] = sum(self.totals.dropped.values())
         for name in self._groups:
-            place = _place(name, {entry.state for entry in self.group(name)})
-            if place not in OVER:
+            place = _group_state(name, {entry.state for entry in self.group(name)})
+            if place not in CLOSED:
                 counts[place] += 1
-        return {place: counts[place] for place in PLACES}
+        return {place: counts[place] for place in GROUP_STATES}
 
     def records(self) -> Sequence[Any]:
         """Return the entries as JSON records for a snapshot, serialized on access."""
-        return Written(self.entries())
+        return _LazyRecords(self.entries())
 
     @classmethod
-    def read(cls, records: Iterable[object], totals: object) -> Ledger:
+    def read(cls, records: Iterable[object], totals: object) -> RolloutLedger:
         """Parse a saved ledger. Raise ValueError for invalid keys or a duplicate rollout."""
         entries = (strict.read(LedgerEntry, record, "a record of the ledger") for record in records)
         return cls(entries, strict.read(Totals, totals, "the ledger's totals"))
 
     # -- changes, each inside a barrier mutation -------------------------------------------------
 
-    def begin(self, slot: Slot, step: int) -> None:
+    def begin(self, slot: MutationPermit, step: int) -> None:
         """Record the step that the trainer had reached before the first prompt was drawn."""
         slot.check("draw")
-        _must(not self._entries, f"step {step} cannot be where a ledger with rollouts begins")
+        _require(not self._entries, f"step {step} cannot be where a ledger with rollouts begins")
         self.totals = evolve(self.totals, trained_step=int(step))
 
-    def reserve(self, slot: Slot, group: str, prompt: int, servers: Sequence[str]) -> None:
+    def reserve(
+        self, slot: MutationPermit, group: str, prompt: int, servers: Sequence[str]
+    ) -> None:
         """Add a group for a drawn prompt, with one rollout for each item of `servers`."""
         slot.check("draw")
-        _must(group not in self._groups and bool(servers), f"group {group} is reserved twice")
+        _require(group not in self._groups and bool(servers), f"group {group} is reserved twice")
         for number, server in enumerate(servers):
             self._put(
                 LedgerEntry(
@@ -277,14 +279,16 @@ class Ledger:
                 )
             )
 
-    def dispatch(self, slot: Slot, rollout_id: str, server: str | None = None) -> LedgerEntry:
+    def dispatch(
+        self, slot: MutationPermit, rollout_id: str, server: str | None = None
+    ) -> LedgerEntry:
         """Mark the run as sent to `server`, by default the one that it was assigned to."""
         slot.check("dispatch")
         entry = self._entries[rollout_id]
         return self._change(evolve(entry, state="dispatched", server=server or entry.server))
 
     def seal(
-        self, slot: Slot, rollout_id: str, result: str, row: str, rows: tuple[str, ...]
+        self, slot: MutationPermit, rollout_id: str, result: str, row: str, rows: tuple[str, ...]
     ) -> None:
         """Mark the rollout as finished, once its training row is in the data plane.
 
@@ -304,14 +308,14 @@ class Ledger:
             )
         )
 
-    def mask(self, slot: Slot, rollout_id: str) -> None:
+    def mask(self, slot: MutationPermit, rollout_id: str) -> None:
         """Record that the sealed rollout's training row is only a placeholder."""
         slot.check("finish")
         self._put(evolve(self._entries[rollout_id], reason=MASKED))
 
     def restart(
         self,
-        slot: Slot,
+        slot: MutationPermit,
         rollout_id: str,
         reason: str,
         rows: tuple[str, ...],
@@ -324,28 +328,34 @@ class Ledger:
         after it has ended.
         """
         slot.check("start_over")
-        self._change(evolve(self._entries[rollout_id].anew(reason, counted=counted), rows=rows))
+        self._change(
+            evolve(self._entries[rollout_id].restarted(reason, counted=counted), rows=rows)
+        )
 
-    def recover(self, slot: Slot, rollout_id: str, server: str) -> None:
+    def recover(self, slot: MutationPermit, rollout_id: str, server: str) -> None:
         """Schedule the next run on `server` with the same history, after a server was lost."""
         slot.check("recover")
         entry = self._entries[rollout_id]
         self._change(evolve(entry.next_run("recovery"), server=server, rows=entry.rows))
 
-    def claim(self, slot: Slot, group: str) -> None:
+    def claim(self, slot: MutationPermit, group: str) -> None:
         """Mark a finished group's rollouts as taken by a training step."""
         slot.check("claim")
         for entry in self.group(group):
             self._change(evolve(entry, state="claimed"))
 
     def train(
-        self, slot: Slot, groups: Sequence[str], step: int, rows: Mapping[str, tuple[str, ...]]
+        self,
+        slot: MutationPermit,
+        groups: Sequence[str],
+        step: int,
+        rows: Mapping[str, tuple[str, ...]],
     ) -> None:
         """Mark a committed step's groups as trained. `rows` has the capture rows to clear."""
         slot.check("optimizer_commit")
         # The step can be an earlier one, if it claimed groups after a restore whose anchor already
         # covered its number (R12).
-        _must(step <= self.totals.trained_step + 1, f"step {step} is not the next one")
+        _require(step <= self.totals.trained_step + 1, f"step {step} is not the next one")
         for entry in chain.from_iterable(map(self.group, groups)):
             self._change(evolve(entry, state="trained", rows=rows.get(entry.rollout_id, ())))
         trained = self.totals.trained + len(groups)
@@ -353,17 +363,17 @@ class Ledger:
         self.totals = evolve(self.totals, trained=trained, trained_step=last_step)
 
     def drop(
-        self, slot: Slot, group: str, reason: str, rows: Mapping[str, tuple[str, ...]]
+        self, slot: MutationPermit, group: str, reason: str, rows: Mapping[str, tuple[str, ...]]
     ) -> None:
         """Mark a group as dropped. `rows` has the capture rows to clear, by rollout."""
         slot.check("drop")
-        _must(group in self._groups, f"group {group} has left, and cannot be dropped")
+        _require(group in self._groups, f"group {group} has left, and cannot be dropped")
         for entry in self.group(group):
             capture = rows.get(entry.rollout_id, ())
             self._change(evolve(entry, state="dropped", reason=reason, rows=capture))
         self.totals = self.totals.after_drop(reason)
 
-    def cleared(self, slot: Slot, rollouts: Iterable[LedgerEntry]) -> None:
+    def cleared(self, slot: MutationPermit, rollouts: Iterable[LedgerEntry]) -> None:
         """Record that the rows which these entries named have been deleted from the data plane.
 
         If an entry has changed since, the rows that were added to it still have to be cleared.
@@ -373,10 +383,10 @@ class Ledger:
             entry = self._entries.get(before.rollout_id)
             if entry is not None:
                 rows = tuple(key for key in entry.rows if key not in before.rows)
-                row_key = "" if before.over else entry.row_key
+                row_key = "" if before.is_closed else entry.row_key
                 self._put(evolve(entry, rows=rows, row_key=row_key))
 
-    def acknowledged(self, slot: Slot, results: Iterable[Finished]) -> None:
+    def acknowledged(self, slot: MutationPermit, results: Iterable[Finished]) -> None:
         """Record that Gym has deleted these results. Entries that are gone are ignored."""
         slot.check("acknowledge")
         for result in results:
@@ -388,9 +398,13 @@ class Ledger:
 
     def _change(self, entry: LedgerEntry) -> LedgerEntry:
         """Store an entry with a new state, after checking that the transition is allowed."""
-        name, before, of = entry.rollout_id, self._entries[entry.rollout_id], FOLLOWS[entry.state]
-        _must(before.state in of, f"{name} is {before.state}; {entry.state} follows only {of}")
-        _must(bool(entry.row_key) or not entry.held, f"{name}: no training row")
+        name, before, of = (
+            entry.rollout_id,
+            self._entries[entry.rollout_id],
+            _ALLOWED_FROM[entry.state],
+        )
+        _require(before.state in of, f"{name} is {before.state}; {entry.state} follows only {of}")
+        _require(bool(entry.row_key) or not entry.needs_row, f"{name}: no training row")
         self._put(entry)
         return entry
 
@@ -400,12 +414,12 @@ class Ledger:
         if name not in self._entries:
             self._groups.setdefault(entry.group, []).append(name)
         self._entries[name] = entry
-        _mark(self._expected, name, entry.state == "reserved" and not entry.begins_anew)
-        _mark(self._fresh, name, entry.begins_anew)
-        _mark(self._sent, name, entry.state == "dispatched")
-        _mark(self._acks, name, entry.ack_owed)
-        uncleared = bool(entry.rows or (entry.over and entry.row_key))
-        _mark(self._uncleared, name, uncleared and not entry.unfinished)
+        _set_membership(self._expected, name, entry.state == "reserved" and not entry.starts_fresh)
+        _set_membership(self._fresh, name, entry.starts_fresh)
+        _set_membership(self._sent, name, entry.state == "dispatched")
+        _set_membership(self._acks, name, entry.ack_owed)
+        uncleared = bool(entry.rows or (entry.is_closed and entry.row_key))
+        _set_membership(self._uncleared, name, uncleared and not entry.unfinished)
         if entry.settled:
             self._forget(entry)
 
@@ -418,23 +432,26 @@ class Ledger:
             del self._groups[entry.group]
 
 
-PLACES = ("trained", "claimed", "buffered", "in_flight", "reserved", "dropped")
-_CALLED = {"dispatched": "in_flight", "sealed": "buffered"}  # Other states keep their names.
+GROUP_STATES = ("trained", "claimed", "buffered", "in_flight", "reserved", "dropped")
+_GROUP_STATE_NAMES = {
+    "dispatched": "in_flight",
+    "sealed": "buffered",
+}  # Other states keep their names.
 
 
-def _place(group: str, states: set[State]) -> str:
+def _group_state(group: str, states: set[RolloutState]) -> str:
     """Return the state of a group, given the states of its rollouts."""
     if len(states) == 1:
         (state,) = states
-        return _CALLED.get(state, state)
-    _must(
+        return _GROUP_STATE_NAMES.get(state, state)
+    _require(
         states <= {"reserved", "dispatched", "sealed"},
         f"siblings of {group} contradict: {sorted(states)}",
     )
     return "in_flight"
 
 
-def _mark(names: dict[str, None], name: str, present: bool) -> None:
+def _set_membership(names: dict[str, None], name: str, present: bool) -> None:
     """Add `name` to the ordered set `names` if `present`, and otherwise remove it."""
     if present:
         names[name] = None
@@ -442,7 +459,7 @@ def _mark(names: dict[str, None], name: str, present: bool) -> None:
         names.pop(name, None)
 
 
-def _must(condition: bool, otherwise: str) -> None:
+def _require(condition: bool, otherwise: str) -> None:
     """Raise `InvariantError` with the message `otherwise` if the condition is false."""
     if not condition:
         raise InvariantError(otherwise)
@@ -455,6 +472,8 @@ def references(entries: Iterable[LedgerEntry]) -> dict[str, Any]:
     rows still matter.
     """
     entries = list(entries)
-    rows = {entry.row_key: entry.rollout_id for entry in entries if entry.row_key and entry.held}
+    rows = {
+        entry.row_key: entry.rollout_id for entry in entries if entry.row_key and entry.needs_row
+    }
     live = [entry.rollout_id for entry in entries if entry.unfinished]
     return {"_needs": {TRAINING_ROW: rows}, "_live": [*live, *rows.values()]}

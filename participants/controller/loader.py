@@ -102,7 +102,7 @@ class Loader(Protocol):
 
 
 @frozen
-class Place:
+class ListPosition:
     """The saved position of a `ListLoader`.
 
     `length`, with either `name` or `columns`, identifies the data set (R11).
@@ -123,12 +123,12 @@ class Place:
     columns: dict[str, str] = field(factory=dict)
 
     @classmethod
-    def is_one(cls, state: Mapping[str, Any]) -> bool:
+    def matches(cls, state: Mapping[str, Any]) -> bool:
         """Return whether a `ListLoader` saved this state, with or without `name` and `columns`."""
         return state.keys() | {"name", "columns"} == fields_dict(cls).keys()
 
     @classmethod
-    def read(cls, state: Mapping[str, Any]) -> Place:
+    def read(cls, state: Mapping[str, Any]) -> ListPosition:
         """Parse a saved position. Raise ValueError if it is invalid or outside of its list."""
         place = strict.read(cls, state, "the loader's place")
         if not all(0 <= index < place.length for index in (place.next, *place.spare)):
@@ -166,22 +166,22 @@ class ListLoader:
             raise ValueError(f"ListLoader: if_other is one of {get_args(IfOther)}: {if_other!r}")
         self._tasks, self._epochs, self._if_other = tasks, epochs, if_other
         columns = column_digests(tasks) if name is None else {}
-        self._at = Place(len(tasks), name=name, columns=columns)
+        self._position = ListPosition(len(tasks), name=name, columns=columns)
 
     # How many prompts have been drawn, over all epochs and restores.
     @property
     def drawn(self) -> int:
-        return self._at.drawn
+        return self._position.drawn
 
     @property
     def exhausted(self) -> bool:
-        return self._at.ended and not self._at.spare
+        return self._position.ended and not self._position.spare
 
     # Return the index of the next prompt, or None if there are no more.
     def draw(self) -> int | None:
-        at = self._at
+        at = self._position
         if at.spare:
-            self._at = evolve(at, drawn=at.drawn + 1, spare=at.spare[1:])
+            self._position = evolve(at, drawn=at.drawn + 1, spare=at.spare[1:])
             return at.spare[0]
         if at.ended:
             return None
@@ -189,43 +189,45 @@ class ListLoader:
         if following == at.length:
             epoch, following = epoch + 1, 0
         ended = self._ends_at(epoch)
-        self._at = evolve(at, drawn=at.drawn + 1, epoch=epoch, next=following, ended=ended)
+        self._position = evolve(at, drawn=at.drawn + 1, epoch=epoch, next=following, ended=ended)
         return at.next
 
     # Have this prompt drawn again before any new one.
     def put_back(self, index: int) -> None:
         self.task(index)
-        self._at = evolve(self._at, spare=(*self._at.spare, int(index)))
+        self._position = evolve(self._position, spare=(*self._position.spare, int(index)))
 
     def task(self, index: int) -> dict[str, Any]:
-        if not 0 <= index < self._at.length:
-            raise ValueError(f"prompt {index} is not in a list of {self._at.length}")
+        if not 0 <= index < self._position.length:
+            raise ValueError(f"prompt {index} is not in a list of {self._position.length}")
         return dict(self._tasks[index])
 
     def state_dict(self) -> dict[str, Any]:
-        state: dict[str, Any] = strict.write(self._at)
+        state: dict[str, Any] = strict.write(self._position)
         return state
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        place = Place.read(state)
+        place = ListPosition.read(state)
         if difference := self._difference(place):
             _log.warning("another data set (%s): if_other=%r applies", difference, self._if_other)
             if self._if_other == "start":
-                place = Place(self._at.length, place.drawn)
+                place = ListPosition(self._position.length, place.drawn)
         ended = place.ended and self._ends_at(place.epoch)  # The job may have more epochs now.
-        self._at = evolve(place, ended=ended, name=self._at.name, columns=self._at.columns)
+        self._position = evolve(
+            place, ended=ended, name=self._position.name, columns=self._position.columns
+        )
 
     def _ends_at(self, epoch: int) -> bool:
         """Return whether this epoch, counted from 0, is past the last one."""
         return self._epochs is not None and bool(epoch >= self._epochs)
 
-    def _difference(self, place: Place) -> str:
+    def _difference(self, place: ListPosition) -> str:
         """Describe how the data set of a saved position differs from this one, or return "".
 
         Raises:
             OtherDataSet: They differ, and `if_other` does not allow that difference.
         """
-        here, ways = self._at, {"start": "to begin this one at its first prompt"}
+        here, ways = self._position, {"start": "to begin this one at its first prompt"}
         if place.length != here.length:
             found = f"it is of a list of {place.length} prompts, this list has {here.length}"
         else:
@@ -239,9 +241,9 @@ class ListLoader:
             )
         return found
 
-    def _other_content(self, place: Place) -> str:
+    def _other_content(self, place: ListPosition) -> str:
         """Describe how the saved data set's name or content differs from this one, or return ""."""
-        name, columns = self._at.name, self._at.columns
+        name, columns = self._position.name, self._position.columns
         if place.name is not None:
             return "" if place.name == name else f"its name was {place.name!r}, and is {name!r}"
         # The data set got its name after the snapshot, so compare the content.
@@ -251,10 +253,10 @@ class ListLoader:
         return f"values or their order differ in {some(map(repr, changed))}" if changed else ""
 
 
-def starts_anew(loader: Loader, state: Mapping[str, Any] | None) -> bool:
+def switches_data_set(loader: Loader, state: Mapping[str, Any] | None) -> bool:
     """Return whether loading this state switches data sets, which voids earlier prompt indexes."""
     if not isinstance(loader, ListLoader) or state is None or loader._if_other != "start":
         return False
     # A subclass may have added keys.
-    ours = {key: state[key] for key in fields_dict(Place) if key in state}
-    return bool(loader._difference(Place.read(ours)))
+    ours = {key: state[key] for key in fields_dict(ListPosition) if key in state}
+    return bool(loader._difference(ListPosition.read(ours)))

@@ -20,7 +20,7 @@ _log = logger("quiesce.controller")
 
 
 @frozen
-class Work:
+class WorkDone:
     turns: int
     tokens: int
 
@@ -29,7 +29,7 @@ class Work:
 class _Staged:
     loaded: Loaded
     live_turns: int
-    steps: dict[int, Work]
+    steps: dict[int, WorkDone]
 
 
 class RestoreLosses:
@@ -41,9 +41,9 @@ class RestoreLosses:
     def __init__(self, costs: Costs) -> None:
         self._costs = costs
         self._staged: _Staged | None = None
-        self._discarded_steps: dict[int, Work] = {}
+        self._discarded_steps: dict[int, WorkDone] = {}
 
-    def stage(self, loaded: Loaded, live_turns: int, steps: dict[int, Work]) -> None:
+    def stage(self, loaded: Loaded, live_turns: int, steps: dict[int, WorkDone]) -> None:
         """Remember a restore's decisions for `report`.
 
         Args:
@@ -88,12 +88,14 @@ class RestoreLosses:
             )
 
 
-async def discarded_work(plane: DataPlane, loaded: Loaded) -> dict[int, Work]:
+async def discarded_work(plane: DataPlane, loaded: Loaded) -> dict[int, WorkDone]:
     """Measure the discarded steps. Call it before the data plane deletes their rows."""
-    return {int(step): await _work_in(plane, keys) for step, keys in loaded.discarded_steps.items()}
+    return {
+        int(step): await _count_work(plane, keys) for step, keys in loaded.discarded_steps.items()
+    }
 
 
-async def _work_in(plane: DataPlane, keys: Sequence[str]) -> Work:
+async def _count_work(plane: DataPlane, keys: Sequence[str]) -> WorkDone:
     """Count the turns and tokens in these training rows.
 
     A row without the column `turns` counts as one turn. If reading fails, every row does.
@@ -106,8 +108,8 @@ async def _work_in(plane: DataPlane, keys: Sequence[str]) -> Work:
                 turns += count if type(count) is int else 1
                 tokens += len(ids) if isinstance(ids, Sized) else 0
     except (KeyError, ValueError, OSError, TimeoutError):
-        return Work(len(keys), 0)
-    return Work(turns, tokens)
+        return WorkDone(len(keys), 0)
+    return WorkDone(turns, tokens)
 
 
 def _summary(loaded: Loaded, lost_turns: int) -> str:

@@ -15,13 +15,13 @@ from quiesce.fsm.ports.store import Fence, PartWriter, SavedPart
 from quiesce.participants.controller.controller import RlController
 from quiesce.participants.controller.ledger import references
 from quiesce.participants.controller.loader import OtherDataSet
-from quiesce.participants.controller.restoring import NAMES, ControllerState
+from quiesce.participants.controller.restoring import REQUIRED_RECORDS, ControllerState
 from quiesce.participants.controller.state import (
-    Anchored,
+    AwaitsRecovery,
+    ChecksAnchors,
     Found,
     Loaded,
     Records,
-    Recovered,
     RlState,
     Watched,
 )
@@ -86,8 +86,8 @@ class Controller(Participant):
 
     async def _until_recovered(self, attempt: Attempt, limit_s: float) -> None:
         """Wait for runs that are being recovered, unless that has already failed in this save."""
-        may_wait = isinstance(self.rl, Recovered) and self._gave_up_waiting != attempt.fence
-        if may_wait and not await cast("Recovered", self.rl).until_recovered(limit_s):
+        may_wait = isinstance(self.rl, AwaitsRecovery) and self._gave_up_waiting != attempt.fence
+        if may_wait and not await cast("AwaitsRecovery", self.rl).until_recovered(limit_s):
             self._gave_up_waiting = attempt.fence
 
     async def _unsaved(self, attempt: Attempt) -> dict[str, str]:
@@ -100,14 +100,14 @@ class Controller(Participant):
         # After an abort, the next save includes them. A save with a deadline may be the last one,
         # so it never aborts here.
         may_abort = attempt.answer_timeout_s is None and self._gave_up_waiting != attempt.fence
-        if may_abort and gym["_losses"] and isinstance(self.rl, Recovered):
+        if may_abort and gym["_losses"] and isinstance(self.rl, AwaitsRecovery):
             self.rl.check_recovered(runs.keys() - unsaved.keys())
         return unsaved
 
     # Write the controller's state into the snapshot, and return its summary for the manifest.
     async def cut(self, attempt: Attempt) -> Facts:
         unsaved = await self._unsaved(attempt)
-        if isinstance(self.rl, Anchored):
+        if isinstance(self.rl, ChecksAnchors):
             self.rl.anchor_saved(attempt.anchor)
         cut = self.rl.state()
         seen = self.rl.changes() if isinstance(self.rl, Watched) else None
@@ -128,7 +128,7 @@ class Controller(Participant):
         """
         if isinstance(attempt, Restore) and isinstance(self.rl, RlController):
             self.rl.rollbacks = attempt.facts.get("gym", {}).get("_rollbacks", ())
-        if isinstance(attempt, Restore) and attempt.snapshot and isinstance(self.rl, Anchored):
+        if isinstance(attempt, Restore) and attempt.snapshot and isinstance(self.rl, ChecksAnchors):
             self.rl.anchor_restored(attempt.snapshot.anchor)
         silent = attempt.unreleased.values()
         self.rl.open_dispatch(frozenset(name for names in silent for name in names))
@@ -183,7 +183,7 @@ class Controller(Participant):
         """Return the number of records of each name, and of prompts in each state, in a saved part.
 
         For the built-in ledger, the result also has the state that a restore would start from
-        (`_books`) and its references to other parts. Another `RlState` may have neither.
+        (`_state`) and its references to other parts. Another `RlState` may have neither.
 
         Raises:
             SnapshotRejected: Records are missing, or a restore would refuse them.
@@ -191,12 +191,12 @@ class Controller(Participant):
         try:
             index, records = _read(saved)
             said = {"records": index.records, "counts": index.counts}
-            if not records.keys() >= set(NAMES):
+            if not records.keys() >= set(REQUIRED_RECORDS):
                 return said
             books = ControllerState.read(records)
         except ValueError as error:
             raise SnapshotRejected(INSPECTED, cls.name, str(error)) from error
-        return {**said, "_books": books, **references(books.ledger.entries())}
+        return {**said, "_state": books, **references(books.ledger.entries())}
 
 
 @frozen

@@ -13,7 +13,7 @@ from quiesce.fsm.ports.outcome import BadValue, InvariantError, Refused, Unavail
 from quiesce.fsm.tables.recover import AWAY, RECOVER
 from quiesce.fsm.tables.save import OK
 from quiesce.participants.controller.controller import RlController
-from quiesce.participants.controller.dispatch import NO_ANSWER, answer_of
+from quiesce.participants.controller.dispatch import NO_ANSWER, call_gym
 from quiesce.participants.controller.recovery_steps import (
     SURELY_LOST,
     Outages,
@@ -35,12 +35,12 @@ LOOP_FAILED = "loop_failed"
 BAD_RESULT = "bad_result"
 # Start-overs for these reasons wait longer each time. Otherwise a tool that is broken for one
 # second would fail every retry at once, and use up the start-overs of all rollouts.
-OF_THE_LOOP = frozenset({LOOP_FAILED, BAD_RESULT})
+LOOP_FAILURES = frozenset({LOOP_FAILED, BAD_RESULT})
 # Sending the same request again cannot help with these.
-FINAL = LOST | OF_THE_LOOP
+FINAL = LOST | LOOP_FAILURES
 NO_TASK = "no_task"  # A group was dropped because the loader did not return its prompt.
 BAD_TASK = "bad_task"  # A group was dropped because its prompt cannot be sent.
-SILENT = "silent"  # The server has not confirmed the end of a save, so nothing is sent to it.
+UNRELEASED = "silent"  # The server has not confirmed the end of a save, so nothing is sent to it.
 ADMIT_EVERY_S = 5.0
 MAX_RETRY_DELAY_S = 30.0
 MAX_BAD_TASKS = 100  # So many in a row mean that the data set is broken, not one prompt.
@@ -84,17 +84,19 @@ class RolloutPump:
         self.rl, self.concurrency, self.max_open_groups = rl, concurrency, max_open_groups
         self._attempts, self._delay_s, self._sleep = send_attempts, retry_delay_s, sleep
         self._running: dict[str, asyncio.Task[None]] = {}
-        self._of_servers, self._of_the_plane = ServerErrorLog(_log), ThrottledLog(_log)
-        self._recovering = RecoverySteps(rl)
-        self._outages = Outages(rl, lambda attempt: sleep(self._backoff_s(attempt)), self._persist)
-        self._answered = False  # whether any run has ever had a response
+        self._server_errors, self._plane_errors = ServerErrorLog(_log), ThrottledLog(_log)
+        self._recovery = RecoverySteps(rl)
+        self._outages = Outages(
+            rl, lambda attempt: sleep(self._backoff_s(attempt)), self._retry_on_plane_error
+        )
+        self._has_had_response = False  # whether any run has ever had a response
         self._bad_tasks = 0  # since the last task that could be sent
         self.last_refusal = ""
 
     @property
     def troubles(self) -> dict[str, int]:
         """For each failing server, how many requests returned no result."""
-        return self._of_servers.counts()
+        return self._server_errors.counts()
 
     async def run(self, groups: Collection[str] | None = None) -> None:
         """Run rollouts until the loader is exhausted and all of them have finished.
@@ -113,9 +115,12 @@ class RolloutPump:
         self._bad_tasks, self.last_refusal = 0, ""
         incarnation = self.rl.incarnation
         async with asyncio.TaskGroup() as tasks:
-            tending, admitting = tasks.create_task(self._tend()), tasks.create_task(self._admit())
+            tending, admitting = (
+                tasks.create_task(self._keep_cleaning_up()),
+                tasks.create_task(self._keep_admitting_servers()),
+            )
             while True:
-                heard = self.rl.bell.heard()
+                heard = self.rl.bell.next_event()
                 if groups is not None and incarnation != self.rl.incarnation:
                     break  # These groups were chosen before a restore.
                 self._start(tasks, self._waiting(groups))
@@ -174,7 +179,7 @@ class RolloutPump:
             if len(self._running) >= self.concurrency:
                 return
             if rollout_id not in self._running:
-                self._running[rollout_id] = tasks.create_task(self._one(rollout_id))
+                self._running[rollout_id] = tasks.create_task(self._run_rollout(rollout_id))
 
     def _may_draw(self) -> bool:
         """Return whether dispatch is open and the limits allow drawing another prompt."""
@@ -182,10 +187,10 @@ class RolloutPump:
             return False
         return self.rl.open_groups < self.max_open_groups
 
-    async def _tend(self) -> None:
+    async def _keep_cleaning_up(self) -> None:
         """Keep acknowledging results and clearing rows, and back off after a failure."""
         while True:
-            heard = self.rl.bell.heard()
+            heard = self.rl.bell.next_event()
             await self.rl.tend()
             if self.rl.owes and not self.rl.gate.closed:
                 await self._sleep(self._backoff_s(self.rl.troubles))
@@ -194,35 +199,35 @@ class RolloutPump:
                     async with asyncio.timeout(self.rl.reconciler.due_in_s()):
                         await heard.wait()
 
-    async def _admit(self) -> None:
+    async def _keep_admitting_servers(self) -> None:
         """Periodically check whether the servers that the gate excludes can take work again.
 
         Runs that wait at the gate have not been sent, so they trigger no health check themselves.
         """
-        while self._recovering.informed:
-            await self.rl.gate.until_excluding()
+        while self._recovery.has_health_checks:
+            await self.rl.gate.wait_excluding()
             await asyncio.sleep(ADMIT_EVERY_S)
             if self.rl.gate.excluded:
-                await self._recovering.admit_open_servers()
+                await self._recovery.admit_open_servers()
 
-    async def _one(self, rollout_id: str) -> None:
+    async def _run_rollout(self, rollout_id: str) -> None:
         """Send the rollout's current run, and follow it until the ledger records its end."""
         try:
-            if await self._leaves_with_its_group(rollout_id):
+            if await self._wait_if_dropping(rollout_id):
                 return
-            await self._recovering.refresh()
-            request = await self._send(rollout_id)
+            await self._recovery.refresh()
+            request = await self._prepare_request(rollout_id)
             if request is not None:
                 self._bad_tasks, entry = 0, self.rl.in_flight(request)
                 try:
-                    await self._see_through(request)
+                    await self._follow_run(request)
                 finally:
-                    self._of_servers.gone(entry.server if entry else "", rollout_id)
+                    self._server_errors.forget_caller(entry.server if entry else "", rollout_id)
         finally:
             del self._running[rollout_id]
-            self.rl.bell.ring()
+            self.rl.bell.notify()
 
-    async def _send(self, rollout_id: str) -> wire.RunRequest | None:
+    async def _prepare_request(self, rollout_id: str) -> wire.RunRequest | None:
         """Return the run's request, or None. Drop the group if its task cannot be obtained."""
         why: Exception | None = None
         for attempt in range(self._attempts):
@@ -242,15 +247,15 @@ class RolloutPump:
     async def _drop(self, rollout_id: str, reason: str, why: str) -> None:
         """Drop the rollout's group because no retry can help. Log it once for all siblings."""
         entry = self.rl.ledger.get(rollout_id)
-        if entry is None or entry.over or await self._leaves_with_its_group(rollout_id):
+        if entry is None or entry.is_closed or await self._wait_if_dropping(rollout_id):
             return
         self.last_refusal = f"{entry.group} (prompt {entry.prompt}) is dropped: {why}"
         _log.warning("%s", self.last_refusal)
         self._bad_tasks += reason == BAD_TASK
         with self.rl.giving_up(entry.group):
-            await self._persist(partial(self.rl.drop, entry.group, reason))
+            await self._retry_on_plane_error(partial(self.rl.drop, entry.group, reason))
 
-    async def _leaves_with_its_group(self, rollout_id: str) -> bool:
+    async def _wait_if_dropping(self, rollout_id: str) -> bool:
         """If the rollout's group is being dropped, wait for the drop and return True.
 
         A run that started now would only be cancelled by that drop.
@@ -259,25 +264,25 @@ class RolloutPump:
         if entry is None or entry.group not in self.rl.dropping:
             return False
         while entry.group in self.rl.dropping:
-            await self.rl.bell.heard().wait()
+            await self.rl.bell.next_event().wait()
         return True
 
-    async def _see_through(self, request: wire.RunRequest) -> None:
+    async def _follow_run(self, request: wire.RunRequest) -> None:
         """Drive a run until it has finished, is stale, is resubmitted or starts over."""
         state, reason, waits = RECOVER.initial, "", 0
         while (step := RECOVER.states[state].step) and (entry := self.rl.in_flight(request)):
             event = OK
             if step == "play":
                 reason = await self._play(entry.server, request) or ""
-                event = event_of(NO_ANSWER if reason == SILENT else reason)
+                event = event_of(NO_ANSWER if reason == UNRELEASED else reason)
             elif step == "recall":
                 # Its server may have just come back.
                 is_adrift = request.rollout_id in self.rl.adrift
-                excused = bool(waits) or reason == SILENT or is_adrift
-                reason = NO_ANSWER if reason == SILENT else reason
-                event = await self._recovering.recall(entry, reason, excused=excused)
+                excused = bool(waits) or reason == UNRELEASED or is_adrift
+                reason = NO_ANSWER if reason == UNRELEASED else reason
+                event = await self._recovery.recall(entry, reason, excused=excused)
             elif step == "move":
-                await self._recovering.move(request, reason)
+                await self._recovery.resubmit(request, reason)
             else:
                 await self._start_over(request, reason, entry.start_overs)
             if event == AWAY:
@@ -285,14 +290,14 @@ class RolloutPump:
                 waits += 1
             state = RECOVER.next(state, event) or ""
         if state not in ("recovered", "started_over"):
-            self._recovering.forget(request.rollout_id)
+            self._recovery.forget(request.rollout_id)
         if state != "recovered":
             self.rl.adrift.discard(request.rollout_id)
 
     async def _play(self, server: str, request: wire.RunRequest) -> str | None:
         """Send the run and wait for its result. Drop its group if task or result is invalid."""
         try:
-            return await self._result(server, request)
+            return await self._send_with_retries(server, request)
         except BadValue as error:
             if self.rl.in_flight(request) is not None:
                 await self._drop(request.rollout_id, GAVE_UP, str(error))
@@ -301,11 +306,11 @@ class RolloutPump:
     async def _start_over(self, request: wire.RunRequest, reason: str, start_overs: int) -> None:
         """Restart the rollout from its prompt, after a backoff if its own loop failed."""
         _log.info("%s starts over: %s", request.rollout_id, wire.explained(reason))
-        if reason in OF_THE_LOOP:
+        if reason in LOOP_FAILURES:
             await self._sleep(self._backoff_s(start_overs))
-        await self._persist(partial(self._recovering.start_over, request, reason))
+        await self._retry_on_plane_error(partial(self._recovery.start_over, request, reason))
 
-    async def _result(self, server: str, request: wire.RunRequest) -> str | None:
+    async def _send_with_retries(self, server: str, request: wire.RunRequest) -> str | None:
         """Send the request, and retry for as long as that may help.
 
         Returns:
@@ -320,15 +325,15 @@ class RolloutPump:
         while attempt < self._attempts:
             if self.rl.in_flight(request) is None:
                 return None
-            again = await self._ask(server, request)
+            again = await self._send_once(server, request)
             if again is None or again in FINAL:
                 return again
-            if self._recovering.informed and again == SILENT:
+            if self._recovery.has_health_checks and again == UNRELEASED:
                 return again  # A health check shows whether the server is still paused.
-            if self._recovering.informed and attempt + 1 == self._attempts:
+            if self._recovery.has_health_checks and attempt + 1 == self._attempts:
                 break  # Skip the last delay, so that the health check directly follows the failure.
             attempt += await self._back_off(server, request, attempt)
-        if again == wire.UNAUTHORIZED and not self._answered:
+        if again == wire.UNAUTHORIZED and not self._has_had_response:
             why = f"{server} takes no rollout of this trainer: give both the same run_token"
             raise Refused(again, why)
         return NO_ANSWER
@@ -344,7 +349,7 @@ class RolloutPump:
                 return True
         return False
 
-    async def _persist(self, change: Callable[[], Awaitable[object]]) -> None:
+    async def _retry_on_plane_error(self, change: Callable[[], Awaitable[object]]) -> None:
         """Apply a change, retrying after errors of the data plane, and raise the last error.
 
         No rollout can continue without the data plane, so it gets twice as many attempts as a
@@ -354,42 +359,42 @@ class RolloutPump:
             try:
                 await change()
             except (OSError, TimeoutError) as error:
-                self._of_the_plane.met("A call to the data plane failed", error)
+                self._plane_errors.record("A call to the data plane failed", error)
                 if attempt + 1 == 2 * self._attempts:
                     raise
                 await self._sleep(self._backoff_s(attempt))
             else:
-                self._of_the_plane.over()
+                self._plane_errors.reset()
                 return
 
     def _backoff_s(self, attempt: int) -> float:
         doubled = min(attempt, 64)  # During a long outage, the power would overflow a float.
         return float(min(self._delay_s * 2**doubled, MAX_RETRY_DELAY_S))
 
-    async def _ask(self, server: str, request: wire.RunRequest) -> str | None:
+    async def _send_once(self, server: str, request: wire.RunRequest) -> str | None:
         """Send the request once, wait for the result, and store it.
 
         Returns:
             The reason why there is no result, or None if nothing is left to do.
         """
-        await self.rl.gate.opened()
-        if not self.rl.gate.lets(server):
+        await self.rl.gate.wait_open()
+        if not self.rl.gate.allows(server):
             self.rl.adrift.add(request.rollout_id)
-            return SILENT
+            return UNRELEASED
         self.rl.adrift.discard(request.rollout_id)
         try:
-            reply = await answer_of(self.rl.gym.run_rollout(server, request))
-            self._answered = True
-            self._of_servers.answered(server, request.rollout_id)
+            reply = await call_gym(self.rl.gym.run_rollout(server, request))
+            self._has_had_response = True
+            self._server_errors.record_success(server, request.rollout_id)
             await self.rl.keep(request, reply)
-            if await self._outages.took(request, reply):
+            if await self._outages.handle_end(request, reply):
                 return None
             if reply.error is not None and not self.rl.keeps_errors:
                 if reply.error.startswith(wire.UNSENDABLE):
                     raise BadValue(request.rollout_id, reply.error)
                 _log.warning("%s: its loop failed: %s", request.rollout_id, reply.error)
                 return LOOP_FAILED
-            await self._persist(partial(self.rl.finish, request, reply))
+            await self._retry_on_plane_error(partial(self.rl.finish, request, reply))
         except BadValue:
             raise
         except Refused as refusal:
@@ -400,7 +405,7 @@ class RolloutPump:
             if isinstance(refusal, Unavailable) or refusal.code in SURELY_LOST:
                 self.rl.adrift.add(request.rollout_id)
             if refusal.code not in LOST | {wire.PARKED}:
-                self._of_servers.met(server, request.rollout_id, refusal.code, refusal)
+                self._server_errors.record(server, request.rollout_id, refusal.code, refusal)
             return refusal.code
         except (ValueError, OSError, TimeoutError) as error:  # Never store a made-up reward.
             _log.warning("%s: %s", request.rollout_id, error)

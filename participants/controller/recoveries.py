@@ -7,7 +7,7 @@ from collections.abc import Collection, Iterable
 from attrs import frozen
 
 from quiesce.participants.controller.costs import Costs
-from quiesce.participants.controller.ledger import Ledger
+from quiesce.participants.controller.ledger import RolloutLedger
 from quiesce.participants.gym.protocol.wire import RunReply, capture_key
 
 
@@ -43,7 +43,7 @@ class Recoveries:
         """Record that the rollout was sent again, as run number `run`, because of `cause`."""
         self._pending.setdefault(rollout_id, []).append((run, cause))
 
-    def waiting(self, ledger: Ledger) -> set[str]:
+    def waiting(self, ledger: RolloutLedger) -> set[str]:
         """Return the resubmitted rollouts that have not continued, started over or ended."""
         return {
             name
@@ -51,7 +51,7 @@ class Recoveries:
             if (entry := ledger.get(name)) and entry.unfinished and entry.lineage < runs[-1][0]
         }
 
-    def see_turns(self, capture_keys: Iterable[str], ledger: Ledger) -> None:
+    def record_turns(self, capture_keys: Iterable[str], ledger: RolloutLedger) -> None:
         """Count the recoveries whose runs have captured a turn, and forget obsolete ones."""
         if not self._pending:
             return
@@ -62,7 +62,7 @@ class Recoveries:
             else:
                 del self._pending[name]
 
-    def see_end(self, reply: RunReply) -> None:
+    def record_end(self, reply: RunReply) -> None:
         """Count the recoveries that this ended run completes, and stop tracking its rollout."""
         continued = _runs_of(reply.rows)
         if not reply.is_outage:

@@ -18,7 +18,7 @@ from quiesce.fsm.ports.outcome import BadValue, Refused
 from quiesce.fsm.tables.recover import AWAY, LOST, SILENT
 from quiesce.fsm.tables.save import FAILED, OK
 from quiesce.participants.controller.controller import RlController
-from quiesce.participants.controller.dispatch import NO_ANSWER, Recovers, answer_of
+from quiesce.participants.controller.dispatch import NO_ANSWER, RecoveryCalls, call_gym
 from quiesce.participants.controller.ledger import LedgerEntry
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.protocol.placement import home, service_of
@@ -31,7 +31,9 @@ SURELY_LOST = frozenset({wire.SERVER_LOST, wire.SERVER_AWAY, wire.GIVEN_UP})
 # These codes also have other causes, which a recovery cannot fix.
 PERHAPS_LOST = frozenset({wire.REVISION_MISMATCH, wire.NO_CONTINUATION, wire.CONFLICT})
 MAX_RECOVERIES = 16  # The limit per history, which may itself be what kills its servers (L9).
-NO_OUTAGE = 8  # A call that keeps failing while all servers respond counts as this many recoveries.
+FAILING_CALL_WEIGHT = (
+    8  # A call that keeps failing while all servers respond counts as this many recoveries.
+)
 
 
 def event_of(reason: str) -> str:
@@ -51,12 +53,12 @@ class RecoverySteps:
     """
 
     def __init__(self, rl: RlController) -> None:
-        self._rl, self._outlook = rl, Outlook()
-        self._gym = cast("Recovers", rl.gym) if hasattr(rl.gym, "recover") else None
-        self._times = Counter[str]()  # recoveries of the current history, by rollout
+        self._rl, self._health = rl, Outlook()
+        self._gym = cast("RecoveryCalls", rl.gym) if hasattr(rl.gym, "recover") else None
+        self._recovery_counts = Counter[str]()  # recoveries of the current history, by rollout
 
     @property
-    def informed(self) -> bool:
+    def has_health_checks(self) -> bool:
         """Whether the coordinator can report the health of its servers."""
         return self._gym is not None
 
@@ -71,10 +73,10 @@ class RecoverySteps:
         if self._gym is None:
             return self._count(entry, OK) if reason in SURELY_LOST - {wire.GIVEN_UP} else FAILED
         try:
-            self._hear(await answer_of(self._gym.recover()))
+            self._apply_health(await call_gym(self._gym.recover()))
         except Refused:
             return AWAY  # The actor itself is unreachable.
-        outlook = self._outlook
+        outlook = self._health
         if entry.server in outlook.lost:
             ready = not outlook.reading and await self._replicas(entry)
             return self._count(entry, LOST) if ready else AWAY
@@ -92,14 +94,14 @@ class RecoverySteps:
             return FAILED
         if reason == wire.SERVER_AWAY and outlook.silent:
             return OK
-        return self._count(entry, OK, NO_OUTAGE if reason == wire.SERVER_AWAY else 1)
+        return self._count(entry, OK, FAILING_CALL_WEIGHT if reason == wire.SERVER_AWAY else 1)
 
-    async def move(self, request: wire.RunRequest, reason: str) -> None:
+    async def resubmit(self, request: wire.RunRequest, reason: str) -> None:
         """Schedule the next run, on a replica if its server is lost, keeping the history (L6)."""
         rl, name = self._rl, request.rollout_id
         if (entry := rl.in_flight(request)) is None:
             return
-        others = await self._replicas(entry) if entry.server in self._outlook.lost else []
+        others = await self._replicas(entry) if entry.server in self._health.lost else []
         server = home(name, others or [entry.server])
         async with rl.mutation("recover") as slot:
             if rl.in_flight(request) is not None:
@@ -114,7 +116,7 @@ class RecoverySteps:
         """
         if (entry := self._rl.in_flight(request)) is None:
             return
-        away = entry.server in self._outlook.silent and event_of(reason) != FAILED
+        away = entry.server in self._health.silent and event_of(reason) != FAILED
         if away or reason == wire.GIVEN_UP:
             reason = NO_ANSWER  # This reason routes the rollout to the next server.
         excused = away and self._count(entry, OK) == OK
@@ -125,50 +127,50 @@ class RecoverySteps:
 
     def forget(self, rollout_id: str) -> None:
         """Reset the rollout's recovery count, because its history has ended."""
-        self._times.pop(rollout_id, None)
+        self._recovery_counts.pop(rollout_id, None)
 
     async def refresh(self) -> None:
         """Check before sending a run whether the servers that were declared lost are back."""
-        if self._outlook.lost and self._gym is not None:
+        if self._health.lost and self._gym is not None:
             with contextlib.suppress(Refused):
-                now = await answer_of(self._gym.outlook())
-                self._hear(evolve(self._outlook, lost=now.lost))
+                now = await call_gym(self._gym.outlook())
+                self._apply_health(evolve(self._health, lost=now.lost))
 
     async def admit_open_servers(self) -> None:
         """Resume sending to servers that did not confirm a release, once they are open."""
         if self._gym is not None:
             with contextlib.suppress(Refused):
-                self._hear(outlook := await answer_of(self._gym.recover()))
+                self._apply_health(outlook := await call_gym(self._gym.recover()))
                 for name in self._rl.gate.excluded - outlook.silent - outlook.held:
                     self._rl.gate.admit(name)
 
-    def _hear(self, outlook: Outlook) -> None:
+    def _apply_health(self, outlook: Outlook) -> None:
         """Apply the actor's latest report on the health of its servers."""
-        for name in outlook.lost - self._outlook.lost:
-            self._rl.backoffs.cut(name)
-        self._outlook, self._rl.avoided = outlook, outlook.lost
+        for name in outlook.lost - self._health.lost:
+            self._rl.backoffs.interrupt(name)
+        self._health, self._rl.avoided = outlook, outlook.lost
         self._rl.recoveries.unreachable = outlook.silent
         for name in outlook.lost:
             self._rl.gate.admit(name)  # Let waiting runs through, so that they learn of the loss.
 
     def _count(self, entry: LedgerEntry, event: str, times: int = 1) -> str:
         """Count a recovery. Return `event`, or `FAILED` if the history has had too many (L9)."""
-        self._times[entry.rollout_id] += times
-        return event if self._times[entry.rollout_id] <= MAX_RECOVERIES else FAILED
+        self._recovery_counts[entry.rollout_id] += times
+        return event if self._recovery_counts[entry.rollout_id] <= MAX_RECOVERIES else FAILED
 
     async def _replicas(self, entry: LedgerEntry) -> list[str]:
         """Return the replicas of the entry's agent that are neither lost nor unreachable."""
-        service, away = service_of(entry.server), self._outlook.lost | self._outlook.silent
+        service, away = service_of(entry.server), self._health.lost | self._health.silent
         agents = await self._rl.agents()
         return [name for name in agents if service_of(name) == service and name not in away]
 
     async def _is_stranded(self, entry: LedgerEntry) -> bool:
         """Return whether no replica can continue the rollout, but another agent can restart it."""
         try:
-            others = set(await self._rl.candidates(entry.anew(NO_ANSWER)))
+            others = set(await self._rl.candidates(entry.restarted(NO_ANSWER)))
         except BadValue:
             return False
-        others -= self._outlook.silent | self._outlook.lost
+        others -= self._health.silent | self._health.lost
         return bool(others) and not await self._replicas(entry)
 
 
@@ -192,15 +194,15 @@ class Outages:
         persist: Callable[[Callable[[], Awaitable[object]]], Awaitable[None]],
     ) -> None:
         self._rl, self._back_off, self._persist = rl, back_off, persist
-        self._met = Counter[str]()  # consecutive outages, by rollout
+        self._consecutive = Counter[str]()  # consecutive outages, by rollout
 
-    async def took(self, request: RunRequest, reply: RunReply) -> bool:
+    async def handle_end(self, request: RunRequest, reply: RunReply) -> bool:
         """Count how a run ended. If an outage ended it, handle that and return True."""
         rl, name = self._rl, request.rollout_id
         rl.costs.count("ends", reply.end)
         if rl.in_flight(request) is not None:
-            rl.recoveries.see_end(reply)
-        met = self._met.pop(name, 0)
+            rl.recoveries.record_end(reply)
+        met = self._consecutive.pop(name, 0)
         if not reply.is_outage:
             return False
         if not met:
@@ -211,5 +213,5 @@ class Outages:
             counted = met >= rl.max_outages
             await self._persist(partial(rl.start_over, request, reply.end, counted=counted))
             if (entry := rl.ledger.get(name)) is not None and entry.unfinished:
-                self._met[name] = met + 1
+                self._consecutive[name] = met + 1
         return True

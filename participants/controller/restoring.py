@@ -10,9 +10,9 @@ from attrs import evolve, field, frozen
 
 from quiesce.fsm.ports import strict
 from quiesce.fsm.ports.outcome import InvariantError, Refused
-from quiesce.participants.controller.costs import Note
+from quiesce.participants.controller.costs import CostRecord
 from quiesce.participants.controller.forks import ForkedGroups
-from quiesce.participants.controller.ledger import Ledger, LedgerEntry, State, Totals
+from quiesce.participants.controller.ledger import LedgerEntry, RolloutLedger, RolloutState, Totals
 from quiesce.participants.controller.state import Found, Loaded, Records
 from quiesce.participants.controller.training_queue import TrainingQueue
 from quiesce.participants.gym.protocol.merge import some
@@ -72,7 +72,7 @@ class GymPart:
         names = ("_continuations", "_finished", "_restarts", "_rows", "_recover")
         return cls(*(facts.get(name, {}) for name in names))
 
-    def of(self, rollout_id: str) -> Mapping[str, Any] | None:
+    def saved_run(self, rollout_id: str) -> Mapping[str, Any] | None:
         """Return the rollout's staged result if it has one, or else its continuation, or None."""
         return self.finished.get(rollout_id) or self.continuations.get(rollout_id)
 
@@ -81,7 +81,7 @@ class GymPart:
         return {*self.continuations, *self.finished, *self.restarts, *self.rows}
 
 
-def join(
+def _entry_after_restore(
     entry: LedgerEntry, gym: GymPart, capture: Collection[str], train: Collection[str]
 ) -> LedgerEntry:
     """Return the entry after the restore, either finished or set up for its next run.
@@ -89,30 +89,30 @@ def join(
     `expect` says what that run starts from. `capture` and `train` are the keys of the rows that
     exist. The caller must already have undone the claims of steps after the anchor (R6).
     """
-    name, part = entry.rollout_id, gym.of(entry.rollout_id)
-    if entry.held and entry.row_key not in train:
-        return entry.anew(TRAIN_MISSING)
+    name, part = entry.rollout_id, gym.saved_run(entry.rollout_id)
+    if entry.needs_row and entry.row_key not in train:
+        return entry.restarted(TRAIN_MISSING)
     if not entry.unfinished:
         # The data plane's own `reconcile` clears the rows that are not retained.
-        return evolve(entry, rows=(), row_key=entry.row_key if entry.held else "")
-    if entry.begins_anew:
+        return evolve(entry, rows=(), row_key=entry.row_key if entry.needs_row else "")
+    if entry.starts_fresh:
         # Anything that Gym has belongs to a history that was already discarded and counted.
-        return entry.anew(BEGAN_AFTER, counted=False)
+        return entry.restarted(BEGAN_AFTER, counted=False)
     if name in gym.restarts:
-        return entry.anew(gym.restarts[name])
+        return entry.restarted(gym.restarts[name])
     if part is None:
-        return entry.anew(NOT_IN_GYM)
-    if reason := mismatch(entry, part["server"], part["attempt_index"]):
-        return entry.anew(reason)
+        return entry.restarted(NOT_IN_GYM)
+    if reason := mismatch_reason(entry, part["server"], part["attempt_index"]):
+        return entry.restarted(reason)
     if any(key not in capture for key in gym.rows.get(name, ())):
-        return entry.anew(CAPTURE_MISSING)
+        return entry.restarted(CAPTURE_MISSING)
     if name in gym.finished:
         return entry.next_run("finished")
     recovers = name in gym.recover or entry.expect == "recovery"
     return entry.next_run("recovery" if recovers else "continuation", part["last_call"])
 
 
-def mismatch(entry: LedgerEntry, server: str, attempt_index: int) -> str:
+def mismatch_reason(entry: LedgerEntry, server: str, attempt_index: int) -> str:
     """Return why this saved run is not the entry's history, or "" if it is."""
     if server != entry.server and service_of(server) != service_of(entry.server):
         return OTHER_SERVER
@@ -121,7 +121,7 @@ def mismatch(entry: LedgerEntry, server: str, attempt_index: int) -> str:
     return "" if earliest <= attempt_index <= entry.attempt_index else OTHER_RUN
 
 
-def sentence(before: LedgerEntry, after: LedgerEntry) -> str:
+def _describe_decision(before: LedgerEntry, after: LedgerEntry) -> str:
     """Return a human-readable description of what the restore did with a ledger entry."""
     return f"{before.rollout_id}: {_describe_outcome(before, after)}"
 
@@ -132,14 +132,14 @@ def _describe_outcome(before: LedgerEntry, after: LedgerEntry) -> str:
         return f"dropped, {after.reason if as_named else 'its group started over too often'}"
     if not after.unfinished:
         return "finished, kept"
-    if after.begins_anew and after.reason == BEGAN_AFTER:
+    if after.starts_fresh and after.reason == BEGAN_AFTER:
         return "had not started at the snapshot"
-    if after.begins_anew:
+    if after.starts_fresh:
         return f"starts over, {after.reason}"
     runs = f"run {before.attempt_index} → run {after.attempt_index}"
     if after.expect == "finished":
         return f"{runs}, finished in Gym, answered at once"
-    first = "first own call" if ForkedGroups.has(after) else "first call"
+    first = "first own call" if ForkedGroups.is_fork(after) else "first call"
     where = f"after {after.expect_call}" if after.expect_call else f"before its {first}"
     return f"{runs}, continues {where}"
 
@@ -148,7 +148,7 @@ def _describe_outcome(before: LedgerEntry, after: LedgerEntry) -> str:
 # Computes the controller's restored state from its saved records and Gym's part, without I/O.
 
 
-NAMES = ("ledger", "totals", "loader", "replay")
+REQUIRED_RECORDS = ("ledger", "totals", "loader", "replay")
 # A group was dropped because a rollout started over too often or cannot succeed.
 GAVE_UP = "gave_up"
 RESTORED = "restored"  # A restore has replaced the state since the operation began.
@@ -164,29 +164,31 @@ class ControllerState:
             although the anchor's step number covers them (R12).
     """
 
-    ledger: Ledger = field(factory=Ledger)
-    replay: TrainingQueue = field(factory=TrainingQueue)
+    ledger: RolloutLedger = field(factory=RolloutLedger)
+    queue: TrainingQueue = field(factory=TrainingQueue)
     loader: Mapping[str, Any] | None = None
-    costs: Note = field(factory=Note)
+    costs: CostRecord = field(factory=CostRecord)
     forks: ForkedGroups = field(factory=ForkedGroups)
     late_steps: tuple[int, ...] = ()
 
     @classmethod
     def read(cls, records: Records) -> ControllerState:
         """Parse saved records. Raise ValueError, naming what is missing or invalid."""
-        for name in NAMES:
+        for name in REQUIRED_RECORDS:
             if name not in records or (name != "ledger" and len(records[name]) != 1):
                 raise ValueError(f"the controller's records must hold {name!r}")
         if not isinstance(loader := records["loader"][0], Mapping):
             raise ValueError(f"the loader's place is {loader!r}")
-        ledger = Ledger.read(records["ledger"], records["totals"][0])
+        ledger = RolloutLedger.read(records["ledger"], records["totals"][0])
         replay = strict.read(TrainingQueue, records["replay"][0], "the replay index")
         costs = (records.get("costs") or [{}])[0]  # Older snapshots have no costs.
         forks = ForkedGroups.read(records.get("forks", ()))
         late = tuple(records.get("late_steps", ()))
-        if any(type(step) is not int or replay.of_step(step) is None for step in late):
+        if any(type(step) is not int or replay.claimed_by(step) is None for step in late):
             raise ValueError(f"late_steps names a step that has claimed nothing: {late!r}")
-        return cls(ledger, replay, loader, strict.read(Note, costs, "the run's costs"), forks, late)
+        return cls(
+            ledger, replay, loader, strict.read(CostRecord, costs, "the run's costs"), forks, late
+        )
 
     def records(self) -> Records:
         """Return the state as lists of JSON records by name, for a snapshot."""
@@ -194,9 +196,9 @@ class ControllerState:
             "ledger": self.ledger.records(),
             "totals": [strict.write(self.ledger.totals)],
             "loader": [self.loader],
-            "replay": [strict.write(self.replay)],
+            "replay": [strict.write(self.queue)],
             "costs": [strict.write(self.costs)],
-            **({"forks": self.forks.records()} if self.forks.made else {}),
+            **({"forks": self.forks.records()} if self.forks.count else {}),
             **({"late_steps": self.late_steps} if self.late_steps else {}),
         }
 
@@ -230,13 +232,16 @@ def resolve(
         ValueError: A saved row is missing, or the ledger does not match the trainer's checkpoint
             (R6).
     """
-    claims = dict(books.replay.claims)
-    totals, entries = _at_anchor(books, found.anchor_step)
+    claims = dict(books.queue.claims)
+    totals, entries = _align_with_checkpoint(books, found.anchor_step)
     gym, capture, train = GymPart.read(found.gym), frozenset(capture), frozenset(train)
     if rows_saved:
         entries = _with_unreceived_as_unsent(entries, gym, capture)
-    joined = [_moved(join(entry, gym, capture, train), gym, servers) for entry in entries]
-    lacking = [entry for entry in joined if entry.begins_anew and entry.reason in ROWS_MISSING]
+    joined = [
+        _with_current_server(_entry_after_restore(entry, gym, capture, train), gym, servers)
+        for entry in entries
+    ]
+    lacking = [entry for entry in joined if entry.starts_fresh and entry.reason in ROWS_MISSING]
     if rows_saved and lacking:
         raise ValueError(some(f"{entry.rollout_id}: {entry.reason}" for entry in lacking))
     given_up = {
@@ -244,38 +249,40 @@ def resolve(
     }
     reason = GAVE_UP
     if other_prompts:
-        given_up, reason = {entry.group for entry in joined if not entry.over}, OTHER_PROMPTS
+        given_up, reason = {entry.group for entry in joined if not entry.is_closed}, OTHER_PROMPTS
         # No result is retained.
-        joined = [entry if entry.over else entry.anew(reason) for entry in joined]
+        joined = [entry if entry.is_closed else entry.restarted(reason) for entry in joined]
     after = [_dropped(entry, reason) if entry.group in given_up else entry for entry in joined]
     if given_up:
         totals = totals.after_drop(reason, len(given_up))
     for group in {entry.group for entry in after if entry.state != "sealed"}:
-        books.replay.remove(group)
-    restored = evolve(books, ledger=Ledger(after, totals))
+        books.queue.remove(group)
+    restored = evolve(books, ledger=RolloutLedger(after, totals))
     for group in list(books.forks.points):
         books.forks.release(group, restored.ledger)
     kept = tuple(entry.rollout_id for entry in joined if not entry.unfinished)
-    loaded = _loaded(entries, after, gym, kept)
+    loaded = _summarize(entries, after, gym, kept)
     rows = dict.fromkeys((*loaded.keep_capture, *books.forks.shared_rows(after, capture)))
     steps = _discarded_steps(claims, entries)
     return restored, evolve(loaded, keep_capture=tuple(rows), discarded_steps=steps)
 
 
-def too_late(step: int) -> Refused:
+def stale_step_error(step: int) -> Refused:
     """Return the error for an operation on a step that began before a restore."""
     return Refused(
         RESTORED, f"step {step} is of before the restore: go on from the checkpoint that it named"
     )
 
 
-def balance(ledger: Ledger, replay: TrainingQueue, drawn: int, forked: int = 0) -> dict[str, int]:
+def check_group_counts(
+    ledger: RolloutLedger, replay: TrainingQueue, drawn: int, forked: int = 0
+) -> dict[str, int]:
     """Check that every group is accounted for, and return the number in each state.
 
     The sum drawn + forked must equal trained + claimed + buffered + in flight + reserved + dropped,
     and the ledger must agree with the replay index. Otherwise it raises `InvariantError`.
     """
-    places = ledger.places()
+    places = ledger.count_by_state()
     if (counted := sum(places.values()) - forked) != drawn:
         raise InvariantError(f"{drawn} prompts were drawn, the ledger has {counted}: {places}")
     index = len(replay.buffered), sum(map(len, replay.claims.values()))
@@ -284,21 +291,23 @@ def balance(ledger: Ledger, replay: TrainingQueue, drawn: int, forked: int = 0) 
     return {"drawn": drawn, **({"forked": forked} if forked else {}), **places}
 
 
-def _at_anchor(books: ControllerState, anchor_step: int | None) -> tuple[Totals, list[LedgerEntry]]:
+def _align_with_checkpoint(
+    books: ControllerState, anchor_step: int | None
+) -> tuple[Totals, list[LedgerEntry]]:
     """Mark the steps that the anchor contains as trained, and undo later claims (R6)."""
     totals = books.ledger.totals
     anchor = totals.trained_step if anchor_step is None else anchor_step
     late = tuple(
-        group for step in books.late_steps for group in books.replay.claims.pop(str(step), ())
+        group for step in books.late_steps for group in books.queue.claims.pop(str(step), ())
     )
-    trained, undone = books.replay.roll_back(anchor)
-    undone, books.replay.buffered = late + undone, late + books.replay.buffered
+    trained, undone = books.queue.roll_back(anchor)
+    undone, books.queue.buffered = late + undone, late + books.queue.buffered
     if totals.trained_step > anchor:
         raise ValueError(
             f"the ledger has trained step {totals.trained_step}, whose rows are gone, but the "
             f"trainer's checkpoint is of step {anchor}"
         )
-    states: dict[str, State] = dict.fromkeys(trained, "trained")
+    states: dict[str, RolloutState] = dict.fromkeys(trained, "trained")
     states |= dict.fromkeys(undone, "sealed")
     entries = [
         evolve(entry, state=states.get(entry.group, entry.state))
@@ -311,7 +320,7 @@ def _at_anchor(books: ControllerState, anchor_step: int | None) -> tuple[Totals,
 def _discarded_steps(
     claims: Mapping[str, Sequence[str]], entries: Sequence[LedgerEntry]
 ) -> dict[str, tuple[str, ...]]:
-    """Return the training rows of each claimed step that `_at_anchor` has marked as trained."""
+    """Return the training rows of each claimed step that the restore has marked as trained."""
     rows = defaultdict[str, list[str]](list)
     step_of = {group: step for step, groups in claims.items() for group in groups}
     for entry in entries:
@@ -338,14 +347,14 @@ def _with_unreceived_as_unsent(
     ]
 
 
-def _moved(entry: LedgerEntry, gym: GymPart, servers: Sequence[str]) -> LedgerEntry:
+def _with_current_server(entry: LedgerEntry, gym: GymPart, servers: Sequence[str]) -> LedgerEntry:
     """Return the entry with the agent server that it should continue on (R10).
 
     That is the server that staged it, or else its previous server, or else its `home` among the
     current replicas.
     """
     alike = [name for name in servers if service_of(name) == service_of(entry.server)]
-    part = gym.of(entry.rollout_id)
+    part = gym.saved_run(entry.rollout_id)
     if part is not None and part["server"] in alike:
         return evolve(entry, server=part["server"])
     if entry.server in servers:
@@ -358,12 +367,12 @@ def _dropped(entry: LedgerEntry, reason: str) -> LedgerEntry:
     return evolve(entry, state="dropped", reason=reason, row_key="", rows=())
 
 
-def _loaded(
+def _summarize(
     before: Sequence[LedgerEntry], after: Sequence[LedgerEntry], gym: GymPart, kept: tuple[str, ...]
 ) -> Loaded:
     """Summarize a restore's decisions, given the ledger entries before and after it."""
-    begun = {entry.rollout_id: entry.reason for entry in after if entry.begins_anew}
-    going_on = [entry for entry in after if entry.unfinished and not entry.begins_anew]
+    begun = {entry.rollout_id: entry.reason for entry in after if entry.starts_fresh}
+    going_on = [entry for entry in after if entry.unfinished and not entry.starts_fresh]
     continued = [entry.rollout_id for entry in going_on if entry.expect != "finished"]
     answered = [entry.rollout_id for entry in going_on if entry.expect == "finished"]
     dropped = {entry.rollout_id for entry in after if entry.state == "dropped"}
@@ -371,7 +380,7 @@ def _loaded(
     return Loaded(
         discard=tuple(sorted({*gym.rollouts(), *begun, *dropped} - {*surviving})),
         keep_capture=tuple(key for name in surviving for key in gym.rows.get(name, ())),
-        keep_train=tuple(entry.row_key for entry in after if entry.held),
+        keep_train=tuple(entry.row_key for entry in after if entry.needs_row),
         continued=tuple(continued),
         answered=tuple(answered),
         started_over={name: reason for name, reason in begun.items() if reason != BEGAN_AFTER},
@@ -380,7 +389,7 @@ def _loaded(
         dropped={
             new.rollout_id: new.reason
             for old, new in zip(before, after, strict=True)
-            if new.state == "dropped" and not old.over
+            if new.state == "dropped" and not old.is_closed
         },
-        decisions=tuple(map(sentence, before, after)),
+        decisions=tuple(map(_describe_decision, before, after)),
     )

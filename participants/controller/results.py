@@ -14,8 +14,8 @@ from quiesce.participants.controller.training_rows import (
     PACKED_ASSEMBLERS,
     Rollbacks,
     digest_by_value,
-    marked,
-    upgraded,
+    with_current_columns,
+    with_rolled_back,
 )
 from quiesce.participants.data_plane.packed import (
     PACKED_TYPES,
@@ -52,12 +52,12 @@ async def put_row(
         ValueError: The result cannot be made into a training row, whatever the underlying error.
         OSError: The data plane failed. It may be a TimeoutError.
     """
-    calls = [] if reply.is_outage else await _captured(plane, reply)
+    calls = [] if reply.is_outage else await _read_captured_calls(plane, reply)
     try:
-        row = {MASKED: reply.end} if reply.is_outage else _assembled(assemble, calls, reply)
+        row = {MASKED: reply.end} if reply.is_outage else _call_assemble(assemble, calls, reply)
         row |= {"rollout": entry.rollout_id, "group": entry.group, "prompt": entry.prompt, **more}
-        row = marked(row, rollbacks)
-        row_digest = digest_by_value({name: _summary(it) for name, it in row.items()}, "row")
+        row = with_rolled_back(row, rollbacks)
+        row_digest = digest_by_value({name: _digest_input(it) for name, it in row.items()}, "row")
         tag = {"group": entry.group, "run": entry.attempt_index}
         await put_packed(plane, TRAIN, {entry.rollout_id: row}, tag)
     except (ValueError, OSError, TimeoutError, InvariantError):
@@ -67,7 +67,7 @@ async def put_row(
     return row_digest
 
 
-def _assembled(assemble: Assemble, calls: list[PackedRow], reply: RunReply) -> dict[str, Any]:
+def _call_assemble(assemble: Assemble, calls: list[PackedRow], reply: RunReply) -> dict[str, Any]:
     """Call `assemble`, with plain rows unless it is marked as accepting packed ones."""
     if not any(assemble is known for known in PACKED_ASSEMBLERS):
         return cast("dict[str, Any]", to_builtins(assemble(list(map(unpack_row, calls)), reply)))
@@ -75,7 +75,7 @@ def _assembled(assemble: Assemble, calls: list[PackedRow], reply: RunReply) -> d
     return {name: it if type(it) in PACKED_TYPES else to_builtins(it) for name, it in row.items()}
 
 
-def _summary(value: Any) -> Any:
+def _digest_input(value: Any) -> Any:
     """Return what represents a column in the row's digest, without expanding a packed column."""
     if type(value) is TokenSpans:
         return [(chunk.id, start, stop) for chunk, start, stop in value.spans]
@@ -85,10 +85,10 @@ def _summary(value: Any) -> Any:
     return value
 
 
-async def _captured(plane: DataPlane, reply: RunReply) -> list[PackedRow]:
+async def _read_captured_calls(plane: DataPlane, reply: RunReply) -> list[PackedRow]:
     """Read the token rows of the reply's model calls. Raise `Refused` if one is missing."""
     try:
         found = await get_packed(plane, CAPTURE, reply.rows)
     except KeyError as error:
         raise Refused(ROWS_MISSING, f"{reply.rollout_id}: {error.args[0]}") from error
-    return [upgraded(found[key]) for key in reply.rows]
+    return [with_current_columns(found[key]) for key in reply.rows]

@@ -139,7 +139,7 @@ class Watched(Protocol):
 
 
 @runtime_checkable
-class Anchored(Protocol):
+class ChecksAnchors(Protocol):
     """An optional extension of `RlState` that compares step numbers with anchors (R12)."""
 
     def anchor_saved(self, anchor: Anchor | None) -> None:
@@ -150,7 +150,7 @@ class Anchored(Protocol):
 
 
 @runtime_checkable
-class Recovered(Protocol):
+class AwaitsRecovery(Protocol):
     """An optional extension of `RlState` that keeps recovering runs in snapshots (L13)."""
 
     async def until_recovered(self, limit_s: float) -> bool:

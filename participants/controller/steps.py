@@ -28,7 +28,7 @@ Task = Mapping[str, Any]
 
 
 @frozen
-class Handed:
+class StepPrompts:
     """The prompts that the trainer submitted for one step.
 
     Attributes:
@@ -41,7 +41,7 @@ class Handed:
 
 
 @frozen
-class Place:
+class StepPosition:
     """The saved state of a `StepLoader`.
 
     Attributes:
@@ -50,7 +50,7 @@ class Place:
     """
 
     drawn: int = 0
-    steps: dict[str, Handed] = field(factory=dict)
+    steps: dict[str, StepPrompts] = field(factory=dict)
 
 
 def _digests(tasks: Sequence[Task]) -> tuple[str, ...]:
@@ -66,25 +66,25 @@ class StepLoader:
     """
 
     def __init__(self) -> None:
-        self._at = Place()
+        self._position = StepPosition()
         self._tasks: dict[int, Task] = {}  # of the trainer's current step, by prompt number
         self._to_draw: list[int] = []
 
     def outdated(self, step: int, tasks: Sequence[Task]) -> range:
         """Return the numbers of the step's earlier prompts if `tasks` differs from them."""
-        known = self._at.steps.get(str(step))
+        known = self._position.steps.get(str(step))
         if known is None or known.digests == _digests(tasks):
             return range(0)
         return range(known.first, known.first + len(known.digests))
 
-    def hand_over(self, step: int, tasks: Sequence[Task], drawn: Container[int]) -> range:
+    def set_tasks(self, step: int, tasks: Sequence[Task], drawn: Container[int]) -> range:
         """Set a step's tasks, and return their numbers. Unchanged tasks keep their numbers.
 
         `drawn` holds the prompts that already have a group. The others are queued for `draw`.
         """
-        digests, known = _digests(tasks), self._at.steps.get(str(step))
+        digests, known = _digests(tasks), self._position.steps.get(str(step))
         if known is None or known.digests != digests:
-            known = self._at.steps[str(step)] = Handed(self.drawn, digests)
+            known = self._position.steps[str(step)] = StepPrompts(self.drawn, digests)
         numbers = range(known.first, known.first + len(tasks))
         self._tasks = dict(zip(numbers, tasks, strict=True))
         self._to_draw = [number for number in numbers if number not in drawn]
@@ -92,20 +92,20 @@ class StepLoader:
 
     def has(self, number: int) -> bool:
         """Return whether this prompt belongs to a step that no checkpoint contains."""
-        steps = self._at.steps.values()
+        steps = self._position.steps.values()
         return any(0 <= number - handed.first < len(handed.digests) for handed in steps)
 
     def forget(self, step: int) -> None:
         """Forget all steps up to and including this one, because a checkpoint contains them."""
-        steps = {name: handed for name, handed in self._at.steps.items() if int(name) > step}
-        self._at = Place(self.drawn, steps)
+        steps = {name: handed for name, handed in self._position.steps.items() if int(name) > step}
+        self._position = StepPosition(self.drawn, steps)
 
     # -- Loader --------------------------------------------------------------------------------
 
     @property
     def drawn(self) -> int:
         """How many prompts have been drawn, over all steps."""
-        return self._at.drawn
+        return self._position.drawn
 
     @property
     def exhausted(self) -> bool:
@@ -116,7 +116,7 @@ class StepLoader:
         """Return the number of the current step's next prompt, or None if none is left."""
         if self.exhausted:
             return None
-        self._at = Place(self.drawn + 1, self._at.steps)
+        self._position = StepPosition(self.drawn + 1, self._position.steps)
         return self._to_draw.pop(0)
 
     def put_back(self, index: int) -> None:
@@ -128,15 +128,15 @@ class StepLoader:
         return dict(self._tasks[index])
 
     def state_dict(self) -> dict[str, Any]:
-        state: dict[str, Any] = strict.write(self._at)
+        state: dict[str, Any] = strict.write(self._position)
         return state
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        self._at = strict.read(Place, state, "the loader's place")
+        self._position = strict.read(StepPosition, state, "the loader's place")
         self._tasks, self._to_draw = {}, []
 
 
-class _OfSteps(RlController):
+class _StepController(RlController):
     """The controller behind `StepRollouts`, which does not allow forks."""
 
     async def fork(self, *_: Any, **__: Any) -> str:
@@ -166,7 +166,7 @@ class StepRollouts:
         rl: The underlying `RlController`. Pass it to the `Controller` participant.
     """
 
-    _controller_class: Callable[..., RlController] = _OfSteps
+    _controller_class: Callable[..., RlController] = _StepController
 
     def __init__(
         self,
@@ -238,7 +238,7 @@ class StepRollouts:
         async with self.rl.mutation("draw") as slot:  # Draw all of the step's prompts or none.
             if self._loader.drawn == 0:
                 self.rl.ledger.begin(slot, step - 1)
-            numbers = self._loader.hand_over(step, tasks, self._groups())
+            numbers = self._loader.set_tasks(step, tasks, self._groups())
             while await self.rl.draw() is not None:
                 pass
         by_prompt, incarnation = self._groups(), self.rl.incarnation
@@ -257,11 +257,13 @@ class StepRollouts:
 
     def _groups(self) -> dict[int, str]:
         """Return the group of each prompt, except for groups that are trained or dropped."""
-        return {entry.prompt: entry.group for entry in self.rl.ledger.entries() if not entry.over}
+        return {
+            entry.prompt: entry.group for entry in self.rl.ledger.entries() if not entry.is_closed
+        }
 
     async def _drop(self, step: int, numbers: range) -> None:
         """Drop the groups of these replaced prompts, and of steps that the trainer skipped."""
-        if numbers and self.rl.replay.of_step(step) is not None:
+        if numbers and self.rl.replay.claimed_by(step) is not None:
             raise ValueError(
                 f"step {step} has its rollouts: one batch of prompts belongs to each step. Play "
                 "those of an evaluation, or of a second generation, in another way"

@@ -31,7 +31,7 @@ class TrainingQueue:
     buffered: tuple[str, ...] = ()
     claims: dict[str, tuple[str, ...]] = field(factory=dict)
 
-    def of_step(self, step: int) -> tuple[str, ...] | None:
+    def claimed_by(self, step: int) -> tuple[str, ...] | None:
         """Return the groups that a step has claimed, or None if it has made no claim."""
         return self.claims.get(str(step))
 
@@ -58,7 +58,7 @@ class TrainingQueue:
     def claim(self, step: int, groups: int | Collection[str]) -> tuple[str, ...]:
         """Assign this many queued groups, or the named ones, to a step, and return their names."""
         claimed = self.ready(groups)
-        if self.of_step(step) is not None or claimed is None:
+        if self.claimed_by(step) is not None or claimed is None:
             raise InvariantError(f"step {step} cannot claim {groups}")
         self.buffered = tuple(group for group in self.buffered if group not in claimed)
         self.claims[str(step)] = claimed

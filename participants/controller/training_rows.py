@@ -41,7 +41,9 @@ def owner_of(capture_row: str) -> str:
     return known["rollout"] if known else ""
 
 
-def owned(capture_rows: Iterable[str], rollouts: Iterable[str]) -> dict[str, tuple[str, ...]]:
+def keys_by_rollout(
+    capture_rows: Iterable[str], rollouts: Iterable[str]
+) -> dict[str, tuple[str, ...]]:
     """Return the capture row keys of each of these rollouts. Other keys are ignored."""
     found: dict[str, list[str]] = {rollout_id: [] for rollout_id in rollouts}
     for key in capture_rows:
@@ -64,7 +66,7 @@ def digest_by_value(value: Any, name: str) -> str:
         return digest(as_json(value, name))
 
 
-def upgraded(call: Row) -> Row:
+def with_current_columns(call: Row) -> Row:
     """Return a capture row with the columns that earlier releases did not write.
 
     A restored rollout can have both old and new rows. Rows that quiesce did not write are returned
@@ -111,15 +113,15 @@ def assemble(calls: Sequence[Row], reply: RunReply) -> dict[str, Any]:
         raise ValueError(f"{reply.rollout_id}: capture rows have different columns")
     columns = sorted(calls[0]) if calls else []
     plain = (name for name in columns if name not in _IMAGE_COLUMNS)
-    row = {name: _joined([call[name] for call in calls]) for name in plain}
+    row = {name: _join_column([call[name] for call in calls]) for name in plain}
     if "span_versions" in columns:
-        row |= _aligned(calls) | _images(calls, reply.rollout_id)
+        row |= _per_call_columns(calls) | _image_columns(calls, reply.rollout_id)
     row |= {f"{kind}_at": list(reply.resumptions.get(kind, ())) for kind in RESUMPTIONS}
     result = json.dumps(reply.result, sort_keys=True)
     return row | {"reward": reward(reply), "turns": reply.turns, "result": result}
 
 
-def _aligned(calls: Sequence[Row]) -> dict[str, Any]:
+def _per_call_columns(calls: Sequence[Row]) -> dict[str, Any]:
     """Return the columns that concatenation would get wrong, and the counts that split them."""
     logprob_counts = [len(call["logprobs"]) for call in calls]
     starts = accumulate(logprob_counts, initial=0)
@@ -138,7 +140,7 @@ def _aligned(calls: Sequence[Row]) -> dict[str, Any]:
     }
 
 
-def _images(calls: Sequence[Row], rollout_id: str) -> dict[str, Any]:
+def _image_columns(calls: Sequence[Row], rollout_id: str) -> dict[str, Any]:
     """Return the image columns, which store each image once and refer to it by index."""
     images = {
         name: image for call in calls for name, image in json.loads(call["new_images"]).items()
@@ -154,7 +156,7 @@ def _images(calls: Sequence[Row], rollout_id: str) -> dict[str, Any]:
     }
 
 
-def marked(row: Row, rollbacks: Rollbacks) -> dict[str, Any]:
+def with_rolled_back(row: Row, rollbacks: Rollbacks) -> dict[str, Any]:
     """Return a copy of the row with the column `rolled_back`, if it has policy versions (U13).
 
     That column is 1 for each call whose weights may have been lost in a later restore.
@@ -179,7 +181,7 @@ def _may_exceed(label: int, version: int) -> bool:
     return label > version or label == UNKNOWN_VERSION
 
 
-def _joined(values: Sequence[Any]) -> Any:
+def _join_column(values: Sequence[Any]) -> Any:
     """Combine one column's values from all calls into the value for the training row."""
     if isinstance(values[0], str):
         return json.dumps(values)

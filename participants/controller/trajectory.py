@@ -28,7 +28,7 @@ log = logger("quiesce.controller")
 
 
 @frozen
-class Generation:
+class CapturedChoice:
     """One choice of one model call.
 
     Attributes:
@@ -50,13 +50,13 @@ class Generation:
     routed_experts: Any
 
 
-def generations_of(row: Row) -> Iterator[Generation]:
+def generations_of(row: Row) -> Iterator[CapturedChoice]:
     """Yield a row's generations in the order of their calls.
 
     Raises:
         ValueError: The columns do not fit together.
     """
-    row = {name: _listed(value) if name != PROMPT else value for name, value in row.items()}
+    row = {name: _to_list(value) if name != PROMPT else value for name, value in row.items()}
     turns = row["turns"]
     # Rows of earlier releases have no counts, so each of their calls must have one of each.
     choice_counts = row.get("choice_counts", [1] * turns)
@@ -75,9 +75,9 @@ def generations_of(row: Row) -> Iterator[Generation]:
         has_ids, of_call = "token_ids" not in missing[call], iter(logprobs[call])
         has_logprobs = len(logprobs[call]) == sum(map(len, choices))
         if not choices:
-            yield Generation(call, [], None, None, [], [], None)
+            yield CapturedChoice(call, [], None, None, [], [], None)
         for index, choice in enumerate(choices):
-            yield Generation(
+            yield CapturedChoice(
                 call=call,
                 prompt_ids=prompts[call][index if len(prompts[call]) > 1 else 0],
                 ids=choice if has_ids else None,
@@ -113,7 +113,7 @@ def _versions(row: Row, ids: Sequence[Sequence[Sequence[int]]]) -> Iterator[int]
         yield from [int(version)] * length
 
 
-def _listed(value: Any) -> Any:
+def _to_list(value: Any) -> Any:
     """Convert an array to a list, and return any other value unchanged."""
     return value.tolist() if hasattr(value, "tolist") else value
 
@@ -125,7 +125,7 @@ def _token_columns(row: Row) -> tuple[Sequence[int], Sequence[int]]:
         with contextlib.suppress(TypeError, OverflowError):
             packed = prompts.toarray() if isinstance(prompts, TokenSpans) else prompts
             return packed, array(packed.typecode, generated)
-    return list(_listed(prompts)), list(generated)
+    return list(_to_list(prompts)), list(generated)
 
 
 def _split(values: Sequence[T], lengths: Sequence[int]) -> list[list[T]]:
@@ -145,7 +145,7 @@ def _slices(values: Sequence[T], lengths: Sequence[int]) -> list[Sequence[T]]:
 
 
 # Generations in which each prompt begins with the prompt and the ids of the previous one.
-Chain = list[Generation]
+Chain = list[CapturedChoice]
 
 
 @frozen
@@ -199,11 +199,11 @@ def trajectories(row: Mapping[str, Any], *, need_logprobs: bool = True) -> list[
     """
     if MASKED in row or not row["turns"]:
         return []
-    chains = _chains(_usable(row))
-    made = [_joined(chain, row, need_logprobs=need_logprobs) for chain in chains]
+    chains = _chains(_usable_generations(row))
+    made = [_merge_chain(chain, row, need_logprobs=need_logprobs) for chain in chains]
     if made and not len(row["logprobs"]) and need_logprobs:
         raise ValueError(
-            f"{_name(row)}: the model server gave no logprobs. "
+            f"{_rollout_name(row)}: the model server gave no logprobs. "
             "See docs/reference/model-servers.md, or pass "
             "need_logprobs=False if the trainer computes them"
         )
@@ -218,26 +218,26 @@ def trajectory(row: Mapping[str, Any]) -> Trajectory:
     Raises:
         ValueError: A prompt does not begin with everything before it, or no call has token ids.
     """
-    generations = _usable(row)
+    generations = _usable_generations(row)
     for before, after in pairwise(generations):
         if not _extends(after, before):
             raise ValueError(
-                f"{_name(row)}: call {after.call} does not go on where the last ended. Use "
+                f"{_rollout_name(row)}: call {after.call} does not go on where the last ended. Use "
                 "trajectories(row), which returns several sequences"
             )
-    return _joined(generations, row, need_logprobs=bool(len(row["logprobs"])))
+    return _merge_chain(generations, row, need_logprobs=bool(len(row["logprobs"])))
 
 
-def _usable(row: Mapping[str, Any]) -> list[Generation]:
+def _usable_generations(row: Mapping[str, Any]) -> list[CapturedChoice]:
     """Return the generations whose tokens and context are known, or raise ValueError if none."""
     try:
         generations = list(generations_of(row)) if row["turns"] else []
     except ValueError as error:
-        raise ValueError(f"{_name(row)}: {error}") from None
+        raise ValueError(f"{_rollout_name(row)}: {error}") from None
     usable = [one for one in generations if one.ids is not None and one.prompt_ids]
     if not usable:
         raise ValueError(
-            f"{_name(row)}: no call has both token ids and prompt ids. "
+            f"{_rollout_name(row)}: no call has both token ids and prompt ids. "
             "docs/reference/model-servers.md says which model servers give them"
         )
     if len(usable) < len(generations):
@@ -245,7 +245,7 @@ def _usable(row: Mapping[str, Any]) -> list[Generation]:
     return usable
 
 
-def _chains(generations: Sequence[Generation]) -> list[Chain]:
+def _chains(generations: Sequence[CapturedChoice]) -> list[Chain]:
     """Cover the generations with as few chains as possible.
 
     Each one joins the longest chain that it extends. That is optimal, because whatever could have
@@ -261,12 +261,12 @@ def _chains(generations: Sequence[Generation]) -> list[Chain]:
     return sorted(chains, key=lambda chain: chain[0].call)
 
 
-def _length(generation: Generation) -> int:
+def _length(generation: CapturedChoice) -> int:
     """Return the number of tokens in the generation's prompt and output together."""
     return len(generation.prompt_ids) + len(generation.ids or ())
 
 
-def _extends(later: Generation, earlier: Generation) -> bool:
+def _extends(later: CapturedChoice, earlier: CapturedChoice) -> bool:
     """Return whether the later prompt begins with the earlier prompt and its generated ids.
 
     Placeholder tokens are the same for every image, so the images must match too.
@@ -279,7 +279,7 @@ def _extends(later: Generation, earlier: Generation) -> bool:
     )
 
 
-def _joined(chain: Chain, row: Mapping[str, Any], *, need_logprobs: bool) -> Trajectory:
+def _merge_chain(chain: Chain, row: Mapping[str, Any], *, need_logprobs: bool) -> Trajectory:
     """Merge generations that extend one another into one sequence with a loss mask."""
     start = end = len(chain[0].prompt_ids)
     logprobs, mask, versions, calls = list[float](), list[int](), list[int](), list[int]()
@@ -310,7 +310,7 @@ def _joined(chain: Chain, row: Mapping[str, Any], *, need_logprobs: bool) -> Tra
     )
 
 
-def _name(row: Mapping[str, Any]) -> str:
+def _rollout_name(row: Mapping[str, Any]) -> str:
     """Return the row's rollout id for error messages, or "the row" if it has none."""
     return str(row.get("rollout", "the row"))
 

@@ -54,7 +54,7 @@ class AsyncBarrier:
         self._entered = 0  # running mutations, plus waiting ones that the end of a cut has admitted
         self._kinds: dict[Task, str] = {}
         self._cut: _Cut | None = None
-        self._quiet = asyncio.Event()  # set when the last mutation leaves
+        self._idle = asyncio.Event()  # set when the last mutation leaves
         self.last_cut: CutTimes | None = None
 
     @property
@@ -77,7 +77,7 @@ class AsyncBarrier:
         Raises:
             InvariantError: This task is inside a cut.
         """
-        task = _this_task()
+        task = _current_task()
         if task in self._kinds:
             yield
             return
@@ -99,7 +99,7 @@ class AsyncBarrier:
         Raises:
             InvariantError: Another cut is waiting or running, or this task is inside a mutation.
         """
-        task = _this_task()
+        task = _current_task()
         if self._cut is not None:
             raise InvariantError("cuts do not nest: another cut waits or runs")
         if task in self._kinds:
@@ -109,8 +109,8 @@ class AsyncBarrier:
         asked, entered = self._clock(), None
         try:
             while self._entered:
-                self._quiet.clear()
-                await self._quiet.wait()
+                self._idle.clear()
+                await self._idle.wait()
             entered = self._clock()
             yield
         finally:
@@ -118,7 +118,7 @@ class AsyncBarrier:
             # if it starts immediately.
             self._cut, now = None, self._clock()
             self._entered += cut.delayed
-            cut.over.set()
+            cut.ended.set()
             waited_s = (now if entered is None else entered) - asked
             self.last_cut = CutTimes(waited_s, now - asked, cut.delayed)
 
@@ -129,9 +129,9 @@ class AsyncBarrier:
             return
         cut.delayed += 1
         try:
-            await cut.over.wait()
+            await cut.ended.wait()
         except asyncio.CancelledError:
-            if cut.over.is_set():  # It was already counted as entered, so undo that.
+            if cut.ended.is_set():  # It was already counted as entered, so undo that.
                 self._leave()
             else:
                 cut.delayed -= 1
@@ -141,7 +141,7 @@ class AsyncBarrier:
         """Count a mutation as ended, and wake a waiting snapshot if it was the last one."""
         self._entered -= 1
         if not self._entered:
-            self._quiet.set()
+            self._idle.set()
 
 
 @define
@@ -150,10 +150,10 @@ class _Cut:
 
     task: Task
     delayed: int = 0
-    over: asyncio.Event = field(factory=asyncio.Event)
+    ended: asyncio.Event = field(factory=asyncio.Event)
 
 
-def _this_task() -> Task:
+def _current_task() -> Task:
     task = asyncio.current_task()
     assert task is not None, "a coroutine always runs in a task"
     return task

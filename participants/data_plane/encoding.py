@@ -10,7 +10,7 @@ from typing import Any, Literal
 import msgspec
 
 from quiesce.participants.data_plane.packed import PACKED_TYPES, PackedRow, chunks_of
-from quiesce.participants.data_plane.tokens import TOKEN_TYPE, Chunk, Span, TokenSpans
+from quiesce.participants.data_plane.tokens import TOKEN_TYPE, Chunk, ChunkSpan, TokenSpans
 
 
 class _Numbers(msgspec.Struct, forbid_unknown_fields=True, gc=False):
@@ -80,7 +80,7 @@ def decode_chunks(records: Iterable[Any]) -> dict[str, Chunk]:
     """Return the chunks by id, whatever their order. Raises ValueError if one is invalid."""
     chunks: dict[str, Chunk] = {}
     for saved in _parents_first(records):
-        parent = None if saved.parent is None else _known(chunks, saved.parent)
+        parent = None if saved.parent is None else _get_chunk(chunks, saved.parent)
         fits = parent.start < saved.start <= parent.stop if parent else saved.start == 0
         chunk = Chunk(parent, saved.start, _decode_numbers(saved.tokens).tobytes())
         if not fits or chunk.id != saved.id:
@@ -97,19 +97,19 @@ def _parents_first(records: Iterable[Any]) -> Iterator[_Chunk]:
         yield saved.pop()  # This frees each one as soon as it is decoded.
 
 
-def _known(chunks: Mapping[str, Chunk], chunk_id: str) -> Chunk:
+def _get_chunk(chunks: Mapping[str, Chunk], chunk_id: str) -> Chunk:
     """Return the chunk with this id, or raise ValueError if it is missing."""
     if chunk_id not in chunks:
         raise ValueError(f"token chunk {chunk_id!r:.40} is missing")
     return chunks[chunk_id]
 
 
-def _span(chunks: Mapping[str, Chunk], chunk_id: str, start: int, stop: int) -> Span:
+def _span(chunks: Mapping[str, Chunk], chunk_id: str, start: int, stop: int) -> ChunkSpan:
     """Return a range of a chunk's tokens. Raise ValueError if the chunk or range is invalid."""
-    chunk = _known(chunks, chunk_id)
+    chunk = _get_chunk(chunks, chunk_id)
     if not 0 <= start < stop <= chunk.stop:
         raise ValueError(f"token chunk {chunk_id} has no tokens from {start} to {stop}")
-    return Span(chunk, start, stop)
+    return ChunkSpan(chunk, start, stop)
 
 
 def _encode_numbers(typecode: str, data: bytes) -> dict[str, Any]:

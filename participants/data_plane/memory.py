@@ -95,7 +95,7 @@ class MemoryDataPlane:
 
     # Return the committed keys, each with a copy of its tag.
     async def keys(self, partition: str) -> dict[str, dict[str, Any]]:
-        stored = await self._called(partition)
+        stored = await self._begin_call(partition)
         return {
             key: copy.deepcopy(entry.tag) if entry.tag else {}
             for key, entry in stored.items()
@@ -104,13 +104,13 @@ class MemoryDataPlane:
 
     # Return the keys of the rows whose writer died before committing them.
     async def half_born(self, partition: str) -> list[str]:
-        stored = await self._called(partition)
+        stored = await self._begin_call(partition)
         return (
             [] if len(stored) == len(stored.versions) else sorted(stored.keys() - stored.versions)
         )
 
     async def clear(self, partition: str, keys: Iterable[str]) -> None:
-        stored = await self._called(partition)
+        stored = await self._begin_call(partition)
         for key in keys:
             stored.delete(key)
 
@@ -136,7 +136,7 @@ class MemoryDataPlane:
 
     async def _put(self, partition: str, rows: Mapping[str, PackedRow], tag: Tag) -> None:
         """Store packed copies of validated rows, each with this tag."""
-        stored = await self._called(partition)
+        stored = await self._begin_call(partition)
         mark = None if self._lose_tag else copy.deepcopy(dict(tag))
         for key, row in rows.items():
             stored.put(key, _Stored(pack_row(row, self._tokens), mark))
@@ -146,7 +146,7 @@ class MemoryDataPlane:
 
     async def _get(self, partition: str, keys: Iterable[str]) -> dict[str, PackedRow]:
         """Return the stored rows, not copies. Raise KeyError if one is missing or uncommitted."""
-        stored = await self._called(partition)
+        stored = await self._begin_call(partition)
         result = {}
         for key in keys:
             if key not in stored or stored[key].tag is None:
@@ -154,7 +154,7 @@ class MemoryDataPlane:
             result[key] = stored[key].row
         return result
 
-    async def _called(self, partition: str) -> _Partition:
+    async def _begin_call(self, partition: str) -> _Partition:
         """Count a call, apply any injected delay or fault, and return the partition."""
         # Let other tasks run, as a remote plane would, so that races in callers stay visible.
         await (asyncio.sleep(0) if self.pause is None else self.pause())

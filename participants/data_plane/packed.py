@@ -70,7 +70,7 @@ class PackedPlane(PackedSink, Protocol):
         """Return a value for each committed key, which changes whenever its row or tag does."""
 
 
-def offers(plane: object, method: str) -> bool:
+def supports_packed(plane: object, method: str) -> bool:
     """Return whether the plane has this packed method, and no subclass overrides a plain one.
 
     Calling an inherited packed method would bypass such an override.
@@ -87,7 +87,7 @@ async def put_capture(
     sink: CaptureSink, key: str, row: PackedRow, base: SharedPrefix | None = None
 ) -> None:
     """Store one model call's token row, as plain lists if the sink takes no packed rows."""
-    if offers(sink, "put_capture"):
+    if supports_packed(sink, "put_capture"):
         await cast("PackedSink", sink).put_capture(key, row, base)
     else:
         await sink.put(key, unpack_row(row))
@@ -97,7 +97,7 @@ async def put_packed(
     plane: DataPlane, partition: str, rows: Mapping[str, PackedRow], tag: Tag
 ) -> None:
     """Store packed rows, converting them to plain lists if the plane needs that."""
-    if offers(plane, "put_packed"):
+    if supports_packed(plane, "put_packed"):
         await cast("PackedPlane", plane).put_packed(partition, rows, tag)
     else:
         await plane.put_rows(partition, {key: unpack_row(row) for key, row in rows.items()}, tag)
@@ -105,7 +105,7 @@ async def put_packed(
 
 async def get_packed(plane: DataPlane, partition: str, keys: Iterable[str]) -> dict[str, PackedRow]:
     """Return rows by key, packed if the plane supports that and otherwise plain."""
-    if offers(plane, "get_packed"):
+    if supports_packed(plane, "get_packed"):
         return await cast("PackedPlane", plane).get_packed(partition, keys)
     return dict(await plane.get_rows(partition, keys))
 

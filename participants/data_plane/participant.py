@@ -22,9 +22,9 @@ from quiesce.participants.data_plane.packed import (
     PackedRow,
     chunks_of,
     get_packed,
-    offers,
     pack_row,
     put_packed,
+    supports_packed,
 )
 from quiesce.participants.data_plane.plane import (
     BATCH_ROWS,
@@ -36,13 +36,13 @@ from quiesce.participants.data_plane.plane import (
 )
 from quiesce.participants.data_plane.records import (
     TOKENS,
-    Aside,
     ChunkReferences,
-    Record,
+    RowBackup,
+    RowRecord,
     SavedRows,
     TypedRecord,
-    content_of,
-    data_of,
+    encode_record,
+    parse_content,
 )
 from quiesce.participants.data_plane.tokens import Chunk, PrefixTree
 
@@ -106,7 +106,7 @@ class Listing:
         """Return the number of training rows and of per-call token rows."""
         return {"train_rows": len(self.train), "capture_rows": len(self.capture)}
 
-    def half_born_names(self) -> list[str]:
+    def uncommitted_names(self) -> list[str]:
         """Return at most `MAX_NAMES` uncommitted rows, each as `partition/key`."""
         names = [f"{name}/{key}" for name, keys in self.half_born.items() for key in keys]
         return sorted(names)[:MAX_NAMES]
@@ -135,7 +135,7 @@ class DataPlanePart(Participant):
     def __init__(self, plane: DataPlane) -> None:
         self.plane = plane
         self._loading: Fence | None = None  # the restore that has begun to fill the plane
-        self._aside: Aside | None = None
+        self._backup: RowBackup | None = None
         self._tokens = PrefixTree()  # shares tokens if the plane does not do so itself
         self._references = ChunkReferences()
         self._restored: dict[str, RestoredRecords] = {}
@@ -172,7 +172,7 @@ class DataPlanePart(Participant):
             if rollout in unfinished and rollout not in sealed
             if not held.capture.keys() >= set(rows)
         }
-        if half_born := held.half_born_names():
+        if half_born := held.uncommitted_names():
             _log.warning("rows without commit mark in the cut: %s", ", ".join(half_born))
         async with attempt.until_seal(attempt.part()) as part:
             try:
@@ -205,8 +205,8 @@ class DataPlanePart(Participant):
             _log.warning(
                 "%d rows of before are put aside, and deleted when all is restored", present
             )
-            self._aside = await self._put_aside(restore, held)
-            await self._empty(held)
+            self._backup = await self._back_up(restore, held)
+            await self._clear_all(held)
         self._loading, self._references, self._restored = restore.fence, ChunkReferences(), {}
         locations = await self._load(restore) or {}
         held = await self._list()
@@ -238,9 +238,9 @@ class DataPlanePart(Participant):
 
     async def resume(self, attempt: Attempt | Restore) -> None:
         """Delete the backup of the replaced rows once a restore has taken effect."""
-        if isinstance(attempt, Restore) and self._aside is not None:
-            self._aside.close()
-            self._aside = None
+        if isinstance(attempt, Restore) and self._backup is not None:
+            self._backup.close()
+            self._backup = None
 
     async def rollback(self, restore: Restore) -> None:
         """Delete the rows that this restore loaded, and put back those that it replaced.
@@ -248,14 +248,14 @@ class DataPlanePart(Participant):
         If the restore was refused before it changed the plane, nothing happens.
         """
         if self._loading == restore.fence:
-            await self._empty(await self._list())
+            await self._clear_all(await self._list())
             self._loading, self._references, self._restored = None, ChunkReferences(), {}
-        if self._aside is not None:
-            self._aside.rewind()
-            while batch := await restore.in_thread(self._aside.read):
+        if self._backup is not None:
+            self._backup.rewind()
+            while batch := await restore.in_thread(self._backup.read):
                 await self._put(restore, *batch)
-            self._aside.close()
-            self._aside = None
+            self._backup.close()
+            self._backup = None
 
     @classmethod
     def inspect(cls, saved: SavedPart) -> Mapping[str, Any]:
@@ -269,7 +269,7 @@ class DataPlanePart(Participant):
     @property
     def _precopies(self) -> bool:
         """Whether to precopy rows. The cut needs versions to tell if such a copy is current."""
-        return offers(self.plane, "row_versions")
+        return supports_packed(self.plane, "row_versions")
 
     async def _write(self, attempt: Attempt, part: PartWriter, held: Listing) -> None:
         """Write the listed rows into the snapshot, except those that are already saved."""
@@ -318,8 +318,8 @@ class DataPlanePart(Participant):
         """Write the rows, and return the chunks that each one refers to."""
         chunks = {}
         for key, row in rows.items():
-            record = self._written(key, tags[key], row)
-            write(key, data_of(record))
+            record = self._to_record(key, tags[key], row)
+            write(key, encode_record(record))
             chunks[key] = chunks_of(record.packed)
         return chunks
 
@@ -350,7 +350,7 @@ class DataPlanePart(Participant):
             self._restored[name] = RestoredRecords(restore.saved(), name, records)
 
     async def _read(self, partition: str, keys: Iterable[str]) -> AsyncIterator[Mapping[str, Any]]:
-        """Yield rows from the plane in batches, in the form that `_written` takes."""
+        """Yield rows from the plane in batches, in the form that `_to_record` takes."""
         for some in batches(keys):
             yield await get_packed(self.plane, partition, some)
 
@@ -372,13 +372,13 @@ class DataPlanePart(Participant):
                 if len(left) == before:
                     return
 
-    def _written(self, key: str, tag: Tag, row: Any) -> Record:
+    def _to_record(self, key: str, tag: Tag, row: Any) -> RowRecord:
         """Convert a row to the record that is saved."""
-        is_packed = offers(self.plane, "get_packed")
-        return Record.of(key, tag, row if is_packed else pack_row(row, self._tokens))
+        is_packed = supports_packed(self.plane, "get_packed")
+        return RowRecord.of(key, tag, row if is_packed else pack_row(row, self._tokens))
 
-    async def _put(self, restore: Restore, partition: str, records: Sequence[Record]) -> None:
-        """Store records from `_written` in the plane."""
+    async def _put(self, restore: Restore, partition: str, records: Sequence[RowRecord]) -> None:
+        """Store records from `_to_record` in the plane."""
         try:
             for tag, rows in (await restore.in_thread(partial(_by_tag, records))).items():
                 await put_packed(self.plane, partition, rows, json.loads(tag))
@@ -397,7 +397,7 @@ class DataPlanePart(Participant):
 
     async def _row_versions(self) -> Versions | None:
         """Return each row's version by partition and key, or None if the plane tracks none."""
-        if not offers(self.plane, "row_versions"):
+        if not supports_packed(self.plane, "row_versions"):
             return None
         plane = cast("PackedPlane", self.plane)
         return {name: await plane.row_versions(name) for name in PARTITIONS}
@@ -412,13 +412,13 @@ class DataPlanePart(Participant):
             return False
         return not _same(held, await self._list())
 
-    async def _put_aside(self, restore: Restore, held: Listing) -> Aside:
+    async def _back_up(self, restore: Restore, held: Listing) -> RowBackup:
         """Back up the listed rows in a temporary file."""
-        aside = Aside()
+        aside = RowBackup()
 
         def write(partition: str, rows: Mapping[str, Any], tags: Mapping[str, Tag]) -> None:
             aside.write(
-                partition, [self._written(key, tags[key], row) for key, row in rows.items()]
+                partition, [self._to_record(key, tags[key], row) for key, row in rows.items()]
             )
 
         for partition, tags in held.tags.items():
@@ -426,7 +426,7 @@ class DataPlanePart(Participant):
                 await restore.in_thread(partial(write, partition, rows, tags))
         return aside
 
-    async def _empty(self, held: Listing) -> None:
+    async def _clear_all(self, held: Listing) -> None:
         """Delete all listed rows from the plane, including uncommitted ones."""
         for of_partition in (held.tags, held.half_born):
             for partition, keys in of_partition.items():
@@ -483,12 +483,12 @@ def _next_batch(records: Iterator[T]) -> list[T]:
     return list(islice(records, BATCH_ROWS))
 
 
-def _by_tag(records: Iterable[Record]) -> dict[str, dict[str, PackedRow]]:
+def _by_tag(records: Iterable[RowRecord]) -> dict[str, dict[str, PackedRow]]:
     """Group rows by tag, with one group per put. Raise ValueError if one is not plain data."""
     by_tag: dict[str, dict[str, PackedRow]] = {}
     for record in records:
         if isinstance(record, TypedRecord) and record.pickled:
             raise ValueError(f"row {record.key!r} holds objects that only TransferQueue keeps")
-        _, row = content_of(record)
+        _, row = parse_content(record)
         by_tag.setdefault(record.tag, {})[record.key] = row
     return by_tag

@@ -28,7 +28,7 @@ _PACKED = "packed"
 
 
 @frozen
-class Record:
+class RowRecord:
     """One saved row.
 
     Attributes:
@@ -43,14 +43,14 @@ class Record:
     packed: dict[str, Any] = field(factory=dict, kw_only=True)
 
     @staticmethod
-    def of(key: str, tag: Tag, row: PackedRow) -> Record:
+    def of(key: str, tag: Tag, row: PackedRow) -> RowRecord:
         """Build the saved form of a row, with its tag and plain columns as JSON text."""
         plain, packed = encoding.split_row(row)
-        return Record(key, json.dumps(dict(tag)), json.dumps(plain), packed=packed)
+        return RowRecord(key, json.dumps(dict(tag)), json.dumps(plain), packed=packed)
 
 
 @frozen
-class TypedRecord(Record):
+class TypedRecord(RowRecord):
     """A saved row with the extra information that restores values other than plain data.
 
     Attributes:
@@ -76,23 +76,23 @@ class SavedRows:
         files = (f"/{name}.jsonl", f"/{name}.index.jsonl")
         return any(entry.path.endswith(files) for entry in self.saved.files())
 
-    def records(self, partition: str) -> Iterator[Record]:
+    def records(self, partition: str) -> Iterator[RowRecord]:
         """Yield each saved row of a partition."""
         return (record for record, _ in self.located(partition))
 
-    def located(self, partition: str) -> Iterator[tuple[Record, Location]]:
+    def located(self, partition: str) -> Iterator[tuple[RowRecord, Location]]:
         """Yield each record of a partition, with its location in the snapshot's files."""
         for number, (data, location) in enumerate(self.saved.located(partition), 1):
             what = f"{partition}.jsonl, line {number}"
             chunks = self._chunks if isinstance(data, dict) and _PACKED in data else {}
-            yield _record(data, chunks, what, self._snapshot), location
+            yield _parse_record(data, chunks, what, self._snapshot), location
 
     def keys(self, partition: str) -> list[str]:
         """Parse every record and return the keys. Validating the values is left to the plane."""
         keys = list[str]()
         for record in self.records(partition):
             try:
-                content_of(record)
+                parse_content(record)
             except ValueError as error:
                 raise SnapshotRejected(self._snapshot, f"{partition}.jsonl", str(error)) from error
             keys.append(record.key)
@@ -114,7 +114,7 @@ class SavedRows:
             raise SnapshotRejected(self._snapshot, f"{TOKENS}.jsonl", str(error)) from error
 
 
-class Aside:
+class RowBackup:
     """A temporary file with the rows that a restore replaces, so that a rollback can return them.
 
     Uncommitted rows are not backed up, because they are never read.
@@ -124,22 +124,24 @@ class Aside:
         self._file = tempfile.TemporaryFile("w+", encoding="utf-8")  # noqa: SIM115  closed by close()
         self._chunks: dict[str, Chunk] = {}
 
-    def write(self, partition: str, records: list[Record]) -> None:
+    def write(self, partition: str, records: list[RowRecord]) -> None:
         """Append one batch of a partition's rows to the backup file."""
         for record in records:
             encoding.collect_chunks(record.packed, self._chunks)
-        self._file.write(json.dumps([partition, list(map(data_of, records))]) + "\n")
+        self._file.write(json.dumps([partition, list(map(encode_record, records))]) + "\n")
 
     def rewind(self) -> None:
         """Make `read` start again from the first batch."""
         self._file.seek(0)
 
-    def read(self) -> tuple[str, list[Record]] | None:
+    def read(self) -> tuple[str, list[RowRecord]] | None:
         """Return the next batch as its partition and records, or None at the end of the file."""
         if not (line := self._file.readline()):
             return None
         partition, records = json.loads(line)
-        return partition, [_record(it, self._chunks, "a row put aside", "(none)") for it in records]
+        return partition, [
+            _parse_record(it, self._chunks, "a row put aside", "(none)") for it in records
+        ]
 
     def close(self) -> None:
         """Close the backup file, which deletes it."""
@@ -148,7 +150,7 @@ class Aside:
     __del__ = close  # If another process finishes the restore, no hook closes the file here (R8).
 
 
-def data_of(record: Record) -> dict[str, Any]:
+def encode_record(record: RowRecord) -> dict[str, Any]:
     """Return the record's line as a JSON value."""
     data = {one.name: getattr(record, one.name) for one in fields(type(record))}
     if packed := data.pop(_PACKED):
@@ -156,7 +158,7 @@ def data_of(record: Record) -> dict[str, Any]:
     return data
 
 
-def content_of(record: Record) -> tuple[dict[str, Any], dict[str, Any]]:
+def parse_content(record: RowRecord) -> tuple[dict[str, Any], dict[str, Any]]:
     """Return the record's tag and packed row. Raise ValueError if either is malformed."""
     tag, row = loads(record.tag), loads(record.row)
     if not isinstance(tag, dict) or not isinstance(row, dict):
@@ -164,12 +166,12 @@ def content_of(record: Record) -> tuple[dict[str, Any], dict[str, Any]]:
     return tag, row | record.packed
 
 
-def _record(data: Any, chunks: Mapping[str, Chunk], what: str, snapshot: str) -> Record:
+def _parse_record(data: Any, chunks: Mapping[str, Chunk], what: str, snapshot: str) -> RowRecord:
     """Parse one saved row, or raise `SnapshotRejected`. `what` names it in the error."""
     if not isinstance(data, dict):
-        return read_saved(Record, data, what, snapshot)
+        return read_saved(RowRecord, data, what, snapshot)
     packed, data[_PACKED] = data.get(_PACKED), {}
-    record = read_saved(TypedRecord if "kinds" in data else Record, data, what, snapshot)
+    record = read_saved(TypedRecord if "kinds" in data else RowRecord, data, what, snapshot)
     try:
         record.packed.update({} if packed is None else encoding.decode_columns(packed, chunks))
     except ValueError as error:

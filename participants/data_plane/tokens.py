@@ -37,7 +37,7 @@ class Chunk:
         self.id: str = digest.hexdigest()[:32]
 
 
-class Span(NamedTuple):
+class ChunkSpan(NamedTuple):
     """The tokens from `start` up to `stop` in the sequence of `chunk`."""
 
     chunk: Chunk
@@ -63,7 +63,7 @@ class TokenSpans(Sequence[int]):
 
     __slots__ = ("_length", "spans")
 
-    def __init__(self, spans: Iterable[Span] = ()) -> None:
+    def __init__(self, spans: Iterable[ChunkSpan] = ()) -> None:
         self.spans = tuple([span for span in spans if span.start < span.stop])
         self._length = sum([span.stop - span.start for span in self.spans])
 
@@ -114,7 +114,7 @@ class TokenSpans(Sequence[int]):
                 break
             shift, offset = first - offset, offset + last - first
             if offset > start:
-                found.append(Span(chunk, max(first, start + shift), min(last, stop + shift)))
+                found.append(ChunkSpan(chunk, max(first, start + shift), min(last, stop + shift)))
         return TokenSpans(found)
 
     def __eq__(self, other: object) -> bool:
@@ -154,7 +154,7 @@ class PrefixTree:
             if (child := self._chunks.get(key)) is None:
                 self._chunks[key] = child = Chunk(chunk, offset // TOKEN_BYTES, data[offset:])
             chunk, offset = child, offset + shared_bytes(child.data, data, offset)
-        return TokenSpans([] if chunk is None else [Span(chunk, 0, offset // TOKEN_BYTES)])
+        return TokenSpans([] if chunk is None else [ChunkSpan(chunk, 0, offset // TOKEN_BYTES)])
 
     def adopt(self, chunks: Iterable[Chunk]) -> None:
         """Let later sequences share these chunks and their ancestors, which another tree made."""

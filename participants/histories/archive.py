@@ -62,7 +62,7 @@ class RolloutArchive:
         try:
             await self._write(partial(self._segments.append, history, incarnation))
         except (OSError, TypeError, ValueError, RecursionError) as error:
-            self._trouble.met(
+            self._trouble.record(
                 f"Could not archive finished rollouts in {self.folder}", error, "Check that disk."
             )
         else:
@@ -70,7 +70,7 @@ class RolloutArchive:
                 log.warning(
                     "%s works again; up to %d rollouts are missing there", self.folder, lost
                 )
-            self._trouble.over()
+            self._trouble.reset()
 
     async def _write(self, append: Callable[[], None]) -> None:
         """Run `append` in a thread after earlier writes, or raise TimeoutError if it is slow."""

@@ -380,7 +380,7 @@ class WriteAhead:
             except OSError as error:
                 self._fail(file, error)
             else:
-                self._failures.over()
+                self._failures.reset()
                 self._unsynced.add(file)
         self._is_lagging = self._loop.time() - started_s > PATIENCE_S
         if not _is_running(self._syncing):
@@ -400,14 +400,14 @@ class WriteAhead:
     def _stop_waiting(self) -> None:
         """Warn that a write is slow, and let the rollouts continue without waiting for it."""
         error = TimeoutError(f"a write has taken over {PATIENCE_S:g} s")
-        self._delays.met("The write-ahead log is behind", error, "Rollouts do not wait for it.")
+        self._delays.record("The write-ahead log is behind", error, "Rollouts do not wait for it.")
         self._is_lagging = True
         _wake(self._waiting_in_flight, self._waiting)
 
     def _fail(self, file: LogFile, error: Exception) -> None:
         """Report a write error and, if `file` is current, stop logging until the next save."""
         then = "Rollouts continue. Until the next snapshot, a crash loses their new turns."
-        self._failures.met("Could not write the write-ahead log", error, then)
+        self._failures.record("Could not write the write-ahead log", error, then)
         if file is self._file:
             self._file = None
 

@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 
 from quiesce.participants.data_plane.packed import PackedRow
 from quiesce.participants.data_plane.plane import Tag
-from quiesce.participants.data_plane.tokens import Chunk, Span, TokenSpans
+from quiesce.participants.data_plane.tokens import Chunk, ChunkSpan, TokenSpans
 
 PACKED = "_quiesce_packed"
 CHUNKS = "_quiesce_tokens"
@@ -66,7 +66,7 @@ class RowCell(NamedTuple):
             if key not in chunks or chunks[key].id != chunk_id:
                 return None
         return self.columns | {
-            name: TokenSpans([Span(chunks[key], start, stop) for key, start, stop in spans])
+            name: TokenSpans([ChunkSpan(chunks[key], start, stop) for key, start, stop in spans])
             for name, spans in self.spans.items()
         }
 

@@ -39,7 +39,7 @@ def rows_in(saved: SavedPart, partition: str, keys: Collection[str]) -> dict[str
     Raises:
         SnapshotRejected: A file does not match the manifest.
     """
-    states = [_loaded(saved, entry) for entry in saved.files() if entry.path.endswith(CONTROLLER)]
+    states = [_unpickle(saved, entry) for entry in saved.files() if entry.path.endswith(CONTROLLER)]
     partitions = states[0]["partitions"] if states else {}
     if (status := partitions.get(partition)) is None:
         return {}
@@ -68,14 +68,14 @@ def _cells(saved: SavedPart, indexes: Iterable[int]) -> dict[int, dict[str, Any]
     cells: dict[int, dict[str, Any]] = {index: {} for index in indexes}
     for entry in saved.files():
         if UNITS in entry.path and entry.path.endswith(".pkl"):
-            for name, column in _loaded(saved, entry)["field_data"].items():
+            for name, column in _unpickle(saved, entry)["field_data"].items():
                 for index in column.keys() & cells.keys():
                     cell = column[index]
                     cells[index][name] = cell.tolist() if isinstance(cell, torch.Tensor) else cell
     return cells
 
 
-def _loaded(saved: SavedPart, entry: FileEntry) -> Any:
+def _unpickle(saved: SavedPart, entry: FileEntry) -> Any:
     """Unpickle a file from the same bytes whose digest was checked."""
     snapshot = saved.path.parent
     return pickle.loads(b"".join(verified_chunks(snapshot.parent, snapshot.name, entry)))

@@ -23,7 +23,7 @@ from quiesce.participants.transfer_queue.plane import TransferQueuePlane
 
 _ACTOR, _NAMESPACE = "TransferQueueController", "transfer_queue"
 _UNIT = "TransferQueueStorageUnit#"
-_ANSWER_TIMEOUT_S = 60.0
+_RESPONSE_TIMEOUT_S = 60.0
 
 
 def start(
@@ -146,7 +146,7 @@ def _topology() -> Topology:
     """Return the running TransferQueue's version, storage settings and sampler."""
     controller = _controller()
     assert controller is not None, "init returned"
-    conf = ray.get(controller.get_config.remote(), timeout=_ANSWER_TIMEOUT_S)
+    conf = ray.get(controller.get_config.remote(), timeout=_RESPONSE_TIMEOUT_S)
     backend, sampler = conf.backend.storage_backend, conf.controller.sampler
     store = conf.backend[backend]
     return Topology(

@@ -38,7 +38,7 @@ from quiesce.participants.data_plane.packed import (
     pack_row,
 )
 from quiesce.participants.data_plane.plane import BATCH_ROWS, SCALAR_TYPES, Row, Tag, is_value
-from quiesce.participants.data_plane.records import Record, TypedRecord, content_of
+from quiesce.participants.data_plane.records import RowRecord, TypedRecord, parse_content
 from quiesce.participants.data_plane.tokens import TOKEN_TYPE, PrefixTree, TokenSpans
 from quiesce.participants.transfer_queue.cells import MARK, PACKED, PIN, is_packed, tag_names
 
@@ -58,7 +58,7 @@ UNREADABLE = frozenset(
     {torch.uint16, torch.uint32, torch.uint64, torch.float8_e4m3fn, torch.float8_e5m2}
 )
 # Substitutes that can be unpickled, by item size in bytes.
-_ALIKE = {1: torch.uint8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
+_SAME_SIZE_DTYPE = {1: torch.uint8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
 _PLAIN = ("bool", "int64", "float64")  # the dtypes that need not be recorded for a list
 _ARRAY_TYPES = {TOKEN_TYPE: torch.int32, "q": torch.int64, "d": torch.float64}
 _TOKEN_COLUMNS = PROMPT, "prompt_lengths", GENERATED, "choice_lengths"
@@ -66,7 +66,7 @@ _INT64 = range(-(2**63), 2**63)
 
 
 @frozen
-class Group:
+class RowGroup:
     """Rows of one shape.
 
     Attributes:
@@ -92,7 +92,7 @@ class Stored:
 
 def tag_of(shape: Shape, tag: Tag) -> dict[str, Any]:
     """Return the caller's tag plus the row's shape, which also serves as the commit mark."""
-    return {**tag, MARK: _written(shape, tuple(tag))}
+    return {**tag, MARK: _encode_mark(shape, tuple(tag))}
 
 
 def read_tag(stored: Mapping[str, Any]) -> tuple[dict[str, Any], Shape | None]:
@@ -102,26 +102,26 @@ def read_tag(stored: Mapping[str, Any]) -> tuple[dict[str, Any], Shape | None]:
         return {name: value for name, value in stored.items() if name != PIN}, None
     if is_packed(stored):
         return {name: stored[name] for name in tag_names(stored)}, PACKED_SHAPE
-    names, shape = _read(ours)
+    names, shape = _decode_mark(ours)
     return {name: stored[name] for name in names}, shape
 
 
 # The mark is a string instead of a dict for speed. TransferQueue copies tags several times in each
 # put, and lists the tags of all rows at once.
 @functools.lru_cache
-def _written(shape: Shape, names: tuple[str, ...]) -> str:
+def _encode_mark(shape: Shape, names: tuple[str, ...]) -> str:
     """Encode a row's column types and its tag's entry names as the JSON of its commit mark."""
     return json.dumps({"columns": dict(shape), "tag": names})
 
 
 @functools.lru_cache
-def _read(text: str) -> tuple[tuple[str, ...], Shape]:
+def _decode_mark(text: str) -> tuple[tuple[str, ...], Shape]:
     """Parse a commit mark into the tag's entry names and the row's column types."""
     said = json.loads(text)
     return tuple(said["tag"]), tuple(sorted(said["columns"].items()))
 
 
-def pack(rows: Mapping[str, Row], kinds: dict[str, str]) -> list[Group]:
+def pack(rows: Mapping[str, Row], kinds: dict[str, str]) -> list[RowGroup]:
     """Convert rows to groups that each have one shape and at most `BATCH_ROWS` rows.
 
     Args:
@@ -163,7 +163,7 @@ def digest(tag: Tag, row: Stored) -> bytes:
     """Return a checksum that differs whenever the saved row would."""
     checksum, rest = hashlib.sha256(), dict[str, Any]()
     for name, cell in sorted(row.cells.items()):
-        if isinstance(cell, torch.Tensor) and _said_as(cell) is not None:
+        if isinstance(cell, torch.Tensor) and _saved_kind(cell) is not None:
             checksum.update(cell.contiguous().flatten().view(torch.uint8).numpy().data)
             rest[name] = _dtype(cell), list(cell.shape)
         else:
@@ -175,18 +175,18 @@ def digest(tag: Tag, row: Stored) -> bytes:
     return checksum.digest()
 
 
-def grouped(rows: Mapping[str, Mapping[str, Any]]) -> list[Group]:
+def grouped(rows: Mapping[str, Mapping[str, Any]]) -> list[RowGroup]:
     """Split rows of cells into groups that each have one shape and at most `BATCH_ROWS` rows."""
     groups: dict[tuple[Shape, int], dict[str, Mapping[str, Any]]] = {}
     for number, (key, cells) in enumerate(rows.items()):
         shape = tuple(sorted((name, _kind(cell)) for name, cell in cells.items()))
         groups.setdefault((shape, number // BATCH_ROWS), {})[key] = cells
     return [
-        Group(list(group), shape, _fields(group, shape)) for (shape, _), group in groups.items()
+        RowGroup(list(group), shape, _fields(group, shape)) for (shape, _), group in groups.items()
     ]
 
 
-def pack_batch(keys: Sequence[str], batch: TensorDict, kinds: dict[str, str]) -> list[Group]:
+def pack_batch(keys: Sequence[str], batch: TensorDict, kinds: dict[str, str]) -> list[RowGroup]:
     """Convert a TensorDict with one row per key like `pack`, making dense columns jagged."""
     if batch.batch_size[:1] != (len(keys),):
         raise ValueError(f"{len(keys)} keys for a batch of size {tuple(batch.batch_size)}")
@@ -218,7 +218,7 @@ def cells_of(column: Any) -> list[Any]:
     return list(cells)
 
 
-def written(key: str, tag: Tag, row: Stored | PackedRow, tree: PrefixTree) -> Record:
+def to_record(key: str, tag: Tag, row: Stored | PackedRow, tree: PrefixTree) -> RowRecord:
     """Convert a row to the record that is saved.
 
     A row with plain columns becomes a `TypedRecord`, so that a restore gives it the same columns
@@ -226,11 +226,11 @@ def written(key: str, tag: Tag, row: Stored | PackedRow, tree: PrefixTree) -> Re
     """
     if not isinstance(row, Stored):
         if _is_json(dict(tag)):
-            return Record.of(key, tag, row)
+            return RowRecord.of(key, tag, row)
         row = expanded(key, row)
     said, kinds, odd = dict[str, Any](), dict[str, str](), dict[str, Any]()
     for name, cell in row.cells.items():
-        if (kind := _said_as(cell)) is None:
+        if (kind := _saved_kind(cell)) is None:
             # Clone a tensor, or its whole batch would be pickled with it.
             odd[name] = cell.clone() if isinstance(cell, torch.Tensor) else cell
             continue
@@ -255,20 +255,25 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]  # cloudpickle is unt
     def reducer_override(self, value: Any) -> Any:
         """Pickle a tensor whose dtype could not be loaded again as a view of a loadable one."""
         if isinstance(value, torch.Tensor) and value.dtype in UNREADABLE:
-            return torch.Tensor.view, (value.view(_ALIKE[value.itemsize]), value.dtype)
+            return torch.Tensor.view, (value.view(_SAME_SIZE_DTYPE[value.itemsize]), value.dtype)
         return super().reducer_override(value)
 
 
-def read(record: Record) -> tuple[dict[str, Any], Stored]:
-    """Return the tag and row of a record from `written`. Raise ValueError if it is invalid.
+def from_record(record: RowRecord) -> tuple[dict[str, Any], Stored]:
+    """Return the tag and row of a record from `to_record`. Raise ValueError if it is invalid.
 
     This may unpickle data, so verify the record's file first.
     """
-    tag, row = content_of(record)
+    tag, row = parse_content(record)
     if not isinstance(record, TypedRecord):
-        return tag, Stored({name: _made(record.key, name, value) for name, value in row.items()})
+        return tag, Stored(
+            {name: _restored_cell(record.key, name, value) for name, value in row.items()}
+        )
     kinds = record.kinds
-    cells = {name: _made(record.key, name, value, kinds.get(name)) for name, value in row.items()}
+    cells = {
+        name: _restored_cell(record.key, name, value, kinds.get(name))
+        for name, value in row.items()
+    }
     if record.pickled:
         try:
             odd_tag, odd = pickle.loads(base64.b64decode(record.pickled))
@@ -286,7 +291,7 @@ def types_of(shape: Shape) -> dict[str, str]:
     return {name: known for name, known in types.items() if known not in (OBJECT, NOTHING)}
 
 
-def _said_as(cell: Any) -> str | None:
+def _saved_kind(cell: Any) -> str | None:
     """Return the kind to save beside a cell's JSON value.
 
     It is "" if the value alone is enough, and None if the cell has no JSON form.
@@ -312,8 +317,8 @@ def _is_json(value: Any) -> bool:
     return value is None or type(value) in (int, float, bool, str)
 
 
-def _made(key: str, name: str, value: Any, kind: str | None = None) -> Any:
-    """Rebuild a cell from its saved value and the `kind` that `_said_as` returned."""
+def _restored_cell(key: str, name: str, value: Any, kind: str | None = None) -> Any:
+    """Rebuild a cell from its saved value and the `kind` that `_saved_kind` returned."""
     is_array = type(value) in PACKED_TYPES
     if kind == OBJECT:
         return value.tolist() if is_array else value

@@ -34,7 +34,7 @@ class Topology:
 
 
 @frozen
-class Contents:
+class QueueContents:
     """The content of `transfer_queue.json`.
 
     Attributes:
@@ -50,11 +50,11 @@ class Contents:
     inventory_sha256: str
 
 
-def contents_of(topology: Topology, held: Listing) -> Contents:
+def contents_of(topology: Topology, held: Listing) -> QueueContents:
     """Build the document that records a TransferQueue's configuration and keys in a snapshot."""
     keys = {partition: sorted(tags) for partition, tags in held.tags.items()}
     half_born = {partition: list(names) for partition, names in held.half_born.items()}
-    return Contents(1, topology, keys, half_born, inventory_digest(held))
+    return QueueContents(1, topology, keys, half_born, inventory_digest(held))
 
 
 def inventory_digest(held: Listing) -> str:
@@ -63,10 +63,10 @@ def inventory_digest(held: Listing) -> str:
     return hashlib.sha256(text.encode()).hexdigest()
 
 
-def read_contents(saved: SavedPart, snapshot: str) -> Contents:
+def read_contents(saved: SavedPart, snapshot: str) -> QueueContents:
     """Parse the part's `transfer_queue.json`, or raise `SnapshotRejected`."""
     what = f"{DOCUMENT}.json"
-    contents = read_saved(Contents, saved.document(DOCUMENT), what, snapshot)
+    contents = read_saved(QueueContents, saved.document(DOCUMENT), what, snapshot)
     if contents.schema_version != 1:
         why = f"schema version {contents.schema_version}, this reads 1"
         raise SnapshotRejected(snapshot, what, why)

@@ -24,7 +24,7 @@ from quiesce.participants.data_plane.packed import PackedRow, chunks_of, pack_ro
 from quiesce.participants.data_plane.plane import BATCH_ROWS, CAPTURE, Tag, batches
 from quiesce.participants.data_plane.tokens import Chunk, PrefixTree
 from quiesce.participants.transfer_queue import calls, cells
-from quiesce.participants.transfer_queue.calls import Found
+from quiesce.participants.transfer_queue.calls import Lookup
 from quiesce.participants.transfer_queue.cells import (
     CHUNKS,
     MARK,
@@ -45,7 +45,7 @@ ROW_BYTES = 4096
 
 
 @define(eq=False)
-class Witness:
+class WitnessRow:
     """A committed row that refers to a chunk. No sweep deletes the chunk while that row exists."""
 
     partition: str
@@ -60,11 +60,11 @@ class _Copy:
 
     key: str = ""
     parent_key: str = ""
-    witness: Witness | None = None
+    witness: WitnessRow | None = None
 
 
 @define
-class Plan:
+class ChunkPlan:
     """The writes and checks that put the chunks of some rows into the queue.
 
     Attributes:
@@ -75,7 +75,7 @@ class Plan:
 
     keys: dict[str, str] = Factory(dict)
     new: list[tuple[Chunk, ChunkCell]] = Factory(list)
-    witnesses: set[Witness] = Factory(set)
+    witnesses: set[WitnessRow] = Factory(set)
 
 
 class ChunkIndex:
@@ -97,9 +97,9 @@ class ChunkIndex:
         """Return whether this row's token chunks are still cached in memory."""
         return row_key in self._recent
 
-    def plan(self, chunks: Iterable[Chunk]) -> Plan:
+    def plan(self, chunks: Iterable[Chunk]) -> ChunkPlan:
         """Decide which of these chunks and their ancestors can be reused, and which to write."""
-        plan = Plan()
+        plan = ChunkPlan()
         for last in chunks:
             chunk: Chunk | None = last
             missing = []
@@ -124,16 +124,18 @@ class ChunkIndex:
         copy.key, copy.witness = cell.key, None
         copy.parent_key = cell.ancestors[0] if cell.ancestors else ""
 
-    def saw(self, rows: list[tuple[Witness, Mapping[str, Chunk]]]) -> None:
+    def record_rows(self, rows: list[tuple[WitnessRow, Mapping[str, Chunk]]]) -> None:
         """Record committed rows, each with the chunks that it refers to by key."""
         visited = set[str]()
         for witness, chunks in reversed(rows):
             for key, chunk in chunks.items():
-                self._vouch(witness, key, chunk, visited)
+                self._set_witness(witness, key, chunk, visited)
         for witness, chunks in rows:
             self._remember(witness.key, list(chunks.values()))
 
-    def _vouch(self, witness: Witness, key: str, chunk: Chunk | None, visited: set[str]) -> None:
+    def _set_witness(
+        self, witness: WitnessRow, key: str, chunk: Chunk | None, visited: set[str]
+    ) -> None:
         """Record this row as the witness of a chunk and its ancestors."""
         while chunk is not None and key not in visited:
             visited.add(key)
@@ -267,7 +269,9 @@ class PackedRows:
             self._writer = asyncio.create_task(self._write_waiting())
         return await put.refused
 
-    async def read(self, partition: str, keys: Sequence[str]) -> tuple[Found, dict[str, PackedRow]]:
+    async def read(
+        self, partition: str, keys: Sequence[str]
+    ) -> tuple[Lookup, dict[str, PackedRow]]:
         """Return the rows that exist, and the content of those that are packed and readable."""
         found = await calls.find(partition, keys)
         packed = [key for key, tag in found.tags.items() if cells.is_packed(tag)]
@@ -275,16 +279,16 @@ class PackedRows:
         stored = [
             RowCell(*it) for it in (await calls.read_cells(partition, packed, lookup)).values()
         ]
-        chunks = await self._chunks({key for cell in stored for key in cell.chunk_ids})
-        rows, seen = {}, list[tuple[Witness, Mapping[str, Chunk]]]()
+        chunks = await self._fetch_chunks({key for cell in stored for key in cell.chunk_ids})
+        rows, seen = {}, list[tuple[WitnessRow, Mapping[str, Chunk]]]()
         for cell in stored:
             if (row := cell.row(chunks)) is None:
                 self.unreadable.add(cells.version_of(found.tags[cell.key]))
                 continue
             rows[cell.key] = row
-            witness = Witness(partition, cell.key, cell.version)
+            witness = WitnessRow(partition, cell.key, cell.version)
             seen.append((witness, {key: chunks[key] for key in cell.chunk_ids}))
-        self._index.saw(seen)
+        self._index.record_rows(seen)
         return found, rows
 
     async def clear(self, partition: str, keys: list[str]) -> None:
@@ -348,12 +352,12 @@ class PackedRows:
                 return set()
             unknown = list(base_keys)  # A restore may have put the same rows with other chunks.
 
-    async def _commit(self, partition: str, rows: TaggedRows, found: Found) -> bool:
+    async def _commit(self, partition: str, rows: TaggedRows, found: Lookup) -> bool:
         """Write and tag the rows. Return False if a row they rely on was cleared or overwritten."""
         chunks = {key: chunks_of(row) for key, (_, row) in rows.items()}
         plan = self._index.plan(chunk for some in chunks.values() for chunk in some)
         stored = [RowCell.of(key, row, plan.keys) for key, (_, row) in rows.items()]
-        if plan.keys and not await self._secure(partition, found, stored, plan):
+        if plan.keys and not await self._pin_and_write_chunks(partition, found, stored, plan):
             return False
         await calls.write_cells(found, list(map(cells.encode, stored)))
         tags = []
@@ -365,10 +369,10 @@ class PackedRows:
         await calls.write_tags(partition, found, tags)
         for chunk, chunk_cell in plan.new:
             self._index.add(chunk, chunk_cell)
-        self._index.saw(
+        self._index.record_rows(
             [
                 (
-                    Witness(partition, it.key, it.version),
+                    WitnessRow(partition, it.key, it.version),
                     {plan.keys[c.id]: c for c in chunks[it.key]},
                 )
                 for it in stored
@@ -376,8 +380,8 @@ class PackedRows:
         )
         return True
 
-    async def _secure(
-        self, partition: str, found: Found, stored: Sequence[RowCell], plan: Plan
+    async def _pin_and_write_chunks(
+        self, partition: str, found: Lookup, stored: Sequence[RowCell], plan: ChunkPlan
     ) -> bool:
         """Pin the chunks and write the new ones. Return whether all are safe from a sweep."""
         pinned = {}
@@ -403,7 +407,7 @@ class PackedRows:
             for key, index in found.indexes.items()
         )
 
-    async def _chunks(self, keys: Iterable[str]) -> dict[str, Chunk]:
+    async def _fetch_chunks(self, keys: Iterable[str]) -> dict[str, Chunk]:
         """Return those of these chunks that exist with all their ancestors, by key."""
         chunks, fetched, requested = dict[str, Chunk](), list[ChunkCell](), set[str]()
         wanted = set(keys)

@@ -37,7 +37,7 @@ from quiesce.participants.data_plane.participant import (
     snapshot_id,
 )
 from quiesce.participants.data_plane.plane import CAPTURE, TRAIN, Tag, batches
-from quiesce.participants.data_plane.records import Record, TypedRecord, content_of
+from quiesce.participants.data_plane.records import RowRecord, TypedRecord, parse_content
 from quiesce.participants.transfer_queue import columns
 from quiesce.participants.transfer_queue.columns import Stored
 from quiesce.participants.transfer_queue.contents import (
@@ -50,7 +50,11 @@ from quiesce.participants.transfer_queue.contents import (
     read_contents,
 )
 from quiesce.participants.transfer_queue.packed_rows import TaggedRows
-from quiesce.participants.transfer_queue.plane import LOOK_S, START_ANEW, TransferQueuePlane
+from quiesce.participants.transfer_queue.plane import (
+    HEALTH_CHECK_S,
+    RESTART_ADVICE,
+    TransferQueuePlane,
+)
 from quiesce.storage.parts.part import check_bytes
 
 RowReader = Callable[[str, Iterable[str]], AsyncIterator[Mapping[str, Any]]]
@@ -60,7 +64,7 @@ class _OnTransferQueue(DataPlanePart):
     """The base of both participants. It preserves rows as stored, whichever code wrote them."""
 
     plane: TransferQueuePlane
-    way_to_empty = START_ANEW
+    way_to_empty = RESTART_ADVICE
 
     async def preflight(self, attempt: Attempt) -> None:  # noqa: ARG002
         """Skip the save if a TransferQueue process is dead.
@@ -68,7 +72,7 @@ class _OnTransferQueue(DataPlanePart):
         Otherwise all participants would stay paused until the cut times out.
         """
         if gone := await self.plane.gone():
-            raise Skip(SkipReason.DATA_PLANE, _lost(gone))
+            raise Skip(SkipReason.DATA_PLANE, _describe_dead_processes(gone))
 
     async def _read(
         self, partition: str, keys: Iterable[str]
@@ -77,15 +81,17 @@ class _OnTransferQueue(DataPlanePart):
         async for rows in self.plane.export_rows(partition, keys):
             yield rows
 
-    def _written(self, key: str, tag: Tag, row: Stored | PackedRow) -> Record:
+    def _to_record(self, key: str, tag: Tag, row: Stored | PackedRow) -> RowRecord:
         """Convert a row to the record that is saved."""
-        return columns.written(key, tag, row, self._tokens)
+        return columns.to_record(key, tag, row, self._tokens)
 
-    async def _put(self, restore: Restore, partition: str, records: Sequence[Record]) -> None:
+    async def _put(self, restore: Restore, partition: str, records: Sequence[RowRecord]) -> None:
         """Load saved rows into TransferQueue. Raise `SnapshotRejected` if one is invalid."""
         try:
             may_pack = self.plane.packs(partition)
-            packed, plain = await restore.in_thread(partial(_rows, records, may_pack=may_pack))
+            packed, plain = await restore.in_thread(
+                partial(_split_packed_and_plain, records, may_pack=may_pack)
+            )
             await self.plane.import_packed(partition, packed)
         except ValueError as error:
             where = f"{partition}.jsonl"
@@ -101,9 +107,9 @@ class _OnTransferQueue(DataPlanePart):
         """Store restored rows as ordinary TransferQueue columns."""
         await self.plane.put_stored(partition, rows)
 
-    async def _empty(self, held: Listing) -> None:
+    async def _clear_all(self, held: Listing) -> None:
         """Delete all listed rows, and then the token chunks that have become unused."""
-        await super()._empty(held)
+        await super()._clear_all(held)
         await self.plane.sweep()
 
 
@@ -126,7 +132,7 @@ class TransferQueue(_OnTransferQueue):
     def __init__(self, plane: TransferQueuePlane, *, keep_cursors: bool = False) -> None:
         super().__init__(plane)
         self.keep_cursors = keep_cursors
-        self._spoilt = False  # whether a load began and did not finish
+        self._load_incomplete = False  # whether a load began and did not finish
 
     async def preflight(self, attempt: Attempt) -> None:
         """Skip the save if a process is dead, or if the checkpoint could not be loaded again."""
@@ -154,13 +160,13 @@ class TransferQueue(_OnTransferQueue):
         """Save TransferQueue's own checkpoint into the part, with a document that describes it."""
         # The path is absolute because the actors have their own working directories.
         folder = part.path.absolute() / CHECKPOINT
-        await self._watched(attempt.in_thread(partial(_save, folder)))
+        await self._fail_if_process_dies(attempt.in_thread(partial(_save, folder)))
         part.document(DOCUMENT, write(contents_of(self.plane.topology, held)))
         await attempt.in_thread(part.adopt)
 
     # Check that the saved configuration matches this queue's, then load the checkpoint.
     async def restore(self, restore: Restore) -> Facts:
-        self._must_fit(read_contents(restore.saved(), snapshot_id(restore)).topology)
+        self._check_topology(read_contents(restore.saved(), snapshot_id(restore)).topology)
         return await super().restore(restore)
 
     async def _load(self, restore: Restore) -> dict[str, dict[str, Location]]:
@@ -170,16 +176,16 @@ class TransferQueue(_OnTransferQueue):
         # Verify the pickles again, because time has passed since the store did so.
         root = saved.path.absolute().parents[1]
         await restore.in_thread(partial(check_bytes, root, snapshot_id(restore), saved.files()))
-        self._spoilt = True
+        self._load_incomplete = True
         try:
             await restore.in_thread(partial(tq.load_checkpoint, saved.path.absolute() / CHECKPOINT))
         except Exception as error:
-            raise _fresh_start(f"loading failed part way: {error}") from error
+            raise _restart_needed(f"loading failed part way: {error}") from error
         if inventory_digest(await self._list()) != contents.inventory_sha256:
-            raise _fresh_start(f"after loading, keys or tags differ from those of {saved.path}")
+            raise _restart_needed(f"after loading, keys or tags differ from those of {saved.path}")
         if not self.keep_cursors:
             await self.plane.serve_again()
-        self._spoilt = False
+        self._load_incomplete = False
         return {}
 
     async def rollback(self, restore: Restore) -> None:
@@ -189,26 +195,26 @@ class TransferQueue(_OnTransferQueue):
             Refused: A load failed or is still running, so TransferQueue's state is unknown. The
                 code is `fresh_start_needed`.
         """
-        if self._spoilt:
-            raise _fresh_start("an earlier load did not come to its end")
+        if self._load_incomplete:
+            raise _restart_needed("an earlier load did not come to its end")
         await super().rollback(restore)
 
-    async def _watched(self, saving: Coroutine[Any, Any, None]) -> None:
+    async def _fail_if_process_dies(self, saving: Coroutine[Any, Any, None]) -> None:
         """Await the save, but raise OSError if a process dies, because the save would then hang."""
         task = asyncio.ensure_future(saving)
         try:
-            while not (await asyncio.wait({task}, timeout=LOOK_S))[0]:
+            while not (await asyncio.wait({task}, timeout=HEALTH_CHECK_S))[0]:
                 if gone := await self.plane.gone():
-                    raise OSError(_lost(gone))
+                    raise OSError(_describe_dead_processes(gone))
             await task
         finally:
             task.cancel()
             await asyncio.wait({task})
 
-    def _must_fit(self, saved: Topology) -> None:
+    def _check_topology(self, saved: Topology) -> None:
         """Raise `Refused` unless this TransferQueue can load a checkpoint of this topology."""
-        if self._spoilt:
-            raise _fresh_start("an earlier load did not come to its end")
+        if self._load_incomplete:
+            raise _restart_needed("an earlier load did not come to its end")
         ours, theirs = asdict(self.plane.topology), asdict(saved)
         if differ := [
             f"{k} {theirs[k]!r} saved, {ours[k]!r} here" for k in ours if ours[k] != theirs[k]
@@ -354,19 +360,19 @@ def _checksums(tags: Mapping[str, Tag], rows: Mapping[str, Stored | PackedRow]) 
     }
 
 
-def _rows(
-    records: Sequence[Record], *, may_pack: bool
+def _split_packed_and_plain(
+    records: Sequence[RowRecord], *, may_pack: bool
 ) -> tuple[TaggedRows, dict[str, tuple[Tag, Stored]]]:
     """Return the rows to pack, and those that get plain columns."""
     packed, plain = dict[str, tuple[Tag, PackedRow]](), dict[str, tuple[Tag, Stored]]()
     for record in records:
         if may_pack and not isinstance(record, TypedRecord):
-            tag, row = content_of(record)
+            tag, row = parse_content(record)
             with contextlib.suppress(ValueError):  # Plain columns can hold any object.
                 check_packed(record.key, row)
                 packed[record.key] = tag, row
                 continue
-        plain[record.key] = columns.read(record)
+        plain[record.key] = columns.from_record(record)
     return packed, plain
 
 
@@ -377,9 +383,9 @@ def _read_to_the_end(saved: SavedPart) -> None:
             pass
 
 
-def _lost(gone: Sequence[str]) -> str:
+def _describe_dead_processes(gone: Sequence[str]) -> str:
     """Return the error message for TransferQueue processes that have died."""
-    return f"{', '.join(gone)} of TransferQueue is gone, with its rows; {START_ANEW}"
+    return f"{', '.join(gone)} of TransferQueue is gone, with its rows; {RESTART_ADVICE}"
 
 
 def _save(folder: Path) -> None:
@@ -392,9 +398,9 @@ def _save(folder: Path) -> None:
         raise OSError(f"TransferQueue could not save into {folder}: {error}") from error
 
 
-def _fresh_start(why: str) -> Refused:
+def _restart_needed(why: str) -> Refused:
     """Return the error that tells the user to restart TransferQueue and restore again."""
     return Refused(
         "fresh_start_needed",
-        f"{why}; the snapshot is untouched: {START_ANEW}",
+        f"{why}; the snapshot is untouched: {RESTART_ADVICE}",
     )

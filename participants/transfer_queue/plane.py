@@ -32,19 +32,27 @@ from quiesce.participants.data_plane.packed import (
     PackedRow,
     SharedPrefix,
     check_packed,
-    offers,
+    supports_packed,
     unpack_row,
 )
 from quiesce.participants.data_plane.participant import Listing
 from quiesce.participants.data_plane.plane import CAPTURE, TRAIN, Row, Tag, batches, check_row
 from quiesce.participants.transfer_queue import calls, cells, columns
-from quiesce.participants.transfer_queue.columns import OBJECT, PACKED_SHAPE, Group, Shape, Stored
+from quiesce.participants.transfer_queue.columns import (
+    OBJECT,
+    PACKED_SHAPE,
+    RowGroup,
+    Shape,
+    Stored,
+)
 from quiesce.participants.transfer_queue.contents import Topology
 from quiesce.participants.transfer_queue.packed_rows import PackedRows, TaggedRows
 
 T = TypeVar("T")
-LOOK_S = 5.0  # the timeout and interval for checking that a process is alive
-START_ANEW = "call quiesce.transfer_queue.stop(plane), then start() and restore() as after a crash"
+HEALTH_CHECK_S = 5.0  # the timeout and interval for checking that a process is alive
+RESTART_ADVICE = (
+    "call quiesce.transfer_queue.stop(plane), then start() and restore() as after a crash"
+)
 
 
 class TransferQueuePlane:
@@ -87,7 +95,7 @@ class TransferQueuePlane:
     # Store the token row of one model call.
     async def put(self, key: str, row: Row) -> None:
         check_row(key, row)
-        if offers(self, "put_capture"):
+        if supports_packed(self, "put_capture"):
             await self.put_capture(key, row, None)
         else:  # A subclass that overrides `put_rows` sees every row.
             await self.put_rows(CAPTURE, {key: row}, {})
@@ -137,10 +145,12 @@ class TransferQueuePlane:
 
     async def listing(self, partition: str | None = None) -> Listing:
         """List the keys of one partition, or of all of them. Only packed rows have versions."""
-        listed = await self._call("list keys", _listed(partition))
+        listed = await self._call("list keys", _list_stored_tags(partition))
         tags, half_born, versions = {}, {}, {}
         for name, stored in listed.items():
-            tags[name], half_born[name], versions[name] = _split(stored, self._packed.unreadable)
+            tags[name], half_born[name], versions[name] = _classify_tags(
+                stored, self._packed.unreadable
+            )
         return Listing(tags, half_born, versions)
 
     # -- packed rows ---------------------------------------------------------------------------
@@ -319,7 +329,7 @@ class TransferQueuePlane:
         await self._put(partition, groups, [tag for tag, _ in rows.values()], list(rows))
 
     async def _put(
-        self, partition: str, groups: list[Group], tags: Sequence[Tag], keys: Sequence[str]
+        self, partition: str, groups: list[RowGroup], tags: Sequence[Tag], keys: Sequence[str]
     ) -> None:
         """Write each group of same-shaped rows in one call. `tags` lines up with `keys`."""
         tag_of_key = dict(zip(keys, tags, strict=True))
@@ -382,7 +392,9 @@ class TransferQueuePlane:
                 return await asyncio.wrap_future(future)
         except TimeoutError:
             gone = ", ".join(await self.gone())
-            why = f"{gone} is gone; {START_ANEW}" if gone else "it is overloaded, or stands still"
+            why = (
+                f"{gone} is gone; {RESTART_ADVICE}" if gone else "it is overloaded, or stands still"
+            )
             raise TimeoutError(
                 f"TransferQueue did not {what} within {self._timeout_s:g} s: {why}"
             ) from None
@@ -390,7 +402,7 @@ class TransferQueuePlane:
             raise OSError(f"TransferQueue failed to {what}: {error}") from error
 
 
-async def _listed(partition: str | None) -> dict[str, dict[str, Tag]]:
+async def _list_stored_tags(partition: str | None) -> dict[str, dict[str, Tag]]:
     """Return the stored tags by partition and key, without the token chunks."""
     names = await tq.get_client().async_get_partition_list() if partition is None else [partition]
     listed: dict[str, dict[str, Tag]] = {}
@@ -400,7 +412,7 @@ async def _listed(partition: str | None) -> dict[str, dict[str, Tag]]:
     return listed
 
 
-def _split(
+def _classify_tags(
     listed: Mapping[str, Tag], unreadable: Container[str]
 ) -> tuple[dict[str, Tag], tuple[str, ...], dict[str, Hashable]]:
     """Return the callers' tags, the half-born keys, and the versions of the packed rows."""
@@ -424,7 +436,7 @@ def _split(
 def _shapes(
     partition: str,
     keys: Iterable[str],
-    found: calls.Found,
+    found: calls.Lookup,
     packed: Mapping[str, PackedRow],
     *,
     missing_ok: bool = False,
@@ -449,7 +461,7 @@ def _merged(key: str, packed: PackedRow, added: Stored) -> Stored:
 
 async def _accepts_connection(ip: str, port: int) -> bool:
     try:
-        async with asyncio.timeout(LOOK_S):
+        async with asyncio.timeout(HEALTH_CHECK_S):
             _, writer = await asyncio.open_connection(ip, port)
     except OSError:  # This includes TimeoutError.
         return False

@@ -17,7 +17,7 @@ from quiesce.fsm.ports.outcome import Aborted, NotPaused, Paused, Restored, Save
 from quiesce.fsm.ports.participant import Outcome, Participant
 from quiesce.fsm.running.trace import Trace
 from quiesce.participants.controller.controller import RlController
-from quiesce.participants.controller.costs import RESTORE, Costs, Note
+from quiesce.participants.controller.costs import RESTORE, CostRecord, Costs
 from quiesce.participants.controller.participant import Controller
 from quiesce.participants.controller.recoveries import Waiting
 from quiesce.participants.local.participant import LocalRollouts
@@ -69,7 +69,7 @@ class CostTracker:
         return {
             "costs": self.costs.totals(),
             "waiting": strict.write(self.waiting()),
-            NOTE: strict.write(self.costs.note()),
+            NOTE: strict.write(self.costs.to_record()),
             LOCAL_NOTE: strict.write(self._local_note()),
         }
 
@@ -77,9 +77,9 @@ class CostTracker:
         """Return the rollouts that a lost or unreachable server is holding up."""
         return Waiting() if self._books is None else self._books.waiting()
 
-    def take_over(self, note: Note, local: LocalProgress) -> None:
+    def take_over(self, note: CostRecord, local: LocalProgress) -> None:
         """Continue counting from the notes in the previous process's status file."""
-        self.costs.take_over(note)
+        self.costs.merge_previous(note)
         self._inherited = local
 
     def ended(self, outcome: Outcome, staying: Trace | None) -> None:
@@ -144,7 +144,7 @@ class CostTracker:
         clock, interval_s, books = asyncio.get_running_loop().time, MIN_INTERVAL_S, self._books
         written = self.status()
         while True:
-            heard = None if books is None else books.bell.heard()
+            heard = None if books is None else books.bell.next_event()
             await asyncio.sleep(interval_s)
             begun_s = clock()
             if books is not None:
@@ -159,14 +159,14 @@ class CostTracker:
                 await heard.wait()
 
 
-def read_progress(status: Path) -> tuple[Note, LocalProgress] | None:
+def read_progress(status: Path) -> tuple[CostRecord, LocalProgress] | None:
     """Return the cost notes in a status file, or None if they cannot be read.
 
     The file is written without fsync, so a power cut may leave anything in it.
     """
     try:
         noted = json.loads(durable.read_file(status, STATUS_BYTES))
-        note = strict.read(Note, noted[NOTE], NOTE)
+        note = strict.read(CostRecord, noted[NOTE], NOTE)
         return note, strict.read(LocalProgress, noted.get(LOCAL_NOTE, {}), LOCAL_NOTE)
     except (OSError, ValueError, LookupError, TypeError, RecursionError) as error:
         log.debug("no costs in %s: %r", status, error)

@@ -34,7 +34,7 @@ from quiesce.fsm.ports.token import RestoreToken
 from quiesce.fsm.running.engine import SnapshotEngine
 from quiesce.fsm.running.execution import Activity
 from quiesce.fsm.tables.table import OPTIONAL
-from quiesce.participants.controller.costs import Note
+from quiesce.participants.controller.costs import CostRecord
 from quiesce.storage.disk.durable import close_on_error, set_fd_mode
 from quiesce.storage.folder.access import modes_for
 
@@ -233,7 +233,7 @@ class StatusReporter(participant.Observer):
 
     def _take_over_costs(self, root: Path) -> None:
         """Load the previous process's costs before this one overwrites its status file (W52)."""
-        notes = list[tuple[Note, LocalProgress] | None]()
+        notes = list[tuple[CostRecord, LocalProgress] | None]()
         if (
             self._disk.does(lambda: notes.append(read_progress(root / STATUS)))
             and notes[0] is not None

@@ -26,7 +26,7 @@ from quiesce.fsm.ports.outcome import InvariantError, SnapshotRejected, left_out
 from quiesce.fsm.ports.participant import Participant
 from quiesce.fsm.ports.store import SavedPart
 from quiesce.participants.controller import restoring
-from quiesce.participants.controller.loader import Place
+from quiesce.participants.controller.loader import ListPosition
 from quiesce.participants.controller.participant import Controller, check_index
 from quiesce.participants.controller.restoring import ControllerState
 from quiesce.participants.controller.state import Found, Loaded
@@ -87,7 +87,7 @@ def predict_restore(manifest: Manifest, parts: Parts) -> Loaded:
         gym = _gym(manifest, parts)
         who = "controller"
         check_index(manifest.facts.get(who, {}), parts.get(who, {}))
-        if (books := parts.get(who, {}).get("_books")) is not None:
+        if (books := parts.get(who, {}).get("_state")) is not None:
             loaded = _controller(manifest, books, gym, rows.get("_has"))
             return loaded if gym or "gym" not in manifest.formats else Loaded()
     except (ValueError, InvariantError) as error:
@@ -132,9 +132,9 @@ def _controller(
         rows_saved=has is not None,
     )
     # Only a custom loader can validate its own state, so this checks just a `ListLoader`'s.
-    if after.loader is not None and Place.is_one(after.loader):
-        drawn = Place.read(after.loader).drawn
-        restoring.balance(after.ledger, after.replay, drawn, after.forks.made)
+    if after.loader is not None and ListPosition.matches(after.loader):
+        drawn = ListPosition.read(after.loader).drawn
+        restoring.check_group_counts(after.ledger, after.queue, drawn, after.forks.count)
     return loaded
 
 

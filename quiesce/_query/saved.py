@@ -23,7 +23,7 @@ from quiesce.participants.controller.restoring import BEGAN_AFTER
 from quiesce.participants.data_plane.packed import unpack_row
 from quiesce.participants.data_plane.participant import INSPECTED
 from quiesce.participants.data_plane.plane import CAPTURE, TRAIN, Row
-from quiesce.participants.data_plane.records import Record, SavedRows, content_of
+from quiesce.participants.data_plane.records import RowRecord, SavedRows, parse_content
 from quiesce.participants.gym.protocol import placement, wire
 from quiesce.participants.gym.protocol.ends import OUTAGES, Outage
 from quiesce.participants.gym.servers.hold.chunked_records import part_in, put_together
@@ -51,13 +51,13 @@ from quiesce.storage.format.manifest import Manifest, check_formats
 
 def training_rows(plane: SavedPart) -> Iterator[tuple[str, Row]]:
     """Yield each rollout's id with its packed training row."""
-    return ((record.key, content_of(record)[1]) for record in _records(plane, TRAIN))
+    return ((record.key, parse_content(record)[1]) for record in _records(plane, TRAIN))
 
 
 def capture_rows(plane: SavedPart, keys: Collection[str]) -> dict[str, Row]:
     """Return the token-capture rows that exist for these keys."""
     records = _records(plane, CAPTURE) if keys else ()
-    return {it.key: unpack_row(content_of(it)[1]) for it in records if it.key in keys}
+    return {it.key: unpack_row(parse_content(it)[1]) for it in records if it.key in keys}
 
 
 def pickled_capture_rows(plane: SavedPart, keys: Collection[str]) -> dict[str, Row]:
@@ -92,7 +92,7 @@ def _result(row: Row) -> Any:
     return {"reward": row["reward"]} if "reward" in row else None
 
 
-def _records(plane: SavedPart, partition: str) -> Iterator[Record]:
+def _records(plane: SavedPart, partition: str) -> Iterator[RowRecord]:
     """Yield the saved records of one data plane partition, if the snapshot has it."""
     saved = SavedRows(plane, INSPECTED)
     if saved.has(partition):
@@ -186,7 +186,7 @@ class _Snapshot:
         told = {name: _inspected(name, part) for name, part in parts.items()}
         if "gym" in parts:
             self._add_agents(parts["gym"])
-        if (books := told.get("controller", {}).get("_books")) is not None:
+        if (books := told.get("controller", {}).get("_state")) is not None:
             for entry in books.ledger.entries():
                 self._add_entry(entry, books.forks.points.get(entry.group))
         self._add_start_overs(told, warn)
@@ -225,7 +225,7 @@ class _Snapshot:
         found = self._found.get(entry.rollout_id)
         if found is None or found.history.run < entry.lineage:  # that history was discarded
             self._row_keys.pop(entry.rollout_id, None)
-            finished = entry.held or entry.state == "trained"
+            finished = entry.needs_row or entry.state == "trained"
             history = History(
                 rollout_id=entry.rollout_id, run=entry.attempt_index, finished=finished
             )
@@ -236,7 +236,7 @@ class _Snapshot:
         if entry.state not in ("reserved", "dispatched"):
             found = evolve(found, state=entry.state)
         if entry.reason not in ("", BEGAN_AFTER) and (
-            entry.begins_anew or entry.state == "dropped"
+            entry.starts_fresh or entry.state == "dropped"
         ):
             found = evolve(found, reason=wire.explained(entry.reason))
         self._found[entry.rollout_id] = evolve(found, parent=None if fork is None else fork.parent)

@@ -8,7 +8,7 @@ from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import Any
 
-from quiesce.batch.results_file import Result, ResultsFile
+from quiesce.batch.results_file import ResultsFile, RolloutResult
 from quiesce.batch.task_log import TaskLog
 from quiesce.fsm.ports.daemons import to_daemon
 from quiesce.jobs.controllers import JobController
@@ -28,10 +28,10 @@ from quiesce.participants.rollouts.reply import Reply
 
 ALREADY_FINISHED, FALSE_START = "already_finished", "false_start"  # why restored work is discarded
 MAX_FALSE_STARTS = 8
-TEND_EVERY_S = 0.05
+CLEANUP_EVERY_S = 0.05
 
 
-class Collector(JobController):
+class ResultCollector(JobController):
     """The controller of a run, which writes each finished task to the results file.
 
     An agent's error counts as a result, because retrying until it works would flatter the agent.
@@ -58,18 +58,18 @@ class Collector(JobController):
         """Play all tasks that have no results. Call it after the restore."""
         self._results = results
         await self._drop_stale_groups()
-        self._tasks.have_groups(entry.prompt for entry in self.ledger.entries())
+        self._tasks.mark_in_progress(entry.prompt for entry in self.ledger.entries())
         self._restored = set(self.continuing(results))
         open_groups = 2 * concurrency + MAX_FALSE_STARTS
         pump = RolloutPump(self, concurrency=concurrency, max_open_groups=open_groups)
         async with asyncio.TaskGroup() as tasks:
             pumping = tasks.create_task(pump.run())
-            pumping.add_done_callback(lambda _: self.bell.ring())
+            pumping.add_done_callback(lambda _: self.bell.notify())
             while not pumping.done():
                 if groups := [one for one in self.replay.buffered if one not in self._withheld]:
                     await self._write_finished(groups)
                 else:
-                    await self.bell.heard().wait()
+                    await self.bell.next_event().wait()
         if self._withheld and not self._has_worked and not results.finished:
             raise JobError(next(iter(self._withheld.values())))
         if self.replay.buffered:
@@ -81,7 +81,7 @@ class Collector(JobController):
         return [
             entry.rollout_id
             for entry in self.ledger.entries()
-            if entry.unfinished and not entry.begins_anew and entry.prompt not in results.finished
+            if entry.unfinished and not entry.starts_fresh and entry.prompt not in results.finished
         ]
 
     async def keep(self, request: RunRequest, reply: RunReply) -> None:
@@ -99,8 +99,8 @@ class Collector(JobController):
 
     async def drop(self, group: str, reason: str, *, put_back: bool = False) -> None:
         """Write a group's results, with its unfinished rollouts as failed, and drop it."""
-        members = [entry for entry in self.ledger.group(group) if not entry.over]
-        sealed = await self.plane.get_rows(TRAIN, [e.row_key for e in members if e.held])
+        members = [entry for entry in self.ledger.group(group) if not entry.is_closed]
+        sealed = await self.plane.get_rows(TRAIN, [e.row_key for e in members if e.needs_row])
         if members:
             rows = []
             for entry in members:
@@ -111,16 +111,18 @@ class Collector(JobController):
 
     async def _drop_stale_groups(self) -> None:
         """Drop restored groups that have results already, or failed before their first turn."""
-        entries = [entry for entry in self.ledger.entries() if not entry.over]
-        rows = await self.plane.get_rows(TRAIN, [entry.row_key for entry in entries if entry.held])
+        entries = [entry for entry in self.ledger.entries() if not entry.is_closed]
+        rows = await self.plane.get_rows(
+            TRAIN, [entry.row_key for entry in entries if entry.needs_row]
+        )
         stale = {e.group: FALSE_START for e in entries if FALSE_START in rows.get(e.rollout_id, ())}
         stale |= {e.group: ALREADY_FINISHED for e in entries if e.prompt in self._results.finished}
         for group, reason in stale.items():
             await super().drop(group, reason)
         # A task that is played again gets the same group name, so its old group must be gone.
         await self.tend()
-        while any(entry.over for entry in self.ledger.entries()):
-            await asyncio.sleep(TEND_EVERY_S)
+        while any(entry.is_closed for entry in self.ledger.entries()):
+            await asyncio.sleep(CLEANUP_EVERY_S)
             await self.tend()
 
     def _check_set_up(self, reply: RunReply) -> None:
@@ -129,13 +131,13 @@ class Collector(JobController):
             self._has_worked, self._false_starts = True, 0
             if self._withheld:
                 self._withheld.clear()
-                self.bell.ring()
+                self.bell.notify()
             return
         if reply.is_outage and self._has_worked:
             return  # the setup has worked before, so wait for the outage to end
         self._false_starts += 1
-        answer = _last_model_answer(reply)
-        message = _cannot_start(problem, answer)
+        answer = _last_model_response(reply)
+        message = _cannot_start_message(problem, answer)
         if self._false_starts >= MAX_FALSE_STARTS or (answer and answer.status == 401):
             raise JobError(message)
         if not reply.is_outage and (entry := self.ledger.get(reply.rollout_id)):
@@ -164,7 +166,7 @@ class Collector(JobController):
         task = json.dumps(self._tasks.task(index))
         self._results.add(
             [
-                Result(
+                RolloutResult(
                     id=entry.rollout_id, task_index=index, sample=entry.generation, task=task,
                     status="failed" if row["error"] else "ok",
                     **{name: row[name] for name in _COLUMNS if name in row},
@@ -187,13 +189,13 @@ def _false_start(reply: RunReply) -> str | None:
     return reply.error if reply.is_outage else model_outage(History.of_reply(reply).journal)
 
 
-def _last_model_answer(reply: RunReply) -> Reply | None:
+def _last_model_response(reply: RunReply) -> Reply | None:
     """Return the model server's last HTTP response in this rollout, if there is one."""
     entries = reversed(History.of_reply(reply).journal.entries)
     return next((e.outcome for e in entries if e.call and isinstance(e.outcome, Reply)), None)
 
 
-def _cannot_start(problem: str, answer: Reply | None) -> str:
+def _cannot_start_message(problem: str, answer: Reply | None) -> str:
     """Return the error message for a run in which no rollout can start."""
     if answer is None:
         return f"No rollout can start, because {problem}."

@@ -6,7 +6,7 @@ import tempfile
 from collections.abc import Sequence
 from pathlib import Path
 
-from quiesce.batch.settings import Settings
+from quiesce.batch.settings import BatchSettings
 from quiesce.jobs.local_launcher import local_servers
 from quiesce.jobs.results import Group
 from quiesce.jobs.side_rollouts import SideRollouts, saved_history
@@ -19,7 +19,7 @@ from quiesce.participants.histories.runner import Runner
 async def fork(
     folder: Path,
     rollout_id: str,
-    settings: Settings,
+    settings: BatchSettings,
     *,
     turn: int | None,
     actions: Sequence[str | None],

@@ -21,7 +21,7 @@ from quiesce.jobs.errors import JobError
 SUMMARY_FILE = "summary.json"
 
 
-class Result(msgspec.Struct, kw_only=True):
+class RolloutResult(msgspec.Struct, kw_only=True):
     """One line of `results.jsonl`.
 
     Each column has one type, because Arrow cannot load a file whose types change from line to line.
@@ -45,7 +45,7 @@ class Result(msgspec.Struct, kw_only=True):
         return self.status != "ok"
 
 
-class Summary:
+class BatchSummary:
     """Sums up the results of a run, task by task.
 
     Args:
@@ -56,12 +56,12 @@ class Summary:
     def __init__(self, samples: int, pass_reward: float = 1.0) -> None:
         self.samples, self._pass_reward = samples, pass_reward
         self.tasks = self.failed = self.turns = self.prompt_tokens = self.generated_tokens = 0
-        self.first_failure: Result | None = None
+        self.first_failure: RolloutResult | None = None
         self._scored_tasks, self._mean, self._squares = 0, 0.0, 0.0
         powers = (2**power for power in range(samples.bit_length()))
         self._passes = dict.fromkeys(sorted({*powers, samples}), 0.0)
 
-    def add(self, results: Sequence[Result]) -> None:
+    def add(self, results: Sequence[RolloutResult]) -> None:
         """Add the results of all samples of one task to the statistics."""
         self.tasks += 1
         for result in results:
@@ -195,7 +195,7 @@ class ResultsFile:
         JobError: The file has lines that a run did not write.
     """
 
-    def __init__(self, folder: Path, summary: Summary, *, retry_failed: bool = False) -> None:
+    def __init__(self, folder: Path, summary: BatchSummary, *, retry_failed: bool = False) -> None:
         self._file, self.summary, self.finished = (
             LineFile(folder / RESULTS_FILE),
             summary,
@@ -213,7 +213,7 @@ class ResultsFile:
             self._file.close()
             raise
 
-    def add(self, results: Sequence[Result]) -> None:
+    def add(self, results: Sequence[RolloutResult]) -> None:
         """Append the results of one task, unless it has them already."""
         if results[0].task_index not in self.finished:
             data = b"".join(msgspec.json.encode(one) + b"\n" for one in results)
@@ -238,17 +238,17 @@ class ResultsFile:
     def close(self) -> None:
         self._file.close()
 
-    def _count(self, data: bytes, results: Sequence[Result]) -> None:
+    def _count(self, data: bytes, results: Sequence[RolloutResult]) -> None:
         """Mark a task as finished, and add its results to the summary."""
         self.finished.add(results[0].task_index)
         self.summary.add(results)
         if self.summary.mean_reward is None:
             self._unscored_start_bytes += len(data)
 
-    def _tasks(self) -> Iterator[tuple[bytes, list[Result]]]:
+    def _tasks(self) -> Iterator[tuple[bytes, list[RolloutResult]]]:
         """Yield the lines of each task, and remove those of a last one that is incomplete."""
-        decoder, size, seen = msgspec.json.Decoder(Result), 0, IndexSet()
-        data, results = b"", list[Result]()
+        decoder, size, seen = msgspec.json.Decoder(RolloutResult), 0, IndexSet()
+        data, results = b"", list[RolloutResult]()
         for number, line in enumerate(self._file.lines(), 1):
             try:
                 result = decoder.decode(line)
@@ -271,9 +271,9 @@ class ResultsFile:
         self._file.truncate(size)
 
 
-def _has_reward(results: Sequence[Result]) -> bool:
+def _has_reward(results: Sequence[RolloutResult]) -> bool:
     return any(result.reward is not None for result in results)
 
 
-def _has_failure(results: Sequence[Result]) -> bool:
+def _has_failure(results: Sequence[RolloutResult]) -> bool:
     return any(result.failed for result in results)

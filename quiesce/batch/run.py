@@ -17,9 +17,9 @@ from tqdm.contrib.logging import logging_redirect_tqdm
 
 from quiesce._engine.engine import Engine
 from quiesce.batch import results_file
-from quiesce.batch.collector import Collector
-from quiesce.batch.results_file import ResultsFile, Summary
-from quiesce.batch.settings import Settings
+from quiesce.batch.collector import ResultCollector
+from quiesce.batch.results_file import BatchSummary, ResultsFile
+from quiesce.batch.settings import BatchSettings
 from quiesce.batch.task_files import TaskFile
 from quiesce.batch.task_log import TaskLog, line_of
 from quiesce.fsm.ports.daemons import to_daemon
@@ -34,15 +34,15 @@ log = logger("quiesce.run")
 # Counts the tasks of a file in the background, and shows how far a run has come.
 
 
-FILE = "tasks.digest"
+DIGEST_FILE = "tasks.digest"
 REFRESH_S, LOG_EVERY_S = 0.2, 30.0
 
 
-class Scan:
+class TaskScan:
     """One pass through a task file, which counts its tasks and finds its errors early."""
 
     def __init__(self, tasks: TaskFile, folder: Path) -> None:
-        self._tasks, self._path = tasks, folder / FILE
+        self._tasks, self._path = tasks, folder / DIGEST_FILE
         self._stopped, self._allowed = threading.Event(), threading.Event()
         self._allowed.set()
         self._digest, self._note = "", ""
@@ -93,7 +93,7 @@ class Scan:
             self._note = f"{count - known:,} tasks were appended to {self._tasks.path}."
 
 
-async def show_progress(summary: Summary, scan: Scan) -> None:
+async def show_progress(summary: BatchSummary, scan: TaskScan) -> None:
     """Show a bar on a terminal, and otherwise a line now and then, until cancelled."""
     with _open_progress_bar(summary.tasks, scan.total) as bar:
         logged_s = time.monotonic()
@@ -121,7 +121,7 @@ def _open_progress_bar(done: int, total: int | None) -> Iterator[tqdm]:
             yield stack.enter_context(tqdm(**options, file=nowhere, ncols=0))
 
 
-def _update_progress_bar(bar: tqdm, summary: Summary, scan: Scan) -> None:
+def _update_progress_bar(bar: tqdm, summary: BatchSummary, scan: TaskScan) -> None:
     bar.n, bar.total = summary.tasks, scan.total
     reward = [] if summary.mean_reward is None else [f"reward {summary.mean_reward:.3g}"]
     failed = [f"{summary.failed} failed"] if summary.failed else []
@@ -136,7 +136,7 @@ SCAN_FIRST_S = 2.0  # a small file is checked completely before anything starts
 LONG_READ_BYTES = 20 * 10**6  # reading this many bytes of results delays a restart by seconds
 
 
-class Run:
+class BatchRun:
     """Plays the tasks of a file that the folder has no results for.
 
     Attributes:
@@ -149,7 +149,7 @@ class Run:
         self,
         tasks: TaskFile,
         folder: str,
-        settings: Settings,
+        settings: BatchSettings,
         *,
         concurrency: int,
         workers: int = 1,
@@ -160,7 +160,7 @@ class Run:
         self._concurrency, self._retry_failed = concurrency, retry_failed
         self._runtime = Runtime(FolderStore(folder), settings.specs(workers), config_of(None))
         self.folder: Path = self._runtime.root
-        self.summary = Summary(settings.samples, pass_reward)
+        self.summary = BatchSummary(settings.samples, pass_reward)
         self.costs: dict[str, float] = {}
         self.has_opened_results = False
 
@@ -169,7 +169,7 @@ class Run:
 
         Raises JobError, TaskFileError, Preempted, and the errors of a store or a restore.
         """
-        scan = Scan(self._tasks, self.folder)
+        scan = TaskScan(self._tasks, self.folder)
         scanning = asyncio.create_task(scan.run())
         try:
             await asyncio.wait([scanning], timeout=SCAN_FIRST_S)
@@ -183,10 +183,10 @@ class Run:
             scanning.cancel()
             await asyncio.gather(scanning, return_exceptions=True)
 
-    async def _play(self, scan: Scan, scanning: asyncio.Task[None]) -> None:
+    async def _play(self, scan: TaskScan, scanning: asyncio.Task[None]) -> None:
         """Restore the last snapshot, open the results file, and play the remaining tasks."""
         tasks = TaskLog(self._tasks, self.folder)
-        collector = Collector(self._runtime, tasks, self._settings.samples)
+        collector = ResultCollector(self._runtime, tasks, self._settings.samples)
         engine = await self._runtime.open(collector)
         self._settings.write(self.folder)
         await self._runtime.start_servers()
@@ -211,9 +211,9 @@ class Run:
     async def _collect(
         self,
         engine: Engine,
-        collector: Collector,
+        collector: ResultCollector,
         results: ResultsFile,
-        scan: Scan,
+        scan: TaskScan,
         scanning: asyncio.Task[None],
     ) -> None:
         """Play the tasks while saving snapshots, scanning the task file and showing progress."""
@@ -231,7 +231,7 @@ class Run:
             progress.cancel()
 
     @contextlib.contextmanager
-    def _write_summary_on_exit(self, collector: Collector) -> Iterator[None]:
+    def _write_summary_on_exit(self, collector: ResultCollector) -> Iterator[None]:
         try:
             yield
         finally:
@@ -241,7 +241,7 @@ class Run:
 
     def _check_folder(self) -> None:
         """Raise JobError if the output folder holds other files or an incompatible run."""
-        earlier = Settings.read(self.folder)
+        earlier = BatchSettings.read(self.folder)
         if earlier is None:
             if self.folder.is_dir() and any(map(_is_foreign, self.folder.iterdir())):
                 raise JobError(f"{self.folder} is not empty, and not a run. Use a new folder.")

@@ -20,7 +20,7 @@ DEFAULT_KEY = "OPENAI_API_KEY"
 
 
 @frozen(kw_only=True)
-class Settings:
+class BatchSettings:
     """The options of `quiesce run` that can change a result. docs/guide/run.md explains them."""
 
     models: tuple[str, ...] = ()
@@ -81,7 +81,7 @@ class Settings:
         draft.replace(folder / FILE)
 
     @classmethod
-    def read(cls, folder: Path) -> Settings | None:
+    def read(cls, folder: Path) -> BatchSettings | None:
         """Return the settings of the run in this folder, if there is one. Raises JobError."""
         try:
             record = msgspec.json.decode((folder / FILE).read_bytes(), type=dict[str, Any])
@@ -93,7 +93,7 @@ class Settings:
         except ValueError as error:
             raise JobError(f"Cannot read {folder / FILE}: {error}. Use another folder.") from None
 
-    def changes_since(self, earlier: Settings) -> list[str]:
+    def changes_since(self, earlier: BatchSettings) -> list[str]:
         """Describe each setting that differs from `earlier`, with its old and new value."""
         before, now = asdict(earlier), asdict(self._without_secrets())
         names = [
@@ -103,7 +103,7 @@ class Settings:
         ]
         return [f"{name} was {before[name]!r}, and is now {now[name]!r}" for name in names]
 
-    def _without_secrets(self) -> Settings:
+    def _without_secrets(self) -> BatchSettings:
         return evolve(
             self,
             models=tuple(map(redacted_url, self.models)),

@@ -40,8 +40,8 @@ class TaskLog:
         self._unread: Iterator[Task] = iter(())
         self._next: Task | None = None
         self._started = 0
-        self._places: dict[int, tuple[int, int]] = {}  # offset and size of each unfinished task
-        self._again: dict[int, None] = {}  # unfinished tasks that have no group
+        self._locations: dict[int, tuple[int, int]] = {}  # offset and size of each unfinished task
+        self._to_repeat: dict[int, None] = {}  # unfinished tasks that have no group
         self.error: TaskFileError | None = None
         self._log = LineFile(folder / FILE)
 
@@ -62,49 +62,49 @@ class TaskLog:
         for line in self._log.lines():
             self._compare(next(self._unread, None), line)
             if self._started not in finished:
-                self._places[self._started] = offset, len(line)
+                self._locations[self._started] = offset, len(line)
             self._started, offset = self._started + 1, offset + len(line)
         self._next = next(self._unread, None)
         while self._started < at_least:
             if self._next is None:
                 self._compare(None, b"")
             if (index := self._start_next()) in finished:
-                del self._places[index]
-        self._again = dict.fromkeys(self._places)
+                del self._locations[index]
+        self._to_repeat = dict.fromkeys(self._locations)
 
     def close(self) -> None:
         self._log.close()
 
-    def have_groups(self, indexes: Iterable[int]) -> None:
+    def mark_in_progress(self, indexes: Iterable[int]) -> None:
         """Mark these tasks as in progress, because a restore has brought back their rollouts."""
         for index in indexes:
-            self._again.pop(index, None)
+            self._to_repeat.pop(index, None)
 
     def finish(self, index: int) -> None:
         """Forget where a finished task is stored in the log, to free memory."""
-        self._places.pop(index, None)
+        self._locations.pop(index, None)
 
     @property
     def exhausted(self) -> bool:
         """Whether no task is left to draw."""
-        return not self._again and self._next is None
+        return not self._to_repeat and self._next is None
 
     def draw(self) -> int | None:
         """Return the index of the next task to play, repeats first, or None if none is left."""
         if self.exhausted:
             return None
-        index = next(iter(self._again)) if self._again else self._start_next()
-        self._again.pop(index, None)
+        index = next(iter(self._to_repeat)) if self._to_repeat else self._start_next()
+        self._to_repeat.pop(index, None)
         self.drawn += 1
         return index
 
     def put_back(self, index: int) -> None:
         """Queue a task to be drawn again."""
-        self._again[index] = None
+        self._to_repeat[index] = None
 
     def task(self, index: int) -> dict[str, Any]:
         """Read the fields of a started, unfinished task from the log."""
-        task: dict[str, Any] = json.loads(self._log.read(*self._places[index]))
+        task: dict[str, Any] = json.loads(self._log.read(*self._locations[index]))
         return task
 
     def state_dict(self) -> dict[str, Any]:
@@ -120,7 +120,7 @@ class TaskLog:
         """Append the file's next task to the log of started tasks, and return its index."""
         assert self._next is not None
         index, line = self._started, line_of(self._next)
-        self._places[index] = self._log.append(line), len(line)
+        self._locations[index] = self._log.append(line), len(line)
         self._started += 1
         try:
             self._next = next(self._unread, None)

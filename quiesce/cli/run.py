@@ -25,8 +25,8 @@ from quiesce.fsm.ports.outcome import QuiesceError, SnapshotRejected
 from quiesce.jobs.errors import Preempted
 
 if TYPE_CHECKING:
-    from quiesce.batch.run import Run
-    from quiesce.batch.settings import Settings
+    from quiesce.batch.run import BatchRun
+    from quiesce.batch.settings import BatchSettings
 
 SOME_FAILED = 3  # exit status
 
@@ -103,7 +103,7 @@ def _add_run_arguments(parser: argparse.ArgumentParser) -> None:
     task_files.add_arguments(parser)
 
 
-def _settings(given: argparse.Namespace, earlier: Settings) -> Settings:
+def _settings(given: argparse.Namespace, earlier: BatchSettings) -> BatchSettings:
     """Return the earlier settings, with the options that were given."""
     options = {**vars(given), "command": getattr(given, "command_line", None)}
     changes: dict[str, Any] = {}
@@ -120,15 +120,15 @@ def _settings(given: argparse.Namespace, earlier: Settings) -> Settings:
 def _run(given: argparse.Namespace) -> int:
     """Run `quiesce run`, repeating it if the task file changes, and return its exit code."""
     with _explained("quiesce run"):
-        from quiesce.batch.run import Run
-        from quiesce.batch.settings import Settings
+        from quiesce.batch.run import BatchRun
+        from quiesce.batch.settings import BatchSettings
 
-        settings = _settings(given, Settings())
+        settings = _settings(given, BatchSettings())
         tasks = task_files.from_arguments(Path(given.tasks).expanduser(), given)
         retry_failed, seen = given.retry_failed, None
         # Tasks that were appended while it ran are picked up by another pass.
         while seen != (seen := _stamp(tasks.path)):
-            run = Run(
+            run = BatchRun(
                 tasks, given.out, settings, workers=given.workers, pass_reward=given.pass_reward,
                 concurrency=given.concurrency or (32 if settings.agent else 4),
                 retry_failed=retry_failed,
@@ -145,7 +145,7 @@ def _run(given: argparse.Namespace) -> int:
     return SOME_FAILED if run.summary.failed else OK
 
 
-def _play(run: Run) -> int | None:
+def _play(run: BatchRun) -> int | None:
     """Play the run. Return the exit status if a signal stopped it, and otherwise None."""
     try:
         asyncio.run(run.play())
@@ -181,14 +181,14 @@ def _fork(given: argparse.Namespace) -> int:
     """Run `quiesce fork`, and return its exit code."""
     with _explained("quiesce fork"):
         from quiesce.batch.fork import fork
-        from quiesce.batch.settings import Settings
+        from quiesce.batch.settings import BatchSettings
 
         folder, said = path_of(given.run), given.say or []
         if not folder.is_dir():
             raise Failed(f"There is no folder {given.run}. Give the --out of a run.", USAGE)
         if given.forks and given.forks < len(said):
             raise Failed(f"Each --say is one fork, so -n must be at least {len(said)}.", USAGE)
-        earlier = Settings.read(folder)
+        earlier = BatchSettings.read(folder)
         if earlier is not None and earlier.command is not None:
             raise Failed("The rollouts of a --command cannot be forked, only an --agent's.", USAGE)
         if earlier is None and not (given.agent and given.models):
@@ -196,7 +196,7 @@ def _fork(given: argparse.Namespace) -> int:
                 f"{given.run} is no folder of `quiesce run`: add --agent and --model.", USAGE
             )
         actions = [*said, *[None] * ((given.forks or len(said) or 1) - len(said))]
-        settings = _settings(given, earlier or Settings())
+        settings = _settings(given, earlier or BatchSettings())
         forks = asyncio.run(fork(folder, given.id, settings, turn=given.turn, actions=actions))
     facts = [
         {"id": one.id, "turns": one.turns, "reward": one.row.get("reward"), "result": one.result}

@@ -40,11 +40,11 @@ from quiesce.demo.spec import Spec, write_whole
 from quiesce.fsm.ports.outcome import Anchor
 from quiesce.gym import receiving
 from quiesce.participants.controller.controller import RlController
-from quiesce.participants.controller.ledger import Ledger
+from quiesce.participants.controller.ledger import RolloutLedger
 from quiesce.participants.controller.loader import ListLoader
 from quiesce.participants.controller.participant import Controller
 from quiesce.participants.controller.pumps import RolloutPump
-from quiesce.participants.controller.training_rows import digest, owned
+from quiesce.participants.controller.training_rows import digest, keys_by_rollout
 from quiesce.participants.data_plane.barrier import AsyncBarrier
 from quiesce.participants.data_plane.plane import CAPTURE, TRAIN, DataPlane
 from quiesce.participants.gym.client.actor import GymCoordinator, start_actor
@@ -153,7 +153,7 @@ UNTRAINED = frozenset({"sealed", "claimed"})
 
 
 def gather(
-    drawn: Iterable[str], ledger: Ledger, rows: Rows, steps: Steps, capture: Iterable[str]
+    drawn: Iterable[str], ledger: RolloutLedger, rows: Rows, steps: Steps, capture: Iterable[str]
 ) -> dict[str, Any]:
     """Collect the evidence, given the `rows` and `capture` keys that remain in the data plane.
 
@@ -203,13 +203,13 @@ def rows_of(rollouts: Iterable[str], evidence: Mapping[str, Any]) -> dict[str, d
         name: {
             "training": evidence["rows"].count(name),
             "trained": trained.count(name),
-            "capture": len(owned(evidence["capture"], [name])[name]),
+            "capture": len(keys_by_rollout(evidence["capture"], [name])[name]),
         }
         for name in rollouts
     }
 
 
-def _dropped(untrained: set[str], ledger: Ledger) -> list[str]:
+def _dropped(untrained: set[str], ledger: RolloutLedger) -> list[str]:
     """Return the missing rollouts if they account exactly for the dropped groups, or else [].
 
     The ledger keeps the number of groups that it dropped, but not their names.
@@ -283,7 +283,7 @@ class TrainPump:
     async def run(self, steps: int | None = None) -> None:
         """Train until step `steps` is durable, or until no more groups will arrive."""
         while steps is None or self.rl.step < steps:
-            heard = self.rl.bell.heard()
+            heard = self.rl.bell.next_event()
             step, groups = self.rl.step + 1, self._next_groups()
             if groups == 0:
                 return
@@ -448,7 +448,7 @@ class Trainer:
         told: dict[str, tuple[str, int]] = {}
         step = self.rl.step
         while True:
-            heard = self.rl.bell.heard()
+            heard = self.rl.bell.next_event()
             for entry in self.rl.ledger.entries():
                 state = SHOWN.get(entry.state)
                 if state is not None and told.get(entry.rollout_id) != (state, entry.attempt_index):

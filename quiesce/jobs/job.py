@@ -43,7 +43,7 @@ from quiesce.storage.folder.store import FolderStore
 log = logger("quiesce.job")
 
 # The newest snapshot of each of this many checkpoints is retained, so that a trainer can go back.
-KEPT_CHECKPOINTS = 3
+RETAINED_CHECKPOINTS = 3
 
 
 @frozen
@@ -124,7 +124,7 @@ class Job:
         )
         self._group_size = _at_least(1, "group_size", group_size)
         self._concurrency = _at_least(1, "concurrency", concurrency)
-        self._given_step = None if step is None else _at_least(0, "step", step)
+        self._loaded_step = None if step is None else _at_least(0, "step", step)
         specs = server_specs(
             agent=agent, model=model, tools={} if tools is None else tools, api_key=api_key,
             workers=_at_least(1, "workers", workers),
@@ -135,10 +135,10 @@ class Job:
         self._limits = {"max_start_overs": max_start_overs, "max_masked": max_masked}
         self._keep_rollouts, self._if_diverged = keep_rollouts, if_diverged
         self._participants, self._notices = list(participants), notices
-        self._step = self._given_step or 0
-        self._checkpoints = deque([self._step], maxlen=KEPT_CHECKPOINTS)
+        self._step = self._loaded_step or 0
+        self._checkpoints = deque([self._step], maxlen=RETAINED_CHECKPOINTS)
         self._version = self._step  # the weights version that rollouts are labelled with
-        self._player: asyncio.Task[Any] | None = None  # the task that called `play` last
+        self._play_task: asyncio.Task[Any] | None = None  # the task that called `play` last
         self._is_playing = self._may_overlap = self._is_updating = False
         self._block: contextlib.AbstractAsyncContextManager[None] | None = None
         self._running: _Running | None = None
@@ -183,7 +183,7 @@ class Job:
                 f"The next step is {self._step + 1}, not {step}. Loop from job.step + 1. If you "
                 "have loaded another checkpoint, pass its step to Job(step=...)."
             )
-        self._player, self._is_playing = asyncio.current_task(), True
+        self._play_task, self._is_playing = asyncio.current_task(), True
         try:
             groups = await source.groups(step, tasks)
             # Save now, because the trainer may next block the event loop and so the periodic saves.
@@ -407,7 +407,7 @@ class Job:
 
     async def _restore(self, engine: Engine, source: Steps | Stream) -> None:
         """Restore the snapshot for the trainer's checkpoint, if any, and continue from its step."""
-        step = source.rl.checkpoint_step = self._given_step
+        step = source.rl.checkpoint_step = self._loaded_step
         chooses = step is not None and getattr(self._store, "unrestored", None)
 
         def up_to_step(anchor: Anchor) -> bool:
@@ -450,7 +450,7 @@ class Job:
                 raise ValueError(f"Step {step} has not been played. The last one is {self._step}.")
             self._may_overlap |= self._is_playing or step < self._step
             return step
-        in_background = self._player not in (None, asyncio.current_task())
+        in_background = self._play_task not in (None, asyncio.current_task())
         if (
             self._is_playing
             or self._may_overlap

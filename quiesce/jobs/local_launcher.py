@@ -26,7 +26,7 @@ from attrs import frozen
 from quiesce.fsm.ports.daemons import to_daemon
 from quiesce.fsm.ports.logs import logger
 from quiesce.jobs.errors import JobError
-from quiesce.jobs.servers import TRAINER, Context, Servers, ServerSpec, redirected
+from quiesce.jobs.servers import TRAINER, JobServers, ServerContext, ServerSpec, redirected
 from quiesce.participants.data_plane.plane import CaptureSink
 from quiesce.participants.gym.client.actor import GymCoordinator
 from quiesce.participants.gym.client.client import GymServer
@@ -73,7 +73,7 @@ class _ToSocket(httpx.AsyncBaseTransport):
 @contextlib.asynccontextmanager
 async def local_servers(
     specs: Sequence[ServerSpec], root: Path, sink: CaptureSink
-) -> AsyncIterator[Servers]:
+) -> AsyncIterator[JobServers]:
     """Prepare the servers, and stop them when the block ends. `sink` gets the captured tokens."""
     parent = tempfile.gettempdir()
     folder = tempfile.mkdtemp(
@@ -84,7 +84,7 @@ async def local_servers(
         sockets, token = UnixSockets(Path(folder)), secrets.token_hex(32)
         listener = serving(receiver(sink, token), 0, UNIX + sockets.path_of(TRAINER))
         await stack.enter_async_context(listener)
-        supervisor = _SupervisorProcess(specs, Context(root, sockets, token))
+        supervisor = _SupervisorProcess(specs, ServerContext(root, sockets, token))
         stack.push_async_callback(supervisor.stop)
         servers = [
             GymServer(spec.kind, spec.name, _url_of(spec.name), sockets.path_of(spec.name))
@@ -92,7 +92,7 @@ async def local_servers(
         ]
         gym = GymCoordinator(servers, token, run_token=token)
         stack.push_async_callback(gym.close)
-        yield Servers(gym, partial(supervisor.start, gym))
+        yield JobServers(gym, partial(supervisor.start, gym))
 
 
 def _url_of(server: str) -> str:
@@ -103,15 +103,15 @@ def _url_of(server: str) -> str:
 class _SupervisorProcess:
     """The trainer's handle on the supervisor process, which it restarts if that is killed."""
 
-    def __init__(self, specs: Sequence[ServerSpec], context: Context) -> None:
-        self._orders = pickle.dumps((sys.path, sys.argv, list(specs), context))
+    def __init__(self, specs: Sequence[ServerSpec], context: ServerContext) -> None:
+        self._launch_message = pickle.dumps((sys.path, sys.argv, list(specs), context))
         self._process: subprocess.Popen[bytes] | None = None
         self._watching: asyncio.Task[None] | None = None
 
     async def start(self, gym: GymCoordinator) -> None:
         """Start the supervisor, and wait until all servers are up. Raises JobError."""
         await self._spawn()
-        report = asyncio.create_task(self._report())
+        report = asyncio.create_task(self._wait_for_exit())
         all_up = asyncio.create_task(gym.until_up(START_TIMEOUT_S))
         try:
             await asyncio.wait([report, all_up], return_when=asyncio.FIRST_COMPLETED)
@@ -145,14 +145,14 @@ class _SupervisorProcess:
                 pass_fds=[theirs.fileno()],
                 start_new_session=True,
             )
-        await self._send(len(self._orders).to_bytes(8) + self._orders)
+        await self._send(len(self._launch_message).to_bytes(8) + self._launch_message)
 
     async def _send(self, data: bytes) -> None:
         """Send bytes to the supervisor, ignoring a closed connection."""
-        with contextlib.suppress(ConnectionError):  # `_report` notices that it has exited
+        with contextlib.suppress(ConnectionError):  # `_wait_for_exit` notices that it has exited
             await asyncio.get_running_loop().sock_sendall(self._channel, data)
 
-    async def _report(self) -> str:
+    async def _wait_for_exit(self) -> str:
         """Wait until the supervisor has exited, and return why a server could not start."""
         report = b""
         with contextlib.suppress(ConnectionError):
@@ -163,7 +163,7 @@ class _SupervisorProcess:
     async def _watch(self) -> None:
         """Restart the supervisor whenever it dies, until cancelled."""
         while True:
-            await self._report()
+            await self._wait_for_exit()
             await self._end_process()
             log.warning("The process that supervises the job's servers has died. Restarting it.")
             await asyncio.sleep(1)

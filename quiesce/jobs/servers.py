@@ -162,7 +162,7 @@ class Network(Protocol):
 
 
 @frozen
-class Context:
+class ServerContext:
     """What a server learns from its launcher."""
 
     root: Path
@@ -177,7 +177,7 @@ class ServerSpec:
     Attributes:
         kind: Whether it is an agent, policy or resource server.
         name: Such as "agent/0". It stays the same when the server is restarted.
-        builder: A pickled function from the name and a `Context` to the server's app. It is
+        builder: A pickled function from the name and a `ServerContext` to the server's app. It is
             unpickled only in the server's own process, because that imports the user's code.
     """
 
@@ -185,14 +185,14 @@ class ServerSpec:
     name: str
     builder: bytes = field(repr=False)
 
-    def build(self, context: Context) -> App:
+    def build(self, context: ServerContext) -> App:
         """Unpickle the server's builder, and return the ASGI app that it builds."""
-        build: Callable[[str, Context], App] = loads(self.builder)
+        build: Callable[[str, ServerContext], App] = loads(self.builder)
         return build(self.name, context)
 
 
 @frozen
-class Servers:
+class JobServers:
     """What a launcher gives the trainer.
 
     Attributes:
@@ -296,7 +296,7 @@ class _Policy:
     api_key: str | None = field(repr=False)
     options: Mapping[str, Any]
 
-    def __call__(self, name: str, context: Context) -> App:
+    def __call__(self, name: str, context: ServerContext) -> App:
         """Build the ASGI app of the named policy server."""
         sink = HttpSink(
             f"http://{TRAINER}",
@@ -316,7 +316,7 @@ class _Resource:
 
     tool: Tool
 
-    def __call__(self, name: str, context: Context) -> App:
+    def __call__(self, name: str, context: ServerContext) -> App:
         """Build the ASGI app of the named resource server, which hosts the tool."""
         tool = self.tool
         return ResourceServer(
@@ -338,7 +338,7 @@ class _Agent:
     options: Mapping[str, Any]
     timeout_s: float | None
 
-    def __call__(self, name: str, context: Context) -> App:
+    def __call__(self, name: str, context: ServerContext) -> App:
         """Build the ASGI app of the named agent server, or program server for a command."""
         transports = {server: context.network.transport_to(server) for server in self.urls}
         for server, url in self.urls.items():

@@ -15,7 +15,11 @@ from quiesce.jobs.controllers import with_generation
 from quiesce.jobs.errors import JobError
 from quiesce.jobs.results import Group, Rollout, assemble
 from quiesce.participants.controller.steps import Task
-from quiesce.participants.controller.training_rows import Rollbacks, marked, upgraded
+from quiesce.participants.controller.training_rows import (
+    Rollbacks,
+    with_current_columns,
+    with_rolled_back,
+)
 from quiesce.participants.data_plane.packed import pack_row
 from quiesce.participants.data_plane.tokens import PrefixTree
 from quiesce.participants.gym.protocol import wire
@@ -122,12 +126,12 @@ class SideRollouts:
             resumptions=wire.resumptions_by_kind(history.journal.resumptions),
         )  # fmt: skip
         tree = PrefixTree()
-        calls = [pack_row(upgraded(history.rows[key]), tree) for key in keys]
+        calls = [pack_row(with_current_columns(history.rows[key]), tree) for key in keys]
         row = assemble(calls, reply) | {"rollout": name}
         if history.parent is not None:
             shared = [int(key.startswith(f"{name}/{SHARED}")) for key in keys]
             row |= {"parent": history.parent, "shared": shared}
-        return Rollout.of(marked(row, self._rollbacks), task)
+        return Rollout.of(with_rolled_back(row, self._rollbacks), task)
 
 
 async def saved_history(root: Path, rollout_id: str) -> History:

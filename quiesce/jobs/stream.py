@@ -31,30 +31,30 @@ class VersionedLoader(ListLoader):
     def __init__(self, tasks: Sequence[Task], epochs: int | None, if_other: IfOther) -> None:
         super().__init__(tasks, epochs, if_other=if_other)
         # Pairs of a group number and the weights version that applies from that group on.
-        self._firsts: list[tuple[int, int]] = []
+        self._version_starts: list[tuple[int, int]] = []
 
     def note_version(self, version: int) -> None:
         """Record that groups are drawn with this version from now on."""
-        self._firsts = [first for first in self._firsts if first[0] < self.drawn]
-        self._firsts.append((self.drawn, version))
+        self._version_starts = [first for first in self._version_starts if first[0] < self.drawn]
+        self._version_starts.append((self.drawn, version))
 
     def version_of(self, number: int) -> int:
         """Return the version of the weights with which group `number` was drawn."""
-        position = bisect.bisect_right(self._firsts, number, key=lambda first: first[0])
-        return self._firsts[max(position - 1, 0)][1]
+        position = bisect.bisect_right(self._version_starts, number, key=lambda first: first[0])
+        return self._version_starts[max(position - 1, 0)][1]
 
     def forget_before(self, number: int) -> None:
         """Discard the version records that only groups before `number` need."""
-        while len(self._firsts) > 1 and self._firsts[1][0] <= number:
-            del self._firsts[0]
+        while len(self._version_starts) > 1 and self._version_starts[1][0] <= number:
+            del self._version_starts[0]
 
     def state_dict(self) -> dict[str, Any]:
         """Return the loader's position, and the first group drawn with each weights version."""
-        return {**super().state_dict(), "versions": list(map(list, self._firsts))}
+        return {**super().state_dict(), "versions": list(map(list, self._version_starts))}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         super().load_state_dict({key: state[key] for key in state if key != "versions"})
-        self._firsts = [(number, version) for number, version in state.get("versions", ())]
+        self._version_starts = [(number, version) for number, version in state.get("versions", ())]
 
 
 class StreamController(JobController):
@@ -75,7 +75,7 @@ class StreamController(JobController):
         """Restore the saved state, and note if it lacks the groups of a checkpointed step."""
         if state is not None and found is not None and self.checkpoint_step is not None:
             ahead = range((found.anchor_step or 0) + 1, self.checkpoint_step + 1)
-            self.lacks_claims = None in map(ControllerState.read(state).replay.of_step, ahead)
+            self.lacks_claims = None in map(ControllerState.read(state).queue.claimed_by, ahead)
         return await super().load(state, found)
 
     async def finish(self, request: RunRequest, reply: RunReply) -> bool:
@@ -95,7 +95,7 @@ class StreamController(JobController):
         self.is_failing = True
         while self.failed:
             self.loader.put_back(self.failed.pop(0))
-        self.bell.ring()
+        self.bell.notify()
 
 
 class Stream:
@@ -130,7 +130,7 @@ class Stream:
         """Record that the model servers now have the weights of this step."""
         self._version = version
         self._loader.note_version(version)
-        self.rl.bell.ring()
+        self.rl.bell.notify()
 
     async def groups(self, step: int, count: int, max_staleness: int) -> list[Group] | None:
         """Wait for the groups of this step. Return None if the tasks have run out."""
@@ -141,9 +141,9 @@ class Stream:
                 "Step %d waits for job.new_weights(). The model servers have the weights of step "
                 "%d, and max_staleness is %d.", step, self._version, max_staleness,
             )  # fmt: skip
-        self.rl.bell.ring()
+        self.rl.bell.notify()
         while True:
-            changed = self.rl.bell.heard()
+            changed = self.rl.bell.next_event()
             await self._redraw(self._misfits(step), "they do not fit max_staleness any more")
             self._keep_pumping()
             if (batch := self._batch(step)) is not None:
@@ -226,7 +226,7 @@ class Stream:
             self._pumping.result()
         if self._pumping is None or (self._pumping.done() and not self._loader.exhausted):
             self._pumping = asyncio.create_task(self._pump.run())
-            self._pumping.add_done_callback(lambda _: self.rl.bell.ring())
+            self._pumping.add_done_callback(lambda _: self.rl.bell.notify())
 
     def _misfits(self, step: int) -> list[str]:
         """Return the groups that cannot be trained in time, or that keep this step from filling.

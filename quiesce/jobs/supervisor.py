@@ -25,7 +25,7 @@ from attrs import define
 
 from quiesce.fsm.ports.logs import logger
 from quiesce.jobs.local_launcher import UnixSockets
-from quiesce.jobs.servers import Context, ServerSpec
+from quiesce.jobs.servers import ServerContext, ServerSpec
 from quiesce.participants.gym.servers.http.listening import UNIX
 from quiesce.participants.gym.servers.serve import serve
 
@@ -49,10 +49,12 @@ class _Server:
     backoff_s: float = 0.0
 
 
-class Supervisor:
+class ServerSupervisor:
     """Forks the servers of a job, and restarts them until the trainer stops or dies."""
 
-    def __init__(self, channel: socket.socket, specs: list[ServerSpec], context: Context) -> None:
+    def __init__(
+        self, channel: socket.socket, specs: list[ServerSpec], context: ServerContext
+    ) -> None:
         assert isinstance(context.network, UnixSockets)
         self._channel, self._context, self._sockets = channel, context, context.network
         self._servers = [_Server(spec) for spec in specs]
@@ -209,7 +211,7 @@ def main() -> None:
         if size and len(orders) == size:
             sys.path[:], sys.argv[:], specs, context = pickle.loads(orders)
             gc.freeze()  # the servers then share the pages of what is imported
-            Supervisor(channel, specs, context).run(trainer_pid)
+            ServerSupervisor(channel, specs, context).run(trainer_pid)
 
 
 if __name__ == "__main__":

@@ -38,7 +38,7 @@ from quiesce.participants.data_plane.memory import MemoryDataPlane  # noqa: E402
 from quiesce.participants.data_plane.packed import SharedPrefix, concatenate, unpack_row  # noqa: E402
 from quiesce.participants.data_plane.participant import DataPlanePart  # noqa: E402
 from quiesce.participants.data_plane.plane import CAPTURE, TRAIN  # noqa: E402
-from quiesce.participants.data_plane.records import Record, SavedRows  # noqa: E402
+from quiesce.participants.data_plane.records import RowRecord, SavedRows  # noqa: E402
 from quiesce.participants.transfer_queue.checkpoint import rows_in  # noqa: E402
 from quiesce.participants.transfer_queue.participant import (  # noqa: E402
     TransferQueue,
@@ -257,8 +257,8 @@ async def test_the_rows_of_an_earlier_release_are_restored_packed(
     new_plane: NewPlane, store: FolderStore
 ) -> None:
     class Released(DataPlanePart):
-        def _written(self, key: str, tag: Any, row: Any) -> Any:
-            return Record(key, json.dumps(tag), json.dumps(unpack_row(row)))
+        def _to_record(self, key: str, tag: Any, row: Any) -> Any:
+            return RowRecord(key, json.dumps(tag), json.dumps(unpack_row(row)))
 
     memory = MemoryDataPlane()
     await play(memory, "a", range(4))
@@ -307,9 +307,9 @@ async def test_unchanged_rows_are_written_once_also_across_a_restore(
     written = list[str]()
 
     class Counted(TransferQueueRows):
-        def _written(self, key: str, tag: Any, row: Any) -> Any:
+        def _to_record(self, key: str, tag: Any, row: Any) -> Any:
             written.append(key)
-            return super()._written(key, tag, row)
+            return super()._to_record(key, tag, row)
 
     # The store shares only files of some size.
     large = {"logprobs": [random.random() for _ in range(40_000)]}

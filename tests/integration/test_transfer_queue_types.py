@@ -247,7 +247,7 @@ def test_rows_that_a_reader_took_since_the_checkpoint_come_back_to_it(
 def test_a_dead_storage_unit_is_named_before_anybody_is_held(
     tmp_path: Path, kind: type[DataPlanePart], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(participants, "LOOK_S", 0.01)
+    monkeypatch.setattr(participants, "HEALTH_CHECK_S", 0.01)
 
     async def main(plane: TransferQueuePlane, units: list[Any]) -> None:
         engine = Engine(Config(), FolderStore(tmp_path / "snapshots"), [part := kind(plane)])

@@ -12,7 +12,7 @@ import pyarrow.json
 import pytest
 from starlette.responses import JSONResponse
 
-from quiesce.batch.settings import Settings
+from quiesce.batch.settings import BatchSettings
 from quiesce.cli import main
 from tests.jobs import agents
 from tests.jobs.model import wait_until
@@ -303,7 +303,7 @@ def test_a_mistake_gets_one_line(folder, tasks, line, status, problem):
 def test_a_fork_that_cannot_be_made_is_refused(tmp_path, monkeypatch, capsys, line, problem):
     monkeypatch.chdir(tmp_path)
     (tmp_path / "out").mkdir()
-    Settings(models=(agents.TOOL,), command="true", image=".").write(tmp_path / "out")
+    BatchSettings(models=(agents.TOOL,), command="true", image=".").write(tmp_path / "out")
     assert (main(["fork", *line]), problem in capsys.readouterr().err) == (2, True)
 
 

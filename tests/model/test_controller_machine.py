@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
 from quiesce.fsm.ports.outcome import Unavailable
-from quiesce.participants.controller.ledger import HELD, UNFINISHED, LedgerEntry
+from quiesce.participants.controller.ledger import NEEDS_ROW, UNFINISHED, LedgerEntry
 from quiesce.participants.controller.training_rows import owner
 from quiesce.participants.data_plane.plane import CAPTURE, TRAIN
 from quiesce.participants.gym.protocol.wire import RunReply, RunRequest
@@ -196,7 +196,7 @@ class ControllerMachine(RuleBasedStateMachine):
         trained = [name for rows in self.anchors.values() for name in rows]
         assert len(trained) == len(set(trained)), "trained twice"
         assert counts["trained"] * GROUP == len(trained)
-        alive = {entry.rollout_id for entry in self.entries(*UNFINISHED, *HELD)}
+        alive = {entry.rollout_id for entry in self.entries(*UNFINISHED, *NEEDS_ROW)}
         assert not alive & set(trained), "trained, and still to be trained"
         dropped = counts["dropped"] * GROUP
         assert len(alive) + len(trained) + dropped == counts["drawn"] * GROUP
@@ -205,7 +205,7 @@ class ControllerMachine(RuleBasedStateMachine):
     def every_row_is_there_and_has_an_owner(self) -> None:
         train = set(self.do(self.world.plane.keys(TRAIN)))
         capture = set(self.do(self.world.plane.keys(CAPTURE)))
-        held = {entry.rollout_id for entry in self.entries(*HELD)}
+        held = {entry.rollout_id for entry in self.entries(*NEEDS_ROW)}
         assert held <= train, "a finished rollout without its row"
         owing = {entry.rollout_id for entry in self.world.rl.ledger.uncleared()}
         attempted = {name for name in train if self.world.rl.ledger.get(name) is not None}

@@ -36,7 +36,7 @@ ROWS = (
               "W39: a result that cannot be sent is not generated again",
               f"{TESTS}/test_unsendable.py::test_what_can_never_be_sent_is_not_generated_again"),
     Safeguard(PUMPS,
-              "if await self._leaves_with_its_group(rollout_id):", "if False:",
+              "if await self._wait_if_dropping(rollout_id):", "if False:",
               "W39: no run outlives the drop of its group",
               f"{TESTS}/test_unsendable.py::test_no_sibling_begins_anew_while_its_group_is_dropped"),
     Safeguard("participants/controller/loader.py",
@@ -48,7 +48,7 @@ ROWS = (
               "R11: a column that is random refuses no restore",
               f"{TESTS}/test_data_set.py::test_a_lazy_data_set_is_known_by_what_is_stable_in_a_few_rows"),
     Safeguard("participants/controller/controller.py",
-              "starts_anew(self.loader, books.loader)", "False",
+              "switches_data_set(self.loader, books.loader)", "False",
               "R11: no group of one data set goes on with a prompt of another",
               f"{TESTS}/test_data_set.py::test_another_data_set_begins_at_its_first_prompt_on_purpose_and_only_once"),
 )

@@ -85,7 +85,7 @@ ROWS = (
     Safeguard(RECOVERING, "self._count(entry, LOST) if ready", "LOST if ready",
               "L9: a move to another replica counts",
               f"{OUTAGES}a_rollout_that_kills_one_replica_after_the_other_is_given_up"),
-    Safeguard(RECOVERING, "NO_OUTAGE if reason == wire.SERVER_AWAY else 1", "1",
+    Safeguard(RECOVERING, "FAILING_CALL_WEIGHT if reason == wire.SERVER_AWAY else 1", "1",
               "L9: a call that fails while everybody answers is soon given up",
               f"{OUTAGES}a_call_that_always_breaks_while_everybody_answers_is_recovered_only_twice"),
     Safeguard(CALLS, "if reached - {server}:", "if False:",

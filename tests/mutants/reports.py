@@ -27,7 +27,7 @@ ROWS = (
     Safeguard(f"{CONTROLLER}/steps.py", "self.rl.losses.step_requested(step)", "pass",
               "R13: a discarded step is counted before it is played again",
               f"{ANCHORS}a_discarded_step_is_counted_if_the_trainer_plays_it_again"),
-    Safeguard("participants/controller/restoring.py", "    if entry.begins_anew:", "    if False:",
+    Safeguard("participants/controller/restoring.py", "    if entry.starts_fresh:", "    if False:",
               "R13: a rollout that had not started does not start over",
               f"{REPORTS}tasks_that_never_began_do_not_start_over"),
     Safeguard("quiesce/_monitoring/costs.py", "self.costs.redone(RESTORE, note.unsaved_calls, 0)", "pass",

@@ -90,7 +90,7 @@ ROWS = (
     Safeguard(f"{GYM}/versions.py", "if not agrees:", "if False:",
               "U13: a restore does not guess which weights a model server has",
               f"{OF_VERSIONS}::test_a_model_server_may_have_newer_weights_than_the_snapshot"),
-    Safeguard(f"{CONTROLLER}/controller.py", "marked(row, self.rollbacks)", "row",
+    Safeguard(f"{CONTROLLER}/controller.py", "with_rolled_back(row, self.rollbacks)", "row",
               "U13: a row that was finished before the crash is marked too",
               f"{OF_VERSIONS}::test_a_row_that_was_finished_before_the_crash_is_marked_too"),
 )

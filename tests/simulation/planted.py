@@ -23,7 +23,9 @@ BUGS = {
     "wrong row: states": [(CodecAdapter.puts, "rollout_id, state)\n", "rollout_id, state[:-1])\n")],
     "wrong row: policy_version": [(Updates.current, "else self.version", "else 0")],
     "start-over": [(RecoverySteps.recall, "outlook = self._outlook", "return FAILED")],
-    "a snapshot silently lacks a rollout": [(restoring.join, "part is None", "True")],
+    "a snapshot silently lacks a rollout": [
+        (restoring._entry_after_restore, "part is None", "True")
+    ],
     "left out of a snapshot": [
         (RlController.until_recovered, 'not hasattr(self.gym, "recover")', "True"),
         (RlController.check_recovered, "self._missed - before", "()"),

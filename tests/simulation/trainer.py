@@ -148,7 +148,7 @@ class Trainer:
     async def _train(self) -> None:
         rl, setup = self.rl, self.cluster.setup
         while True:
-            step, changed = self.anchor.step + 1, rl.bell.heard()
+            step, changed = self.anchor.step + 1, rl.bell.next_event()
             if (groups := await rl.claim(step, 1)) is None:
                 await changed.wait()
                 continue

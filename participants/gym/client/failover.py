@@ -143,7 +143,7 @@ class Failover:
             await asyncio.sleep(next_s - now_s())
             is_troubled = presence.broken or self.outlook().silent & presence.replicas
             may_return = presence.lost and (is_first or any(map(presence.answers, presence.lost)))
-            if not (presence.runs.under_way or is_troubled or may_return):
+            if not (presence.runs.any_in_flight or is_troubled or may_return):
                 return
             next_s, is_first = now_s() + self._every_s, False
             if self._checking_links is None or self._checking_links.done():
@@ -176,7 +176,7 @@ class Failover:
             if self._reading():
                 break  # the next health check continues from here
         for name in presence.lost:
-            presence.runs.cut(name)
+            presence.runs.interrupt(name)
 
     def _reading(self) -> dict[str, asyncio.Task[None]]:
         """Return the requests to load lost state that are in flight to responsive servers."""
@@ -193,7 +193,7 @@ class Failover:
 
     async def _empty(self, server: GymServer) -> bool:
         """Have a server drop its state, which has moved, and return whether it did (L7)."""
-        self._presence.runs.cut(server.name)
+        self._presence.runs.interrupt(server.name)
         self._told.pop(server.name, None)
         message = recovery.Recall(incarnation=self._newest.incarnation, forget=True)
         try:

@@ -203,7 +203,7 @@ class Presence:
             self.leaving.discard(name)
             self.anew.add(name)
             self._emptied(name)
-            self.connections.cut(name)  # A host that lost power never closed its connections.
+            self.connections.interrupt(name)  # A host that lost power never closed them.
 
     async def aclose(self) -> None:
         await cancel_all(self._probes)

@@ -63,7 +63,7 @@ class Models:
         await asyncio.sleep(SLOWEST_S * (zlib.crc32(call.about.encode()) % 100 + 1) / 100)
         call.answered_s = now_s()
         self.answered += 1
-        self.bell.ring()
+        self.bell.notify()
         return JSONResponse(reply, headers=headers)
 
 

@@ -78,7 +78,7 @@ class _Story:
         assert working is not None
         wanted = models.answered + count
         while models.answered < wanted and not working.done():
-            answered = asyncio.ensure_future(models.bell.heard().wait())
+            answered = asyncio.ensure_future(models.bell.next_event().wait())
             await asyncio.wait({answered, working}, return_when=asyncio.FIRST_COMPLETED)
             answered.cancel()
 

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from quiesce.participants.controller.controller import RlController
-from quiesce.participants.controller.ledger import Ledger
+from quiesce.participants.controller.ledger import RolloutLedger
 from quiesce.participants.controller.loader import ListLoader
 from quiesce.participants.controller.restoring import GymPart
 from quiesce.participants.data_plane.participant import DataPlanePart
@@ -77,8 +77,8 @@ def a_rollout_starts_over(patch: Patch) -> None:
 
 
 def a_prompt_is_forgotten(patch: Patch) -> None:
-    records = Ledger.records
-    patch.setattr(Ledger, "records", lambda self: records(self)[:-1])
+    records = RolloutLedger.records
+    patch.setattr(RolloutLedger, "records", lambda self: records(self)[:-1])
 
 
 FAULTS = {

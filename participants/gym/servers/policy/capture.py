@@ -203,7 +203,7 @@ class Capture:
                 await self._put_through_silence(key, row, base)
             except (OSError, TimeoutError) as error:
                 if pause_s is None:
-                    self._writing.met(
+                    self._writing.record(
                         f"{self._name} could not write token-capture rows",
                         error,
                         "Model calls fail until it can.",
@@ -211,7 +211,7 @@ class Capture:
                     raise Refused(wire.IO_ERROR, f"row {key} was not written: {error}") from error
                 await asyncio.sleep(pause_s)
             else:
-                self._writing.over()
+                self._writing.reset()
                 if UNKNOWN_VERSION in row["span_versions"]:
                     self.counts[WITHOUT_VERSION] += 1
                 return

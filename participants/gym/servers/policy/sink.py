@@ -31,8 +31,8 @@ from quiesce.participants.data_plane.packed import (
     PackedPlane,
     PackedRow,
     SharedPrefix,
-    offers,
     put_capture,
+    supports_packed,
     unpack,
     unpack_row,
 )
@@ -255,7 +255,7 @@ def receiver(plane: CaptureSink, token: str) -> Starlette:
         try:
             if request.headers.get("content-type") == CONTENT_TYPE:
                 await _put_binary(plane, await body_of(request, limit_bytes))
-                return json_answer({COMPLETES_PROMPTS: offers(plane, "get_packed")})
+                return json_answer({COMPLETES_PROMPTS: supports_packed(plane, "get_packed")})
             captured = await message_from(request, _Captured, "not a capture row", limit_bytes)
             await plane.put(captured.key, captured.row)
         except ValueError as error:
@@ -283,7 +283,7 @@ async def _put_binary(plane: CaptureSink, body: bytes) -> None:
 
 async def _capture_row(plane: CaptureSink, key: str) -> PackedRow:
     """Return a stored row, or an empty one if it is missing or too costly to read back."""
-    if not offers(plane, "get_packed"):
+    if not supports_packed(plane, "get_packed"):
         return {}
     try:
         return (await cast("PackedPlane", plane).get_packed(CAPTURE, [key]))[key]

@@ -306,12 +306,12 @@ class Freezer:
                 await server.resume()
             except CallFailed as error:
                 then = "Check its pause routes and key." if error.is_final else "Retrying."
-                self._trouble.met(f"Could not resume generation on {server.name}", error, then)
+                self._trouble.record(f"Could not resume generation on {server.name}", error, then)
                 if error.is_final:
                     return
                 await asyncio.sleep(RETRY_PAUSE_S)
             else:
-                self._trouble.over()
+                self._trouble.reset()
                 return
 
     async def _mark(self, change: Callable[[], None]) -> None:

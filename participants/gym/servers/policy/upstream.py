@@ -310,10 +310,10 @@ class Upstream:
             except _LOST as error:
                 if tries == TRIES or not may_repeat():
                     raise
-                self._losing.met(f"Lost a connection to {self.name}", error)
+                self._losing.record(f"Lost a connection to {self.name}", error)
                 tries += 1
             else:
-                self._losing.over()
+                self._losing.reset()
                 return answer
 
     async def _answer(

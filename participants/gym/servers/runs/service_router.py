@@ -135,7 +135,7 @@ class ServiceRouter:
             else:
                 self.failing.discard(server)
 
-        suspects = sorted((self.cutoff.called() | self.failing) & self.urls.keys())
+        suspects = sorted((self.cutoff.servers_in_flight() | self.failing) & self.urls.keys())
         await asyncio.gather(*map(probe, suspects))
         return recovery.Links(tuple(name for name in suspects if name in self.failing))
 
@@ -143,7 +143,7 @@ class ServiceRouter:
         """Set which servers are lost, and end the calls in flight to them."""
         self._lost = frozenset(lost)
         for server in self._lost:
-            self.cutoff.cut(server)
+            self.cutoff.interrupt(server)
 
     def forget(self, rollout_id: str) -> None:
         """Forget which replacement replicas the rollout was moved to."""

@@ -192,7 +192,7 @@ class WriteAhead:
             self._waiting, self._over, self._incarnation = {}, [], 0
             for run, error in (await to_daemon(self._write, batch, over, incarnation)).items():
                 self._written[run].broken = True
-                self._trouble.met("Could not write journals ahead", error, "Rollouts continue.")
+                self._trouble.record("Could not write journals ahead", error, "Rollouts continue.")
             for run, event in done.items():
                 del self._done[run]
                 event.set()

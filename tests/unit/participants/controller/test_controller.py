@@ -71,7 +71,7 @@ async def test_a_row_that_could_not_be_put_seals_nothing() -> None:
     with pytest.raises(OSError, match="before the tag"):
         await job.rl.finish(request, job.gym.reply(request))
     assert job.rl.ledger.get(request.rollout_id).state == "dispatched"
-    assert job.rl.ledger.owed() == ()
+    assert job.rl.ledger.unacknowledged() == ()
     assert await job.rl.finish(request, job.gym.reply(request)), "again, and it is taken in"
     assert await job.rl.finish(request, job.gym.reply(request)) is False, "once"
 
@@ -199,7 +199,7 @@ async def test_acks_that_do_not_go_through_stay_owed() -> None:
     job.gym.ack_failures.append(Unavailable("agent-0 is away"))
     assert await job.rl.flush_acks(1.0) == 2
     again = await restore(job.save())
-    assert {ack.rollout_id for ack in again.rl.ledger.owed()} == {"p0_g0", "p0_g1"}
+    assert {ack.rollout_id for ack in again.rl.ledger.unacknowledged()} == {"p0_g0", "p0_g1"}
     assert await again.rl.flush_acks(1.0) == 0
     assert len(again.gym.acknowledged) == 2
 
@@ -207,7 +207,7 @@ async def test_acks_that_do_not_go_through_stay_owed() -> None:
 async def test_one_message_that_does_not_go_through_keeps_back_no_other(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(cleanup, "BATCH", 1)
+    monkeypatch.setattr(cleanup, "ACK_BATCH", 1)
     job = world()
     await buffered(job)
     job.gym.ack_failures.append(Unavailable("agent-0 is away"))
@@ -230,7 +230,7 @@ async def test_a_flush_is_given_up_when_dispatch_stops() -> None:
     job.rl.stop_dispatch()
     await settle()
     assert tending.done(), "it does not wait for Gym"
-    assert len(job.rl.ledger.owed()) == 2
+    assert len(job.rl.ledger.unacknowledged()) == 2
 
 
 async def test_rows_of_a_history_that_is_thrown_away_stay_until_the_new_run_is_over() -> None:
@@ -493,7 +493,7 @@ async def test_what_has_finished_is_not_given_up_when_the_limit_is_lower() -> No
     await job.rl.commit(1, nothing)
     again = await restore(job.save(), max_start_overs=0)
     assert again.rl.conservation()["trained"] == 1
-    assert len(again.rl.ledger.owed()) == 2, "its ACKs"
+    assert len(again.rl.ledger.unacknowledged()) == 2, "its ACKs"
 
 
 async def test_a_lost_training_row_is_made_again() -> None:

@@ -9,7 +9,12 @@ import numpy as np
 import pytest
 
 from quiesce.fsm.ports.outcome import Saved, SnapshotRejected
-from quiesce.participants.controller.loader import SAMPLE_ROWS, ListLoader, Place, column_digests
+from quiesce.participants.controller.loader import (
+    SAMPLE_ROWS,
+    ListLoader,
+    ListPosition,
+    column_digests,
+)
 from quiesce.participants.data_plane.plane import CAPTURE, TRAIN
 from quiesce.storage.memory.store import MemoryDisk
 from tests.controller_support import play, send_all
@@ -96,7 +101,7 @@ def test_a_place_that_names_no_list_is_taken_and_names_it_from_then_on():
     loader = ListLoader(ROWS)
     loader.load_state_dict(state)
     assert loader.state_dict() == ListLoader(ROWS).state_dict() | state
-    assert all(map(Place.is_one, (state, loader.state_dict())))
+    assert all(map(ListPosition.matches, (state, loader.state_dict())))
 
 
 def test_the_place_is_kept_on_purpose_only_in_a_list_of_the_same_length():

@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 import pytest
 
-from quiesce.participants.controller.ledger import Ledger, LedgerEntry, Totals
+from quiesce.participants.controller.ledger import LedgerEntry, RolloutLedger, Totals
 from quiesce.participants.controller.restoring import (
     BEGAN_AFTER,
     CAPTURE_MISSING,
@@ -17,9 +17,9 @@ from quiesce.participants.controller.restoring import (
     TRAIN_MISSING,
     ControllerState,
     GymPart,
-    join,
+    _describe_decision,
+    _entry_after_restore,
     resolve,
-    sentence,
 )
 from quiesce.participants.controller.state import Found, Loaded
 from quiesce.participants.controller.training_queue import TrainingQueue
@@ -81,7 +81,7 @@ def resolved(case: Case) -> tuple[LedgerEntry | None, Loaded]:
     if case.state == "claimed":  # of a step that the anchor does not contain
         replay = TrainingQueue(claims={"1": ("p2",)})
     books, loaded = resolve(
-        ControllerState(Ledger(entries, Totals()), replay),
+        ControllerState(RolloutLedger(entries, Totals()), replay),
         Found(incarnation=2, anchor_step=0, gym=gym_of(case)),
         {ROW} if case.capture else set(),
         {NAME} if case.train else set(),
@@ -141,24 +141,27 @@ def test_every_combination(state: str | None) -> None:
 
 def test_sentences_for_people() -> None:
     sent, gym = entry("dispatched", attempt_index=0), GymPart.read(gym_of(PRODUCT[0]))
-    assert sentence(sent, sent.next_run("continuation", "call-7")) == (
+    assert _describe_decision(sent, sent.next_run("continuation", "call-7")) == (
         "p2_g1: run 0 → run 1, continues after call-7"
     )
     sealed = entry("sealed")
-    assert sentence(sealed, join(sealed, gym, (), {NAME})) == "p2_g1: finished, kept"
+    assert (
+        _describe_decision(sealed, _entry_after_restore(sealed, gym, (), {NAME}))
+        == "p2_g1: finished, kept"
+    )
     reserved = entry("reserved")
-    assert sentence(reserved, join(reserved, gym, (), ())) == (
+    assert _describe_decision(reserved, _entry_after_restore(reserved, gym, (), ())) == (
         "p2_g1: had not started at the snapshot"
     )
-    assert sentence(entry("dispatched"), entry("dispatched").next_run("finished")) == (
+    assert _describe_decision(entry("dispatched"), entry("dispatched").next_run("finished")) == (
         "p2_g1: run 3 → run 4, finished in Gym, answered at once"
     )
-    assert sentence(sent, sent.next_run("continuation")) == (
+    assert _describe_decision(sent, sent.next_run("continuation")) == (
         "p2_g1: run 0 → run 1, continues before its first call"
     )
     dropped = entry("dropped", reason="stale")
-    assert sentence(dropped, dropped) == "p2_g1: dropped, stale"
-    assert sentence(sent, dropped) == "p2_g1: dropped, its group started over too often"
+    assert _describe_decision(dropped, dropped) == "p2_g1: dropped, stale"
+    assert _describe_decision(sent, dropped) == "p2_g1: dropped, its group started over too often"
 
 
 OUT = {"p0_g2": wire.TWO_OWNERS, "p0_g4": "uncertain"}  # by the manifest's word

@@ -158,7 +158,7 @@ async def test_a_result_that_gym_still_keeps_does_not_stop_the_cut(disk: MemoryD
     restored = await again.engine.restore()
     assert restored.facts["controller"]["kept"] == ["p0_g0"]
     assert "p0_g0" not in again.gym.runs
-    assert [ack.rollout_id for ack in again.rl.ledger.owed()] == ["p0_g0"]
+    assert [ack.rollout_id for ack in again.rl.ledger.unacknowledged()] == ["p0_g0"]
 
 
 async def test_an_attempt_is_skipped_only_if_nothing_changed_since_one_that_was_published(
@@ -189,11 +189,11 @@ async def test_silent_servers_get_nothing_until_they_have_confirmed(disk: Memory
     job.gym_part.silent = frozenset({"agent-1"})
     saved = await job.engine.save()
     assert saved.unreleased == {"gym": frozenset({"agent-1"})}
-    assert job.rl.gate.lets("agent-0")
-    assert not job.rl.gate.lets("agent-1")
+    assert job.rl.gate.allows("agent-0")
+    assert not job.rl.gate.allows("agent-1")
     job.gym_part.silent = frozenset()
     await job.engine.save()
-    assert job.rl.gate.lets("agent-1")
+    assert job.rl.gate.allows("agent-1")
 
 
 async def test_a_failed_restore_puts_the_bookkeeping_back_and_stays_closed(
@@ -288,7 +288,7 @@ async def test_pumps_run_on_under_snapshots_and_after_a_crash(
         for _ in range(saves or 0):
             await settle(7)
             while job.rl.committing:
-                await job.rl.bell.heard().wait()
+                await job.rl.bell.next_event().wait()
             outcome = await job.engine.save()
             assert isinstance(outcome, Saved) or outcome.reason in EXPECTED, outcome
         if saves is not None:

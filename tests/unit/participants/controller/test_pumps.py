@@ -257,7 +257,7 @@ async def test_a_wrong_token_ends_a_job_in_which_nothing_was_ever_answered() -> 
     with pytest.raises(ExceptionGroup) as ended:
         await rollout_pump(job).run()
     assert ended.group_contains(Refused, match="give both the same run_token")
-    assert job.rl.ledger.places()["dropped"] == 0
+    assert job.rl.ledger.count_by_state()["dropped"] == 0
 
 
 async def test_a_start_over_waits_for_the_data_plane() -> None:

@@ -12,7 +12,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from quiesce.controller import Trajectory, check_row, trajectories, trajectory
-from quiesce.participants.controller.training_rows import assemble, upgraded
+from quiesce.participants.controller.training_rows import assemble, with_current_columns
 from quiesce.participants.data_plane.packed import unpack_row
 from quiesce.participants.gym.protocol.wire import RunReply
 from quiesce.participants.gym.servers.policy.capture import CallVersions, row_of
@@ -107,7 +107,7 @@ def test_rows_of_the_last_release_give_the_same():
 def test_a_restored_rollout_may_begin_with_rows_of_the_last_release():
     captured = [Call(prompt, [ids]).captured(n) for n, (prompt, ids) in enumerate(GROWING)]
     captured[0] = {name: captured[0][name] for name in RELEASED_COLUMNS}
-    made = trajectory(assembled(list(map(upgraded, captured))))
+    made = trajectory(assembled(list(map(with_current_columns, captured))))
     assert (made, made.policy_versions) == (trajectory(row(*GROWING)), [4, 5, 5, 5, 6])
 
 

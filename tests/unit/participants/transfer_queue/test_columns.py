@@ -16,7 +16,7 @@ from tensordict.tensorclass import NonTensorStack  # noqa: E402
 
 from quiesce.participants.data_plane.packed import unpack_row, with_packed_lists  # noqa: E402
 from quiesce.participants.data_plane.plane import BATCH_ROWS  # noqa: E402
-from quiesce.participants.data_plane.records import Record  # noqa: E402
+from quiesce.participants.data_plane.records import RowRecord  # noqa: E402
 from quiesce.participants.data_plane.tokens import PrefixTree, TokenSpans  # noqa: E402
 from quiesce.participants.gym.servers.policy.capture import CallVersions, row_of  # noqa: E402
 from quiesce.participants.gym.servers.policy.loop_request import read_request  # noqa: E402
@@ -26,7 +26,7 @@ from quiesce.participants.transfer_queue import columns  # noqa: E402
 from tests.replies import PLAIN  # noqa: E402
 
 
-def back(groups: list[columns.Group]) -> dict[str, dict[str, Any]]:
+def back(groups: list[columns.RowGroup]) -> dict[str, dict[str, Any]]:
     rows: dict[str, dict[str, Any]] = {}
     for group in groups:
         fields = group.fields
@@ -140,7 +140,7 @@ def test_an_object_or_none_may_stand_in_any_row_of_a_batch() -> None:
 def test_rows_that_were_saved_as_plain_data_are_read_as_before() -> None:
     """Also those with None and mappings, which the release that wrote them refused to restore."""
     row = '{"x": [1, 2], "lp": [0.5, -Infinity], "none": [], "text": "a", "n": null, "d": {"a": 1}}'
-    tag, stored = columns.read(Record("k", '{"len": 2}', row))
+    tag, stored = columns.from_record(RowRecord("k", '{"len": 2}', row))
     assert (tag, stored.others) == ({"len": 2}, frozenset())
     (group,) = columns.grouped({"k": stored.cells})
     tensors, objects = {"x": "int64", "lp": "float64"}, dict.fromkeys(("text", "n", "d"), "object")
@@ -155,10 +155,10 @@ def test_long_columns_are_saved_as_arrays_and_keep_their_type(dtype: Any) -> Non
         "large": torch.arange(20) + 2**40,
         "logprobs": -torch.rand(20, dtype=torch.float64),
     }
-    record = columns.written("k", {"len": 2}, columns.Stored(cells), PrefixTree())
+    record = columns.to_record("k", {"len": 2}, columns.Stored(cells), PrefixTree())
     assert record.packed.keys() >= cells.keys() - {"token_ids"}
     assert isinstance(record.packed["prompt_token_ids"], TokenSpans) != dtype.is_floating_point
-    tag, stored = columns.read(record)
+    tag, stored = columns.from_record(record)
     assert tag == {"len": 2}
     torch.testing.assert_close(stored.cells, cells, rtol=0, atol=0)
 

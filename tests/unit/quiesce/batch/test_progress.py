@@ -2,13 +2,13 @@
 
 import asyncio
 
-from quiesce.batch.run import Scan
+from quiesce.batch.run import TaskScan
 from quiesce.batch.task_files import TaskFile
 
 
 def test_a_paused_scan_counts_the_tasks_only_after_it_is_resumed(tmp_path):
     (tmp_path / "tasks.jsonl").write_text('{"seed": 1}\n' * 3)
-    scan = Scan(TaskFile(tmp_path / "tasks.jsonl"), tmp_path)
+    scan = TaskScan(TaskFile(tmp_path / "tasks.jsonl"), tmp_path)
 
     async def count():
         scan.pause()

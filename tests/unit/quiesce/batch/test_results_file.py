@@ -6,18 +6,20 @@ import json
 import pytest
 
 from quiesce.batch import results_file
-from quiesce.batch.results_file import Result, ResultsFile, Summary
+from quiesce.batch.results_file import BatchSummary, ResultsFile, RolloutResult
 
 
 def results_of(index, rewards):
     return [
-        Result(id=f"p{index}_g{n}", task_index=index, sample=n, status="ok", reward=r, task="{}")
+        RolloutResult(
+            id=f"p{index}_g{n}", task_index=index, sample=n, status="ok", reward=r, task="{}"
+        )
         for n, r in enumerate(rewards)
     ]
 
 
 def opened(folder):
-    return contextlib.closing(ResultsFile(folder, Summary(samples=2)))
+    return contextlib.closing(ResultsFile(folder, BatchSummary(samples=2)))
 
 
 @pytest.mark.parametrize("restarts", [False, True])

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from quiesce.batch.results_file import SUMMARY_FILE, Summary
+from quiesce.batch.results_file import SUMMARY_FILE, BatchSummary
 
 
 def test_a_full_disk_leaves_the_earlier_summary(tmp_path, monkeypatch):
@@ -14,8 +14,8 @@ def test_a_full_disk_leaves_the_earlier_summary(tmp_path, monkeypatch):
         path.write_bytes(b"")
         raise OSError(errno.ENOSPC, "No space left on device")
 
-    Summary(samples=1).write(tmp_path, {})
+    BatchSummary(samples=1).write(tmp_path, {})
     monkeypatch.setattr(Path, "write_text", write_nothing)
     with pytest.raises(OSError, match="No space"):
-        Summary(samples=1).write(tmp_path, {})
+        BatchSummary(samples=1).write(tmp_path, {})
     assert json.loads((tmp_path / SUMMARY_FILE).read_text())["tasks"] == 0
