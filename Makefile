@@ -143,7 +143,7 @@ nemo-gym-tests: $(GYM_VENV)/ready
 		tests/nemo_gym/test_drills.py $(GYM_DRILLS) -k $(if $(SHORT),blackjack,nemo) $(ARGS)
 
 survey-nemo-gym: $(GYM_VENV)/ready ## Write docs/reference/nemo-gym-servers*.md, in 15 minutes
-	$(BIN)/uv pip install --quiet --python $(GYM_BIN)/python --group survey
+	$(BIN)/uv pip install --quiet --python $(GYM_BIN)/python -r requirements/survey.txt
 	$(GYM_BIN)/python -m tests.nemo_gym.survey
 
 # One thread, because on few cores a small model is many times slower with more.

@@ -15,7 +15,7 @@ from requirements.lock import LOCKED, PYPROJECT, REPOSITORY, SETTINGS, lines, re
 
 FOLDER = REPOSITORY / "requirements"
 PYTHONS = ("3.11.99", "3.12.99", "3.13.99")
-PIN = re.compile(r"[\w.-]+(\[[\w,.-]+\])?==[\w.!]+( ; [^/@]+)?")
+PIN = re.compile(r"[\w.-]+(\[[\w, .-]+\])?==[\w.!]+( ; [^/@]+)?")
 
 
 def applicable(entries: Iterable[str], python: str) -> Iterator[Requirement]:
